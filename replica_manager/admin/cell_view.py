@@ -6,7 +6,9 @@ member serves its clients. It is down only if a server that is part of a quorum 
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect, is_local, members_of
@@ -24,6 +26,9 @@ from replica_manager.protocol.control_errors import (
 from replica_manager.protocol.health import SERVES, Effect, Kind
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.records.processes import ProcessRecords, find_supervisor
+
+if TYPE_CHECKING:
+    from replica_manager.admin.byzantine.verdict import Verdict
 
 ASK_TIMEOUT_S = 5.0
 COMING = ("starting", "restarting", "returning", "learning")
@@ -57,10 +62,14 @@ class CellView:
     """The response to `status`, by witness id."""
     witness_errors: Mapping[int, ControlError] = field(default_factory=dict)
     """The error for each witness that did not respond, by witness id."""
+    verdict: "Verdict | None" = None
+    """With `pbft` and `rebft`: what `f + 1` servers confirm. Each of `answers` is then only one server's claim."""
 
     @property
     def state(self) -> str:
         """The cell's state as a client sees it: `serving`, `degraded`, one of `COMING`, `not_serving` or `unknown`."""
+        if self.verdict:
+            return self.verdict.state
         states = [str(answer.get("state")) for answer in self.answers.values()]
         members = [*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()]
         is_whole = not {"no answer", "ended", NOT_LIVE}.intersection(members)
@@ -79,6 +88,8 @@ class CellView:
         The value is 0 if no server is serving. It is None if the cell's state is unknown, or if the serving servers run
         a release that does not report it.
         """
+        if self.verdict:
+            return None if self.state == UNKNOWN else int(min(self.newest.get("faults_tolerated", {"": 0}).values()))
         serving = [answer for answer in self.answers.values() if answer.get("state") in SERVES]
         figures: list[int] = [answer["faults_tolerated_now"] for answer in serving if "faults_tolerated_now" in answer]
         return min(figures, default=None if serving or self.state == UNKNOWN else 0)
@@ -86,10 +97,14 @@ class CellView:
     def conditions(self) -> list[Mapping[str, str]]:
         """Return the health conditions that the servers report, without duplicates, most severe first."""
         found = {one["text"]: one for answer in self.answers.values() for one in answer.get("conditions", ())}
+        if self.verdict:
+            found = {one.text: one._asdict() for one in self.verdict.conditions}
         return [one for effect in Effect for one in found.values() if one["effect"] == effect]
 
     def state_of(self, server: int) -> str:
         """Return the state that a server reports, or `no answer`; on another host, `not live` or `unknown`."""
+        if self.verdict:
+            return self.verdict.states.get(server, UNKNOWN)
         if server in self.elsewhere:
             return _reported_state(MemberId.server(server), self.answers.values())
         return str(self.answers.get(server, {}).get("state", "no answer"))
@@ -139,6 +154,8 @@ class CellView:
     @property
     def newest(self) -> Mapping[str, Any]:
         """The status of the server that has delivered the most log entries; empty if no server responded."""
+        if self.verdict:
+            return self.verdict.facts
         return max(self.answers.values(), key=lambda answer: int(answer.get("delivered") or 0), default={})
 
     def domains(self) -> Sequence[Mapping[str, Any]]:
@@ -204,6 +221,8 @@ def ask_status(config: Config, member: MemberId, timeout_s: float = ASK_TIMEOUT_
 
 def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -> CellView:
     """Merge results of `ask_status`. A member without a result counts as one that did not respond."""
+    if config.cell.is_byzantine:
+        return _byzantine_view(config, {member.number: result for member, result in results.items()})
     answers = {member: result for member, result in results.items() if not isinstance(result, ControlError)}
     errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
     return CellView(
@@ -216,6 +235,19 @@ def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -
         {member.number: answer for member, answer in answers.items() if not member.is_server},
         {member.number: error for member, error in errors.items() if not member.is_server},
     )
+
+
+def _byzantine_view(config: Config, results: Mapping[int, object]) -> CellView:
+    from replica_manager.admin.byzantine.verdict import judge_answers
+
+    remote = [member.number for member in servers_of(config) if not is_local(config, member)]
+    verdict, reports, errors = judge_answers(config, results, remote)
+    answers = {
+        server: msgspec.to_builtins(report) | {"is_leader": verdict.facts.get("leader") == f"s{server}"}
+        for server, report in reports.items()
+    }
+    keeper = "running" if find_supervisor(CellPaths.of(config)) is not None else "none"
+    return CellView(config, answers, errors, {}, [one for one in remote if one not in reports], keeper, verdict=verdict)
 
 
 def _witness_state(config: Config, witness: MemberId, answers: Mapping[MemberId, Status]) -> str:

@@ -1,7 +1,7 @@
 """Requests a checkpoint and collects the state digests of all domains."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from replica_manager.admin.cell_view import connect_to_servers
 from replica_manager.config.schema import Config
@@ -16,6 +16,8 @@ class Checkpoint:
     """The snapshot position: the checkpoint entry's sequence number. The states include all earlier entries."""
     digests: Mapping[str, str]
     """The hexadecimal state digest, by domain id."""
+    missing: Mapping[int, str] = field(default_factory=dict)
+    """With `pbft` and `rebft`: why each of the other servers has sent no digest."""
 
     @property
     def is_equal(self) -> bool:
@@ -31,6 +33,8 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
         ControlUnavailable: no server responds.
         RequestRefused: the cell cannot take a checkpoint now, for example because it is still starting.
     """
+    if config.cell.is_byzantine:
+        return _count_offers(config, timeout_s)
     refusal: Exception | None = None
     for _, client in connect_to_servers(config, timeout_s):
         try:
@@ -39,3 +43,11 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
         except RequestRefused as error:
             refusal = error
     raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} responds")
+
+
+def _count_offers(config: Config, timeout_s: float) -> Checkpoint:
+    from replica_manager.admin.byzantine.snapshots import Snapshot
+
+    snapshot = Snapshot(config, timeout_s, keeps_parts=False)
+    digests = {one.domain: one.digest for one in snapshot.offers.values()}
+    return Checkpoint(snapshot.point, digests, {server: str(error) for server, error in snapshot.errors.items()})

@@ -116,7 +116,7 @@ class ControlClient:
         del self._received[: end + 1]
         try:
             response = msgspec.json.decode(line, type=Response)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise ControlUnavailable(
                 f"the response from {self._path} is not a valid control message: {error}"
             ) from error

@@ -6,11 +6,13 @@ Every event gains the key `member`: `s0`, `w0` or `supervisor`.
 import math
 import queue
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
+from msgspec import Meta
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import no_server_responds
@@ -22,6 +24,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 from replica_manager.protocol.identifiers import member_name
+from replica_manager.records.events.severity import severity_of
 
 ANSWER_TIMEOUT_S = 10.0
 FILE_TAIL_BYTES = 4 * 1024 * 1024
@@ -31,7 +34,23 @@ EVENTS_AT_ONCE_MAX = 1000
 """A member refuses a query for more events from its memory."""
 RECONNECT_S = 2.0
 
+UNTRUSTED_LIMIT_S = 30.0
+"""With `pbft` and `rebft`, the time for all responses of one server, which might send its log byte by byte."""
+TEXT_LENGTH_MAX = 10_000
+
 Event = Mapping[str, Any]
+RowT = TypeVar("RowT")
+
+
+class _Shape(msgspec.Struct):
+    """The keys and types on which readers of events rely."""
+
+    id: int
+    at_us: Annotated[int, Meta(ge=0, le=2**53)]
+    server: int
+    kind: Annotated[str, Meta(max_length=100)]
+    text: str
+    data: dict[str, Any] | None = None
 
 
 class EventQuery(NamedTuple):
@@ -42,6 +61,31 @@ class EventQuery(NamedTuple):
     """`None` selects all kinds."""
     since_us: int = 0
     """Leave out the events before this time, in microseconds since 1970-01-01 UTC."""
+
+
+def valid_events(answer: object) -> list[Event]:
+    """Return the well-formed events in a list that a member has sent or logged."""
+    events: list[Event] = []
+    for event in answer if isinstance(answer, list) else ():
+        try:
+            shape = msgspec.convert(event, _Shape)
+            severity_of(shape.kind, shape.data or {})
+        except (ValueError, TypeError, OverflowError, msgspec.ValidationError):
+            continue
+        events.append({**event, "text": shape.text[:TEXT_LENGTH_MAX]})
+    return events
+
+
+def newest_of(config: Config, rows: Sequence[RowT], limit: int, source: Callable[[RowT], str]) -> list[RowT]:
+    """Return the last `limit` rows. Where servers may lie, sources get equal shares, so that none can hide another."""
+    if not config.cell.is_byzantine:
+        return list(rows[-limit:])
+    counts: Counter[str] = Counter()
+    ranks = []
+    for index in reversed(range(len(rows))):
+        counts[name := source(rows[index])] += 1
+        ranks.append((counts[name], -index))
+    return [rows[index] for index in sorted(-negated for _, negated in sorted(ranks)[:limit])]
 
 
 def read_events(
@@ -59,10 +103,11 @@ def read_events(
     Raises:
         ControlError: none of the members can be read, or a server on this machine is down and has no event file.
     """
-    results = in_parallel(_members(servers, witnesses), lambda member: _from_member(config, member, query))
+    limit_s = UNTRUSTED_LIMIT_S if config.cell.is_byzantine else None
+    results = in_parallel(_members(servers, witnesses), lambda member: _from_member(config, member, query), limit_s)
     errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
     for member, error in errors.items():
-        if member.is_server and is_local(config, member):
+        if member.is_server and is_local(config, member) and not config.cell.is_byzantine:
             raise error
     if errors and len(errors) == len(results):
         raise _nobody_responds(config, errors)
@@ -75,7 +120,8 @@ def read_events(
     if len(servers) == len(config.server):
         content = read_local_log(CellPaths.of(config).supervisor_event_file, FILE_TAIL_BYTES)
         found += [{**event, "member": "supervisor"} for event in _parse(content, query)]
-    return sorted((event for event in found if event["at_us"] >= query.since_us), key=_sort_key)[-query.limit :]
+    found = sorted((event for event in found if event["at_us"] >= query.since_us), key=_sort_key)
+    return newest_of(config, found, query.limit, lambda event: event["member"])
 
 
 def follow_events(
@@ -162,8 +208,9 @@ class _Follower:
                 ):
                     if self._stopped.is_set():
                         return
-                    self._newest_id[member] = event["id"]
-                    self.arrived.put((member, event))
+                    for valid in valid_events([event]):
+                        self._newest_id[member] = valid["id"]
+                        self.arrived.put((member, valid))
         except ControlError as error:
             self.arrived.put((member, error))
 
@@ -182,8 +229,8 @@ def _from_member(config: Config, member: MemberId, query: EventQuery) -> Sequenc
     path = _local_file(config, member)
     try:
         with connect(config, member, ANSWER_TIMEOUT_S) as client:
-            events = client.call("events", limit=min(query.limit, EVENTS_AT_ONCE_MAX), kinds=query.kinds)
-            assert isinstance(events, list), "the `events` method returns a list"
+            events = valid_events(client.call("events", limit=min(query.limit, EVENTS_AT_ONCE_MAX), kinds=query.kinds))
+            events = events[-query.limit :]
             if len(events) == query.limit or (events and (events[0]["id"] == 1 or events[0]["at_us"] < query.since_us)):
                 return events
             content = read_local_log(path, FILE_TAIL_BYTES) if path else fetch_log(client, "events", FILE_TAIL_BYTES)
@@ -211,12 +258,10 @@ def _parse(content: bytes | None, query: EventQuery) -> Sequence[Event]:
     events = []
     for line in (content or b"").splitlines():
         try:
-            event = msgspec.json.decode(line, type=dict[str, Any])
-        except (msgspec.DecodeError, UnicodeDecodeError):
+            events.append(msgspec.json.decode(line))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             continue  # A partial line: the read started in the middle of it, or a crash truncated it.
-        if {"at_us", "server", "id", "kind", "text"} <= event.keys():
-            events.append(event)
-    wanted = [event for event in events if query.kinds is None or event["kind"] in query.kinds]
+    wanted = [event for event in valid_events(events) if query.kinds is None or event["kind"] in query.kinds]
     return wanted[-query.limit :]
 
 

@@ -20,6 +20,10 @@ def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[st
         RequestRefused: no server knows the sequence number; it is too old or has not been reached.
         ControlUnavailable: no server responds.
     """
+    if config.cell.is_byzantine:
+        from replica_manager.admin.byzantine.operations import explain
+
+        return explain(config, sequence)
     found: dict[str, Any] | None = None
     refusal: Exception | None = None
     for _, client in connect_to_servers(config, timeout_s):
@@ -46,6 +50,8 @@ def latest_dispute(config: Config, timeout_s: float) -> int:
     Raises:
         ControlError: there is none, or no server responds.
     """
+    if config.cell.is_byzantine:
+        raise ControlError("servers keep no disputes in this mode", "give a sequence number, or see `spare events`")
     if listed := list_disputes(config, 1, timeout_s):
         return listed[0].sequence
     # Servers of release 0.1.0 keep no evidence, but log disputes.

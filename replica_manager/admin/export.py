@@ -6,7 +6,7 @@ import errno
 import os
 import shutil
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +49,7 @@ def export_state(
         RequestRefused: the file was not written; the error has the reason.
         ControlUnavailable: no server is serving, or the server exited during the export.
     """
-    if config.cell.kind != "one-machine":
+    if config.cell.kind != "one-machine" or config.cell.is_byzantine:
         return fetch_state(config, path, report, server=server, may_overwrite=may_overwrite)
     return _export_on_server(config, serving_server(config) if server is None else server, path, report, may_overwrite)
 
@@ -68,19 +68,16 @@ def fetch_state(
     try:
         with (
             contextlib.closing(StateFileWriter(path, may_overwrite=may_overwrite)) as writer,
-            connect(config, member, TIMEOUT_S) as client,
+            contextlib.closing(_state_items(config, member, report)) as items,
         ):
-            # The server makes two attempts, and ends each after `state_ms` without progress.
-            client.stream_timeout_s = 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
-            report(f"server {member.number} is sending the state")
-            done = _receive(client.stream("send_state"), writer, report, _reserve_bytes(config, path.parent))
+            done = _receive(items, writer, report, _reserve_bytes(config, path.parent))
             writer.finish(lambda written: _require_intact(written, done["digest"]))
             return {**done, "file": str(path)}
     except OSError as error:
         # The error may name the temporary file, which is gone.
         raise OSError(error.errno, error.strerror, str(path if path.parent.is_dir() else path.parent)) from error
     except RequestRefused as error:
-        if error.code != "not_found":
+        if error.code != "not_found" or config.cell.is_byzantine:
             raise
         if not is_local(config, member):
             message = f"server {member.number} runs a release that cannot send its state"
@@ -88,6 +85,21 @@ def fetch_state(
     done = _export_on_server(config, member.number, path, report, may_overwrite)  # release 0.1.0
     _require_intact(path, done["digest"])
     return done
+
+
+def _state_items(config: Config, member: MemberId, report: Reporter) -> Generator[Mapping[str, Any]]:
+    """Yield the items of `send_state`. Where servers may lie, `member` is only the first source of parts."""
+    # A server makes two attempts, and ends each after `state_ms` without progress.
+    limit_s = 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
+    if config.cell.is_byzantine:
+        from replica_manager.admin.byzantine.snapshots import Snapshot
+
+        yield from Snapshot(config, limit_s, keeps_parts=True).items(report, member.number)
+        return
+    with connect(config, member, TIMEOUT_S) as client:
+        client.stream_timeout_s = limit_s
+        report(f"server {member.number} is sending the state")
+        yield from client.stream("send_state")
 
 
 def _reserve_bytes(config: Config, directory: Path) -> int:

@@ -22,13 +22,18 @@ def recover_and_wait(
 ) -> Mapping[str, Any]:
     """Make the cell replace its domains. The result has the keys `number`, `recovery`, `renewed` and `given_up`.
 
-    Unless `is_fixed` is set, progress restarts the timeout `limit_s`, and an overloaded host extends it.
+    Unless `is_fixed` is set, progress restarts the timeout `limit_s`, and an overloaded host extends it. With `pbft`
+    and `rebft`, it applies to each server, and `number` is 0.
 
     Raises:
         ControlTimeout: the recovery did not finish in time. It continues in the cell.
         ControlUnavailable: no server responds.
         RequestRefused: another recovery is in progress.
     """
+    if config.cell.is_byzantine:
+        from replica_manager.admin.byzantine.operations import recover
+
+        return recover(config, report, limit_s, is_resilient=is_resilient)
     number = int(order(config, "recover", kind="resilient" if is_resilient else "lightweight")["number"])
     report(f"recovery {number} has started")
     timer = LoadTimer(limit_s, is_fixed=is_fixed)

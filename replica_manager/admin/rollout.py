@@ -70,6 +70,10 @@ def roll_and_wait(
         ControlUnavailable: no server responds.
         RequestRefused: the roll-out did not start; the error has the reason.
     """
+    if config.cell.is_byzantine:
+        from replica_manager.admin.byzantine.operations import roll
+
+        return roll(config, images, report, limit_s)
     number = int(order(config, "roll", images={str(server): image for server, image in images.items()})["number"])
     report(f"roll-out {number} has started")
     return wait_for_end(config, number, report, limit_s, is_fixed=is_fixed)

@@ -6,10 +6,10 @@ the same conditions independently. The first report makes an entry, and later on
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.event_reader import EventQuery, newest_of, read_events
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.members import OnMissing, ignore_missing
 from replica_manager.config.schema import Config
@@ -48,6 +48,8 @@ _CONDITIONS = {
     **dict.fromkeys(("stall_began", "stall_ended"), ("sequence",)),
 }
 """Kinds that each server logs when it notices a condition of the cell, with the fields that identify it."""
+_CERTIFIED = frozenset(("view_began", "epoch_began", "server_equivocated", "request_skipped", "passive_set_changed"))
+"""With `pbft` and `rebft`: the kinds that concern the cell, and that all correct servers log with the same text."""
 _DISPUTES = ("vote_diverged", "vote_contradicts")
 _ABOUT_A_REQUEST = (*_DISPUTES, "vote_exceeded", "request_disputed", "request_held", "request_skipped")
 _DISPUTED = "request {sequence} is disputed (spare explain {sequence})"
@@ -101,6 +103,11 @@ class Entry:
     """The disputed or quarantined request, for `admin.disputes`."""
     is_drill: bool
 
+    @property
+    def source(self) -> str:
+        """The member on whose word the entry rests; empty for an entry of the cell."""
+        return "" if self.is_of_cell else self.members[0]
+
 
 def read_timeline(
     config: Config,
@@ -118,12 +125,20 @@ def read_timeline(
     servers, witnesses = [one.id for one in config.server], [one.id for one in config.witness]
     # Older events are read too: without the original, a replayed change would appear to be new.
     events = read_events(config, servers, EventQuery(EVENTS_READ_MAX, kinds), witnesses, on_missing)
-    return [one for one in condense(events) if one.at_us >= since_us and is_at_least(one.severity, severity)][-limit:]
+    entries = condense(events, timeline_of(config))
+    wanted = [one for one in entries if one.at_us >= since_us and is_at_least(one.severity, severity)]
+    return newest_of(config, wanted, limit, lambda entry: entry.source)
 
 
-def condense(events: Iterable[Event]) -> list[Entry]:
-    """Return the entries for `events`, which are in the order of time."""
-    return list(filter(None, map(Timeline().add, events)))
+def condense(events: Iterable[Event], timeline: "Timeline | ConfirmedTimeline | None" = None) -> list[Entry]:
+    """Return the entries for `events`, which are in the order of time. `timeline` may know earlier events."""
+    entries = list(filter(None, map((timeline or Timeline()).add, events)))
+    return [entry for entry in entries if entry.members]
+
+
+def timeline_of(config: Config) -> "Timeline | ConfirmedTimeline":
+    """Return an empty timeline that suits the cell's mode."""
+    return ConfirmedTimeline(config.cell.f + 1) if config.cell.is_byzantine else Timeline()
 
 
 def member_of(event: Event) -> str:
@@ -192,6 +207,33 @@ class Timeline:
             is_short = entry.kind == "degraded" and set(data.get("conditions", ())) == {"replica_missing"}
             if is_short or entry.kind == "set_aside" or (entry.kind, reason) == ("role_changed", "promoted"):
                 entry.severity = "debug"
+
+
+class ConfirmedTimeline:
+    """A timeline of servers that may lie. An event concerns the cell once enough servers have logged it. No I/O."""
+
+    def __init__(self, needed: int) -> None:
+        """`needed` servers confirm an event."""
+        self._needed = needed
+        self._entries: dict[tuple[str, str], Entry] = {}
+
+    def add(self, event: Event) -> Entry | None:
+        """Return an entry for a first report, and one for its confirmation, which takes the members from the first."""
+        kind, member, text = event["kind"], member_of(event), safe_text(event["text"])
+        key, severity = f"{member}-{event['id']}-{event['at_us']}", severity_of(kind, event.get("data") or {})
+        entry = Entry(key, event["at_us"], severity, kind, text, [member], False, None, False)
+        if kind not in _CERTIFIED:
+            return entry
+        identity = kind, text + json.dumps(event.get("data"))
+        if len(self._entries) >= REMEMBERED_MAX:
+            del self._entries[next(iter(self._entries))]
+        earlier = self._entries.setdefault(identity, replace(entry, text=f"unconfirmed: {text}"))
+        earlier.members = sorted({*earlier.members, member})
+        if len(earlier.members) < self._needed or earlier.is_of_cell:
+            return earlier if earlier.key == key else None
+        entry.members, entry.is_of_cell, earlier.members = earlier.members, True, []
+        self._entries[identity] = entry
+        return entry
 
 
 def _identity(kind: str, data: Mapping[str, Any]) -> str:

@@ -40,8 +40,9 @@ class _Usage(NamedTuple):
 class Meter:
     """Holds the last few readings of each member that responds."""
 
-    def __init__(self, server_count: int) -> None:
-        self._server_count = server_count
+    def __init__(self, server_count: int, confirmations: int = 0) -> None:
+        """With `confirmations`, every server counts all requests, and the rate is one that so many servers reach."""
+        self._server_count, self._confirmations = server_count, confirmations
         self._windows: dict[MemberId, deque[Reading]] = {}
         self._usage: deque[_Usage | None] = deque(maxlen=SAVING_SAMPLES)
 
@@ -50,6 +51,12 @@ class Meter:
         self._windows = {member: self._extended(member, reading) for member, reading in readings.items()}
         spans = self._server_spans()
         rate = sum(_answered_per_s(first, last) for first, last in spans) if spans else None
+        if self._confirmations:
+            rates = [
+                (last.status["delivered"] - first.status["delivered"]) / (last.at_s - first.at_s)
+                for first, last in spans
+            ]
+            rate = next((max(0.0, one) for one in sorted(rates, reverse=True)[self._confirmations - 1 :]), None)
         self._usage.append(self._measure_usage(rate or 0.0) if len(spans) == self._server_count else None)
         buckets = _latency_buckets(spans)
         return Sample(

@@ -119,6 +119,23 @@ class CpuSaving(Model):
     method: str
 
 
+class Confirmed(Model):
+    """What f+1 servers confirm in the modes `pbft` and `rebft`. Null means that too few agree."""
+
+    epoch: int
+    view: int | None
+    leader: str | None
+    active: list[int] | None
+    passive: list[int] | None
+    delivered: int
+    """The last ordered sequence number."""
+    stable: int
+    """The last executed sequence number."""
+    checkpoint_slot: int
+    faults_tolerated: dict[str, int]
+    """Now, for `safety` and for `liveness`."""
+
+
 class Cell(Model):
     """The cell at one moment."""
 
@@ -139,7 +156,9 @@ class Cell(Model):
     witnesses: list[Witness]
     progress: list[Task]
     cpu: CpuSaving | None
-    """Null without traffic, and in a baseline mode."""
+    """Null without traffic, and in every mode but `spare`."""
+    confirmed: Confirmed | None = None
+    """Null in other modes. In these, everything in `servers` but `state` and `is_leader` is that server's claim."""
 
 
 class Sample(Model):

@@ -92,7 +92,11 @@ def recovery(config: Config, request: RecoveryRequest) -> Action:
         outcome = recover_and_wait(config, is_resilient=is_resilient, report=report, limit_s=limit_s, is_fixed=False)
         renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "no server"
         skipped = [("skipped", f"server {one}: {display_reason(why)}") for one, why in outcome["given_up"].items()]
-        return not skipped, [("recovery", str(outcome["number"])), ("renewed", renewed), *skipped]
+        return not skipped, [
+            ("recovery", str(outcome["number"] or outcome["recovery"])),
+            ("renewed", renewed),
+            *skipped,
+        ]
 
     return run
 

@@ -10,7 +10,18 @@ from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.recovery import merged_recovery
 from replica_manager.admin.rollout import roll_out_text
-from replica_manager.api.models import Cell, Condition, CpuSaving, Domain, Guarantee, Server, Step, Task, Witness
+from replica_manager.api.models import (
+    Cell,
+    Condition,
+    Confirmed,
+    CpuSaving,
+    Domain,
+    Guarantee,
+    Server,
+    Step,
+    Task,
+    Witness,
+)
 from replica_manager.protocol.drills import DrillState
 from replica_manager.protocol.health import SERVES, Effect
 from replica_manager.protocol.identifiers import generation_of, server_of
@@ -25,11 +36,11 @@ _REPAIR_STEPS = {
 
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
     """Return the API's document for `view`. `cores` has the CPU use by name of member or domain."""
-    config = view.config
+    config, facts = view.config, view.newest if view.verdict else {}
     return Cell(
         name=config.cell.name,
-        mode=config.cell.mode,
-        f=config.cell.f,
+        mode=facts.get("mode", config.cell.mode),
+        f=facts.get("f", config.cell.f),
         observed_at_us=at_us,
         age_s=0.0,
         state=view.state,
@@ -49,12 +60,13 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         ],
         progress=list(_tasks(view)),
         cpu=saving if config.cell.mode == "spare" else None,
+        confirmed=Confirmed(**{key: facts[key] for key in Confirmed.model_fields}) if facts else None,
     )
 
 
 def guarantee(view: CellView) -> Guarantee:
     """Say what clients can rely on now. It never claims more than the servers report."""
-    state, tolerated, f = view.state, view.faults_tolerated_now, view.config.cell.f
+    state, tolerated, f = view.state, view.faults_tolerated_now, view.newest.get("f", view.config.cell.f)
     if state == UNKNOWN or view.is_timeout:
         detail = "The dashboard reaches no server that knows the state of the cell. Clients may still be served."
         return Guarantee(level="unknown", headline="State unknown", detail=detail)
@@ -70,6 +82,7 @@ def guarantee(view: CellView) -> Guarantee:
         detail = f"{replies} Another fault now could stop the service."
         return Guarantee(level="warning", headline="Serving, but tolerates no further fault", detail=detail)
     faults = "a server crash" if view.config.cell.mode == "crash" else "a server crash, or a replica that lies or hangs"
+    faults = "a whole server that lies, hangs or crashes" if view.verdict else faults
     if state == "serving" and tolerated >= f:
         headline = f"Serving, and tolerates {f} {'fault' if f == 1 else 'faults'}"
         return Guarantee(level="ok", headline=headline, detail=f"{replies} A fault is {faults}.")
@@ -82,6 +95,8 @@ def _about_replies(view: CellView) -> str:
     votes = view.newest.get("threshold", 1)
     if votes < 2:
         return "Replies come from one replica and are not compared."
+    if view.verdict:
+        return f"The proxy accepts only replies on which {votes} servers agree."
     if view.config.service.determinism == "best-effort":
         return "Replicas vote on every reply, with best-effort determinism."
     return f"Clients get only replies on which {votes} replicas agree."

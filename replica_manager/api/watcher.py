@@ -16,11 +16,11 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import ask_status, view_of
 from replica_manager.admin.connections import connect, members_of, own_role
 from replica_manager.admin.disputes import list_disputes, read_dispute
-from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.event_reader import EventQuery, newest_of, read_events, valid_events
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.members import in_parallel
 from replica_manager.admin.pki.errors import KeysError
-from replica_manager.admin.timeline import Entry, condense, member_of
+from replica_manager.admin.timeline import Entry, condense, member_of, timeline_of
 from replica_manager.api.diffs import with_diffs
 from replica_manager.api.measurements import Meter, Reading
 from replica_manager.api.models import Cell, DisputedVote, Event, Sample
@@ -65,7 +65,7 @@ class Watcher:
         self._config_text = b""
         self._members = members_of(config)
         self._stopped = threading.Event()
-        self._meter = Meter(len(config.server))
+        self._meter = Meter(len(config.server), config.cell.f + 1 if config.cell.is_byzantine else 0)
         self._latest: dict[MemberId, Reading | ControlError] = {}
         self._observed: tuple[float, Cell]
         self._reports: dict[tuple[int, str, int], Mapping[str, Any]] = {}
@@ -110,6 +110,15 @@ class Watcher:
                 changed = load(self.config.path)
                 if (changed.cell.name, members_of(changed)) == (self.config.cell.name, self._members):
                     self.config = changed
+                elif changed.cell.name == self.config.cell.name and changed.cell.is_byzantine:
+                    self._follow_members(changed)
+
+    def _follow_members(self, changed: Config) -> None:
+        """Poll the servers that a reconfiguration adds. The thread of a removed one idles."""
+        for member in set(members_of(changed)) - self._latest.keys():
+            self._latest[member] = ControlTimeout(f"{member} has not been asked yet")
+            threading.Thread(target=self._repeat, args=(partial(self._poll, member),), daemon=True).start()
+        self.config, self._members = changed, members_of(changed)
 
     # -- status ------------------------------------------------------------------------------------------------
 
@@ -121,10 +130,11 @@ class Watcher:
         try:
             with connect(self.config, member, TIMEOUT_S) as client:
                 newest_id = -1
-                while True:
+                while member in self._members:
                     status = client.call("status")
                     self._latest[member] = Reading(time.monotonic(), status)
-                    reports = client.call("events", since_id=newest_id, limit=REPORTS_AT_ONCE, kinds=_KINDS)
+                    answer = client.call("events", since_id=newest_id, limit=REPORTS_AT_ONCE, kinds=_KINDS)
+                    reports = valid_events(answer)[:REPORTS_AT_ONCE]
                     newest_id = reports[-1]["id"] if reports else newest_id
                     self._merge({**one, "member": str(member)} for one in reports)
                     if self._stopped.wait(INTERVAL_S):
@@ -139,10 +149,17 @@ class Watcher:
     def _observe(self) -> None:
         now_s, now_us = time.monotonic(), time.time_ns() // 1000
         latest = {member: _unless_expired(member, self._latest[member], now_s) for member in self._members}
-        readings = {member: one for member, one in latest.items() if isinstance(one, Reading)}
         view = view_of(
             self.config, {key: one.status if isinstance(one, Reading) else one for key, one in latest.items()}
         )
+        # Unlike the readings, the view has only answers that were checked.
+        checked = {MemberId.server(server): answer for server, answer in view.answers.items()}
+        checked |= {MemberId.witness(witness): answer for witness, answer in view.witness_answers.items()}
+        readings = {
+            member: Reading(one.at_s, checked[member])
+            for member, one in latest.items()
+            if isinstance(one, Reading) and member in checked
+        }
         self.samples = (*self.samples[1 - SAMPLES_MAX :], self._meter.record(now_us, readings))
         self._observed = now_s, describe(view, now_us, self._meter.cores(), self._meter.saving(self.config.cell.f))
         counts = [answer.get("incidents", {}).get("disputes", 0) for answer in view.answers.values()]
@@ -173,8 +190,12 @@ class Watcher:
         with self._reports_lock:
             if by_key.keys() <= self._reports.keys():
                 return
-            self._reports = dict(sorted({**by_key, **self._reports}.items())[-REPORTS_MAX:])
-            entries = [one for one in condense(self._reports.values()) if one.severity != "debug"][-EVENTS_MAX:]
+            merged = sorted({**by_key, **self._reports}.items())
+            self._reports = dict(newest_of(self.config, merged, REPORTS_MAX, lambda item: item[0][1]))
+            entries = [
+                one for one in condense(self._reports.values(), timeline_of(self.config)) if one.severity != "debug"
+            ]
+            entries = newest_of(self.config, entries, EVENTS_MAX, lambda entry: entry.source)
             self.events = tuple(map(_event, reversed(entries)))
 
     # -- disputes ----------------------------------------------------------------------------------------------

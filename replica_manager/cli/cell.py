@@ -11,6 +11,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import print_json, progress
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.cli.reconfigure import reconfigure
 
 if TYPE_CHECKING:
     from replica_manager.config.findings import Finding
@@ -231,6 +232,7 @@ def supervise(runtime_dir: Path) -> int:
 keep = click.Command("keep", callback=supervise.callback, params=supervise.params, help=supervise.help, hidden=True)
 """The name of `supervise` in release 0.1.0."""
 cell.add_command(keep)
+cell.add_command(reconfigure)
 
 
 def _cell_lock(config: "Config", *, dry_run: bool, is_required: bool = True) -> AbstractContextManager[object]:

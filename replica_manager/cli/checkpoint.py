@@ -4,7 +4,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import console, print_json, table
+from replica_manager.cli.output import console, print_json, report_missing, table
 
 
 @click.command()
@@ -16,7 +16,7 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     """Compare the state of all domains.
 
     Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
-    differ.
+    differ. With pbft and rebft, it is 3 if they are equal but a server has sent none.
     """
     from replica_manager.admin.checkpoint import take_checkpoint
 
@@ -27,4 +27,6 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
         console().print(table(("DOMAIN", "STATE DIGEST"), sorted(taken.digests.items())))
         verdict = "all equal" if taken.is_equal else "NOT EQUAL"
         click.echo(f"{len(taken.digests)} domains at sequence {taken.point}: {verdict}")
-    return ExitCode.OK if taken.is_equal else ExitCode.ERROR
+    for server, reason in sorted(taken.missing.items()):
+        report_missing(f"s{server}", reason)
+    return ExitCode.ERROR if not taken.is_equal else ExitCode.DEGRADED if taken.missing else ExitCode.OK

@@ -58,6 +58,7 @@ def resolve(
         raise click.UsageError("specify --skip or --retry")
     if through is not None and not 0 <= through - sequence < RESOLVED_MAX:
         raise click.UsageError(f"--through must be from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
+    config = settings.load()
     what = f"request {sequence}" if through is None else f"the open requests from {sequence} to {through}"
     plan = {
         "skip": [
@@ -73,15 +74,23 @@ def resolve(
             ),
         ],
     }[action]
+    if config.cell.is_byzantine:
+        plan = [f"tell every server to {action} {what}, if its domain fails on it"]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=action == "skip"):
+        return ExitCode.OK
+    if config.cell.is_byzantine:
+        from replica_manager.admin.byzantine import operations
+
+        told = operations.resolve(config, sequence, action)
+        _print_result(output, f"{what}: {action} on servers {', '.join(map(str, told['servers']))}", told)
         return ExitCode.OK
     if through is None:
         return _run_command(
-            settings.load(), output, f"request {sequence}: {action}", "resolve", sequence=sequence, action=action
+            config, output, f"request {sequence}: {action}", "resolve", sequence=sequence, action=action
         )
     from replica_manager.admin.commands import resolve_all
 
-    resolved = resolve_all(settings.load(), sequence, through, action, progress())
+    resolved = resolve_all(config, sequence, through, action, progress())
     document = {"sequence": sequence, "through": through, "action": action, "resolved": resolved}
     _print_result(output, f"{len(resolved)} of requests {sequence} to {through}: {action}", document)
     return ExitCode.OK
@@ -98,9 +107,10 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
 
     The cell automatically returns to its normal number of active domains as soon as that is safe.
     """
+    config = settings.load()
     if not confirm_plan([f"make {domain} active"], yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
-    return _run_command(settings.load(), output, f"{domain} is active", "activate", domain=domain)
+    return _run_command(config, output, f"{domain} is active", "activate", domain=domain)
 
 
 @click.command()
@@ -112,6 +122,9 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
 @click.pass_obj
 def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool, dry_run: bool) -> int:
     """Destroy DOMAIN and replace it with a new domain."""
+    config = settings.load()
+    if config.cell.is_byzantine:
+        return _retire_by_transfer(config, domain, output, yes=yes, dry_run=dry_run)
     plan = [
         f"destroy {domain}, unless too few domains would be left to answer",
         "delete its disk as soon as enough other domains hold the state",
@@ -120,7 +133,21 @@ def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool,
     ]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
-    return _run_command(settings.load(), output, f"{domain} is retired", "retire", domain=domain, reason=reason)
+    return _run_command(config, output, f"{domain} is retired", "retire", domain=domain, reason=reason)
+
+
+def _retire_by_transfer(config: "Config", domain: str, output: str, *, yes: bool, dry_run: bool) -> int:
+    from replica_manager.admin.byzantine.operations import replace_domain
+    from replica_manager.admin.cell_view import look_at_servers
+
+    servers = {row["domain"]: row["server"] for row in look_at_servers(config).domains()}
+    if domain not in servers:
+        raise click.BadParameter(f"no server reports {domain!r}; see `spare replicas`", param_hint="DOMAIN")
+    if confirm_plan([f"load the agreed state into a new domain, and then destroy {domain}"], yes=yes, dry_run=dry_run):
+        limit_s = (config.timeouts.boot_ms + config.timeouts.state_ms) / 1000 + JOIN_MARGIN_S
+        replace_domain(config, servers[domain], progress(), limit_s)
+        _print_result(output, f"{domain} is retired", {"domain": domain})
+    return ExitCode.OK
 
 
 @click.command("leave")

@@ -9,12 +9,21 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from datetime import time as time_of_day
+from operator import attrgetter
 from typing import Any
 
 import click
 
-from replica_manager.admin.event_reader import EventQuery, follow_events, read_events
-from replica_manager.admin.timeline import EVENTS_READ_MAX, Entry, Timeline, member_of
+from replica_manager.admin.event_reader import EventQuery, follow_events, newest_of, read_events
+from replica_manager.admin.timeline import (
+    EVENTS_READ_MAX,
+    ConfirmedTimeline,
+    Entry,
+    Timeline,
+    condense,
+    member_of,
+    timeline_of,
+)
 from replica_manager.cli.output import console, inert, paragraph, print_json, report_missing, state_text, time_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable
@@ -58,12 +67,15 @@ class EventListing:
     output: str
     is_condensed: bool
     """Whether to show the timeline instead of each member's events."""
-    _timeline: Timeline = field(default_factory=Timeline)
+    _timeline: Timeline | ConfirmedTimeline = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._timeline = timeline_of(self.config)
 
     def show(self) -> None:
         """Print the newest events."""
         is_filtered = self.is_condensed or self.severity != "debug"
-        rows = self._select(self._read(EVENTS_READ_MAX if is_filtered else self.limit))[-self.limit :]
+        rows = self._newest(self._read(EVENTS_READ_MAX if is_filtered else self.limit))
         if self.output == "json":
             print_json({"events": rows})
             return
@@ -77,7 +89,7 @@ class EventListing:
         past: Sequence[Event] = ()
         with suppress(ControlUnavailable):  # following reports the members that do not respond
             past = read_events(self.config, self.servers, EventQuery(EVENTS_READ_MAX, self.kinds), self.witnesses)
-        for row in self._select(past)[-self.limit :]:
+        for row in self._newest(past):
             self._print(row)
         for event in self._new_events(past):
             for row in self._select([event]):
@@ -95,9 +107,13 @@ class EventListing:
             if (event["member"], event["id"], event["at_us"]) not in seen:
                 yield event
 
+    def _newest(self, events: Sequence[Event]) -> list[Any]:
+        source = attrgetter("source") if self.is_condensed else member_of
+        return newest_of(self.config, self._select(events), self.limit, source)
+
     def _select(self, events: Sequence[Event]) -> list[Any]:
         if self.is_condensed:
-            entries = filter(None, map(self._timeline.add, events))
+            entries = condense(events, self._timeline)
             return [entry for entry in entries if self._is_wanted(entry.at_us, entry.severity)]
         rows = ({**event, "severity": severity_of(event["kind"], event.get("data") or {})} for event in events)
         return [row for row in rows if self._is_wanted(row["at_us"], row["severity"])]

@@ -37,6 +37,7 @@ def _facts(found: Mapping[str, Any], dispute: Dispute | None) -> dict[str, Any]:
         "command": found.get("command"),
         "request": f"{line} ({size})" if line else size,
         "agreed time": time_text(found["timestamp_us"]) if found.get("timestamp_us") else None,
+        "slot": found.get("slot"),
         "client": found.get("client"),
         "number": found.get("number"),
         "stable digest": _digest(found.get("stable_digest")),

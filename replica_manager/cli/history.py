@@ -152,7 +152,7 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     config = settings.load()
     sequence = sequence or latest_dispute(config, ANSWER_TIMEOUT_S)
     found = explain_sequence(config, sequence, ANSWER_TIMEOUT_S)
-    is_disputed = has_differing_votes(found)
+    is_disputed = has_differing_votes(found) and not config.cell.is_byzantine  # no evidence is kept there
     dispute = read_dispute(config, sequence) if is_disputed else None
     if output == "json":
         print_json({**found, "dispute": asdict(dispute) if dispute else None})

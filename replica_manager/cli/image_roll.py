@@ -49,6 +49,9 @@ def roll(
 
     Waits until the roll-out ends. Ctrl-C stops waiting but does not stop the roll-out. The exit code is 1 if the
     roll-out was halted or skipped a server.
+
+    With pbft and rebft, this command has one server after the other replace its domain, and Ctrl-C stops it. If a
+    server's state then differs, it goes back, and the roll-out halts.
     """
     config = settings.load()
     _require_servers(config, servers)
@@ -135,7 +138,8 @@ def _show(output: str, ended: Mapping[str, Any]) -> int:
         print_json(dict(ended))
     else:
         on = ", ".join(f"server {server} {image}" for server, image in sorted(ended["images"].items()))
-        click.echo(f"roll-out {ended['number']} is {ended['outcome']}" + (f": {on}" if is_complete else ""))
+        number = f" {ended['number']}" if ended["number"] else ""
+        click.echo(f"roll-out{number} is {ended['outcome']}" + (f": {on}" if is_complete else ""))
         if _why(ended):
             click.echo(inert(_why(ended)), err=True)
     return ExitCode.OK if is_complete else ExitCode.ERROR

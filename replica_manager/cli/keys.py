@@ -9,6 +9,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json, table
+from replica_manager.cli.reconfigure import refresh
 
 if TYPE_CHECKING:
     from replica_manager.admin.pki.distribution import Delivery
@@ -24,6 +25,9 @@ def keys() -> None:
 
     `spare cell up` and `spare deploy` create the members' certificates and keep them renewed.
     """
+
+
+keys.add_command(refresh)
 
 
 def _directory(config: "Config") -> Path:

@@ -30,10 +30,16 @@ class Settings:
 
         Raises:
             ConfigError: the file has errors.
+            UsageError: the running command does not apply in the cell's mode.
         """
         from replica_manager.config.loader import load
 
-        return load(self.path)
+        config = load(self.path)
+        if config.cell.is_byzantine:
+            from replica_manager.cli.applicability import require_applicable
+
+            require_applicable(config.cell.mode)
+        return config
 
 
 def config_option(function: FunctionT) -> FunctionT:

@@ -81,7 +81,7 @@ def print_service_output(data: bytes | str) -> None:
     click.echo(safe_text(data.expandtabs(), multiline=True) if sys.stdout.isatty() else data, nl=False)
 
 
-def report_missing(member: object, error: Exception) -> None:
+def report_missing(member: object, error: Exception | str) -> None:
     """Tell on standard error that the output lacks a member."""
     click.echo(inert(f"{member}: unknown: {error}"), err=True)
 
@@ -98,7 +98,7 @@ _COLOURS = {
     for colour, words in {
         "green": ("serving", "active", "running", "agrees", "stable"),
         "yellow": ("starting", "degraded", "waiting", "open", "returning", "restarting", "learning", "suspected"),
-        "magenta": ("unknown",),
+        "magenta": ("unknown", "unconfirmed"),
         "bold yellow": ("warning",),
         "bold red": ("error",),
         "cyan": ("passive", "suspended"),
@@ -106,6 +106,7 @@ _COLOURS = {
             *("not_serving", "no answer", "ended", "retired", "stopped", "differs", "diverged", "exceeded"),
             "contradicts",
             "not live",
+            "disagrees",
         ),
     }.items()
     for word in words

@@ -25,6 +25,8 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
 
     Waits until the recovery ends. Ctrl-C stops waiting but does not stop the recovery. The exit code is 1 if a server
     was skipped; another recovery, which compares more states, then follows automatically.
+
+    With pbft and rebft, this command has one server after the other replace its domain, and Ctrl-C stops it.
     """
     config = settings.load()
     from replica_manager.admin.recovery import recover_and_wait
@@ -38,7 +40,8 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
     else:
         left_out = "; ".join(f"server {server}: {display_reason(why)}" for server, why in outcome["given_up"].items())
         renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "no server"
-        click.echo(f"recovery {outcome['number']} ({outcome['recovery']}) renewed {renewed}")
+        number = f" {outcome['number']}" if outcome["number"] else ""
+        click.echo(f"recovery{number} ({outcome['recovery']}) renewed {renewed}")
         if left_out:
             click.echo(f"skipped: {inert(left_out)}", err=True)
     return ExitCode.ERROR if outcome["given_up"] else ExitCode.OK

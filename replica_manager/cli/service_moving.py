@@ -225,6 +225,8 @@ def _mover(config: "Config", image: str = "") -> "Mover":
 def _running_images(config: "Config") -> list[str]:
     from replica_manager.admin.commands import order
 
+    if config.cell.is_byzantine:  # one server must not choose what this machine runs
+        return [config.service.image]
     domains = order(config, "status").get("domains", ())
     return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]
 

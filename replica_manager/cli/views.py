@@ -2,6 +2,7 @@
 
 import re
 import time
+from collections.abc import Mapping
 from typing import Any
 
 from replica_manager.admin.cell_view import CellView
@@ -9,7 +10,6 @@ from replica_manager.admin.recovery import merged_recovery, recovery_text
 from replica_manager.admin.rollout import roll_out_text
 from replica_manager.admin.version_view import version_lines, version_of
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
-from replica_manager.config.schema import Config
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import display_reason
@@ -44,12 +44,13 @@ def status_document(view: CellView) -> dict[str, Any]:
         "keeper": view.keeper,
         "trouble": trouble_lines(view),
         "domains": view.domains(),
+        **({"confirmed": view.newest, "version": None} if view.verdict else {}),
     }
 
 
 def _server_document(view: CellView, server: int) -> dict[str, Any]:
     if server in view.answers:
-        return {**view.answers[server], "domains": None}
+        return {**view.answers[server], "state": view.state_of(server), "domains": None}
     reason = {"reason": str(view.silent[server])} if server in view.silent else {}
     return {"server": server, "state": view.state_of(server), **reason}
 
@@ -61,11 +62,13 @@ def status_tables(view: CellView, *, is_all: bool = False) -> Any:
 
     newest = view.newest
     head = Text.assemble((f"cell {view.config.cell.name}", "bold"), "  ", state_text(view.state))
-    head.append(f"  {_kind_text(view.config)}")
+    head.append(f"  {_kind_text(view)}")
     if view.answers and view.faults_tolerated_now is not None:
         head.append(f" (now {view.faults_tolerated_now})")
     parts = [paragraph(head.append(f"  {time.strftime('%H:%M:%S')}"))]
-    if newest:
+    if view.verdict:
+        parts += map(paragraph, _confirmed_lines(newest))
+    elif newest:
         agreed = f"votes needed {newest.get('threshold')}  leader {newest.get('leader') or 'none'}"
         parts.append(paragraph(f"{agreed}  configuration {newest.get('configuration')}  version {version_of(newest)}"))
     parts += [Text(), server_table(view)]
@@ -79,9 +82,27 @@ def status_tables(view: CellView, *, is_all: bool = False) -> Any:
     return Group(*parts)
 
 
-def _kind_text(config: Config) -> str:
-    """Return the mode, if it is a baseline, and the number of faults that the cell tolerates."""
-    mode = mode_of(config.cell.mode, config.cell.f)
+def _confirmed_lines(facts: Mapping[str, Any]) -> list[str]:
+    """Return what `f + 1` servers of a cell with `pbft` or `rebft` confirm."""
+    if not facts:
+        return []
+    shown = {key: "?" if value is None else value for key, value in facts.items()}
+    for role in ("active", "passive"):
+        shown[role] = "?" if facts[role] is None else " ".join(f"s{server}" for server in facts[role]) or "none"
+    lines = (
+        "epoch {epoch}  view {view}  leader {leader}  active {active}  passive {passive}",
+        "delivered {delivered}  executed {stable}  slot {slot}  checkpoint {checkpoint_slot}",
+        "faults tolerated now: {faults_tolerated[safety]} for safety, {faults_tolerated[liveness]} for liveness",
+        "{threshold} servers confirm this. Rows below are each server's claim; ? is unconfirmed.",
+    )
+    return [line.format_map(shown) for line in lines]
+
+
+def _kind_text(view: CellView) -> str:
+    """Return the mode, unless it is `spare`, and the number of faults that the cell tolerates."""
+    if view.verdict:
+        return f"{view.newest.get('mode', view.config.cell.mode)}, f = {view.newest.get('f', view.config.cell.f)}"
+    mode = mode_of(view.config.cell.mode, view.config.cell.f)
     return f"{mode.name} (baseline), f = {mode.f}" if mode.is_baseline else f"f = {mode.f}"
 
 
@@ -175,7 +196,7 @@ def _stuck_lines(stuck: Any) -> list[str]:
 def server_table(view: CellView) -> Any:
     """Return one row per server and witness."""
     rows = [
-        _member_row(f"s{one.id}", one.host, view.state_of(one.id), view.answers.get(one.id))
+        _member_row(f"s{one.id}", one.host, view.state_of(one.id), _marked(view, view.answers.get(one.id)))
         for one in view.config.server
     ]
     rows += [
@@ -183,9 +204,19 @@ def server_table(view: CellView) -> Any:
         for one in view.config.witness
     ]
     wide = ["LEADER", "REFRESHES", "LAST REFRESH", "CLIENTS", "CPU", "MEMORY"]
+    wide += ["BUFFERED"] if view.verdict else []
     wide += [] if any(row[SERVER_COLUMNS.index("HOST")] for row in rows) else ["HOST"]
     optional = ("DELIVERED", "STABLE", "RELEASE", "BUFFERED")
     return table(SERVER_COLUMNS, rows, right=sorted(NUMBERS), wide=wide, optional=optional)
+
+
+def _marked(view: CellView, answer: Any) -> Any:
+    """Mark the positions that a server claims beyond those that the others confirm."""
+    if not (view.verdict and answer):
+        return answer
+    return answer | {
+        key: f"{answer[key]}?" for key in ("delivered", "stable") if answer[key] > view.newest.get(key, -1)
+    }
 
 
 def _member_row(name: str, host: str, state: str, answer: Any) -> list[Any]:
@@ -268,7 +299,7 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
     from rich.console import Group
 
     cell = view.config.cell
-    lines = [_titled(f"cell {cell.name}", f"{cell.kind}, {_kind_text(view.config)}  ", view.state, "")]
+    lines = [_titled(f"cell {cell.name}", f"{cell.kind}, {_kind_text(view)}  ", view.state, "")]
     for document in topology_document(view)["servers"]:
         lines.append(_titled(f"server {document['server']}", "", str(document["state"]), "  "))
         for key in ("host", "public_address", "framed_address", "publish", "private_address", "admin_address", "image"):

@@ -55,7 +55,10 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
         ImportFailed: the states differ. The message lists the digests that do not match the file.
     """
     taken = take_checkpoint(config, COMPARE_S)
-    has_clients = any(answer.get("clients") for answer in look(config).answers.values())
+    view = look(config)
+    has_clients = (
+        view.newest.get("delivered") if view.verdict else any(one.get("clients") for one in view.answers.values())
+    )
     if not taken.is_equal or not (has_clients or imported.digest in taken.digests.values()):
         # A cell that has served clients is no longer new, so another import needs --fresh.
         again = "spare cell up --fresh --import" if has_clients else "spare cell up --import"

@@ -6,7 +6,7 @@ import { bytes, count, empty, icon, percent, status, time } from "./parts.js";
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
   serving: "ok", running: "ok", degraded: "warning", "no answer": "warning",
-  not_serving: "critical", "not live": "critical", ended: "critical",
+  not_serving: "critical", "not live": "critical", ended: "critical", disagrees: "critical",
 };
 const JOINING = ["starting", "restarting", "returning", "learning"];
 const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };
@@ -64,7 +64,24 @@ const witness = (one) =>
     h("span.note", {}, [one.host, "votes only while a server is silent"].filter(Boolean).join(" · ")),
     state(one.state));
 
-export function cpu({ cpu: saving, mode }) {
+export const isByzantine = ({ mode }) => ["pbft", "rebft"].includes(mode);
+
+function confirmed({ confirmed: facts, votes_needed: needed }) {
+  if (!facts) return empty("Nothing is confirmed", "Too few servers report the same membership.");
+  const names = (servers) => servers && (servers.map((id) => `s${id}`).join(", ") || "none");
+  const { safety, liveness } = facts.faults_tolerated;
+  const rows = {
+    Epoch: facts.epoch, View: facts.view, Leader: facts.leader, Active: names(facts.active), Passive: names(facts.passive),
+    Delivered: facts.delivered, Executed: facts.stable, Tolerates: `${safety} for safety, ${liveness} for liveness`,
+  };
+  return h("div.activity", {},
+    h("dl", {}, Object.entries(rows).map(([label, value]) => [h("dt", {}, label), h("dd", {}, `${value ?? "unconfirmed"}`)])),
+    h("p.note", {}, `${needed} servers confirm this. Domains and usage are each server's own claim.`));
+}
+
+export function cpu(cell) {
+  const { cpu: saving, mode } = cell;
+  if (isByzantine(cell)) return confirmed(cell);
   if (mode !== "spare") return empty("Not applicable", `A cell in mode ${mode} has no passive replicas.`);
   if (!saving) return empty("No figure now", "It needs ten seconds of traffic, with every server answering.");
   const { measured_cores: measured, estimated_cores: estimated, share_saved: share } = saving;

@@ -1,7 +1,7 @@
 // Logs in, polls the API once a second, and draws the page from the latest answers.
 
 import { Refusal, call, forgetToken, hasToken, keepToken, takeTokenFromUrl } from "./api.js";
-import { activity, cpu, guarantee, members } from "./cell.js";
+import { activity, cpu, guarantee, isByzantine, members } from "./cell.js";
 import { Chart, linearScale, logarithmicScale } from "./chart.js";
 import { byId, h, render } from "./dom.js";
 import { dispute, isIncident, timeline } from "./incidents.js";
@@ -114,6 +114,9 @@ function drawPanels(cell, isLive) {
   render(byId("members"), members(cell));
   render(byId("members-note"), cell.votes_needed && `a reply needs ${count(cell.votes_needed, "equal vote")}`);
   render(byId("cpu"), cpu(cell));
+  for (const element of document.querySelectorAll("[data-trusts]")) {
+    element.hidden = (element.dataset.trusts === "hosts") === isByzantine(cell);
+  }
   render(byId("activity"), activity(cell.progress, data.operations));
   drawCharts(cell.observed_at_us);
   drawIncidents();
@@ -152,7 +155,7 @@ function actions(isLive) {
   if (data.session.role !== "admin") return h("span.note", {}, data.session.limit);
   // `disabled` would drop the focus when the connection is lost.
   const button = (label, name) => h("button", { type: "button", "aria-disabled": !isLive, onclick: () => isLive && ask(name) }, label);
-  return [button("Run a drill…", "drill"), button("Start a recovery…", "recovery")];
+  return [!isByzantine(data.cell) && button("Run a drill…", "drill"), button("Start a recovery…", "recovery")];
 }
 
 function ask(name) {

@@ -1,20 +1,56 @@
-"""The parts of the status that servers and witnesses share: links, free disk space and log latency."""
+"""The parts of the status that members of all kinds share: links, disks, log latency, usage and backups."""
 
+import asyncio
 import os
+import resource
 from collections.abc import Iterator, Mapping
-from typing import Any
+from pathlib import Path
+from typing import Any, Protocol
 
 from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.system.durable_files import replace_file
 from replica_manager.system.histogram import DurationHistogram
 
 
-def member_report(
-    config: Config, own: MemberId, transport: PeerTransport, write_ms: DurationHistogram
-) -> dict[str, Any]:
+class _Links(Protocol):
+    def is_up(self, member: MemberId, /) -> bool: ...
+
+
+class BackupMark:
+    """An empty file in a server's state directory. Its modification time is that of the last verified backup."""
+
+    def __init__(self, config: Config, server: int) -> None:
+        self._file = CellPaths.of(config).state("server", server) / "last-backup"
+        self._interval_s = config.backup.interval_s if config.backup.directory else 0
+
+    def report(self) -> dict[str, Any]:
+        """Return the keys of the status."""
+        try:
+            last_s = round(self._file.stat().st_mtime, 3)
+        except OSError:
+            last_s = None
+        return {"last_backup_s": last_s, "backup_interval_s": self._interval_s}
+
+    async def note(self, _parameters: dict[str, Any]) -> dict[str, Any]:
+        """Remember that a backup of the cell has just been written and verified."""
+        try:
+            await asyncio.to_thread(replace_file, self._file, b"")
+        except OSError as error:
+            raise RequestRefused("not_ready", f"{self._file} cannot be written: {error.strerror}") from error
+        return {"last_backup_s": self.report()["last_backup_s"]}
+
+
+def usage_report() -> dict[str, Any]:
+    """Return the CPU time and the memory of this process."""
+    usage, pages = resource.getrusage(resource.RUSAGE_SELF), int(Path("/proc/self/statm").read_text().split()[1])
+    return {"cpu_seconds": round(usage.ru_utime + usage.ru_stime, 3), "rss_bytes": pages * os.sysconf("SC_PAGE_SIZE")}
+
+
+def member_report(config: Config, own: MemberId, transport: _Links, write_ms: DurationHistogram) -> dict[str, Any]:
     """Return these keys of the status of member `own`. `write_ms` holds the durations of its log writes."""
     directories = {"state_dir": str(CellPaths.of(config).state("server" if own.is_server else "witness", own.number))}
     for server in config.server:

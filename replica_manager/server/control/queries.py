@@ -1,11 +1,7 @@
 """The control socket handlers that read a server's state, and those for checkpoint, export, pause and stop."""
 
-import asyncio
-import os
-import resource
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from agreement.identifiers import MemberId
@@ -16,17 +12,13 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler
-from replica_manager.server.control.member_status import member_report
+from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
 from replica_manager.server.control.status import cell_report, domain_reports, explanation
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.system.durable_files import replace_file
 from replica_manager.system.release import release
-
-BACKUP_MARK = "last-backup"
-"""An empty file in the server's state directory. Its modification time is that of the last verified backup."""
 
 
 class ServerHandlers:
@@ -47,7 +39,7 @@ class ServerHandlers:
         self._transport = transport
         self._stop = stop
         self._own = MemberId.server(server.core.settings.server)
-        self._backup_mark = CellPaths.of(config).state("server", self._own.number) / BACKUP_MARK
+        self._backups = BackupMark(config, self._own.number)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
 
     def by_name(self) -> dict[str, Handler]:
@@ -59,7 +51,7 @@ class ServerHandlers:
             "dispute": self.disputes,
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
-            "note_backup": self.note_backup,
+            "note_backup": self._backups.note,
             "send_state": self._server.exports.send,
             "pause": self._server.pause.hold,
             "stop": self.stop,
@@ -92,28 +84,12 @@ class ServerHandlers:
             "last_refresh": server.last_refresh,
             "refreshes": server.refresh_count,
             "counters": self._counters(),
-            "cpu_seconds": _own_cpu_seconds(),
-            "rss_bytes": _own_memory_bytes(),
+            **usage_report(),
             "uptime_s": round(time.monotonic() - server.started_s, 1),
             **server.tally.report(),
             **member_report(self._config, self._own, self._transport, server.driver.counters.write_ms),
-            "last_backup_s": self._last_backup_s(),
-            "backup_interval_s": self._config.backup.interval_s if self._config.backup.directory else 0,
+            **self._backups.report(),
         }
-
-    def _last_backup_s(self) -> float | None:
-        try:
-            return round(self._backup_mark.stat().st_mtime, 3)
-        except OSError:
-            return None
-
-    async def note_backup(self, _parameters: dict[str, Any]) -> dict[str, Any]:
-        """Remember that a backup of the cell has just been written and verified."""
-        try:
-            await asyncio.to_thread(replace_file, self._backup_mark, b"")
-        except OSError as error:
-            raise RequestRefused("not_ready", f"{self._backup_mark} cannot be written: {error.strerror}") from error
-        return {"last_backup_s": self._last_backup_s()}
 
     def _version(self) -> dict[str, Any]:
         """Return the protocol versions of the cell, of this server and its log, and of the link to each other
@@ -197,13 +173,3 @@ class ServerHandlers:
         """Shut the process down cleanly."""
         self._stop(str(parameters.get("reason", "the operator requested it")))
         return {"stopping": True}
-
-
-def _own_cpu_seconds() -> float:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return round(usage.ru_utime + usage.ru_stime, 3)
-
-
-def _own_memory_bytes() -> int:
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE")

@@ -1,0 +1,115 @@
+"""Plans the epochs that lead from the current membership to the wanted one. Pure.
+
+A server joins with weight 0, and gets its weight only once it holds the state. It leaves in the opposite order. Every
+epoch therefore has either the former weights or the wanted ones, and no mixture that the operator has not chosen.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from agreement.pbft.membership import OPERATOR, Client, Membership, Rules, Server, client_name_of
+from replica_manager.protocol.control_errors import RequestRefused
+
+NewKey = Callable[[str], bytes]
+"""Returns a new public key for the server, client or operator with this name."""
+
+
+class Wanted(NamedTuple):
+    """A membership without its keys."""
+
+    f: int
+    weights: Mapping[int, int]
+    clients: Sequence[str]
+    rules: Rules
+
+    @classmethod
+    def of(cls, membership: Membership) -> "Wanted":
+        """Return the goal that changes nothing."""
+        return cls(membership.f, membership.weights, [one.name for one in membership.clients], membership.rules)
+
+
+class Step(NamedTuple):
+    """One reconfiguration."""
+
+    text: str
+    membership: Membership
+    admitted: Collection[int] = ()
+    """The servers that get a key. The next step waits until they hold the state."""
+
+
+def plan_steps(
+    current: Membership, wanted: Wanted, refreshed: Collection[str], holders: Collection[int], new_key: NewKey
+) -> list[Step]:
+    """Return the steps. After any prefix of them, planning again gives the rest.
+
+    Args:
+        current: the membership now.
+        wanted: the goal.
+        refreshed: the names whose keys are to be replaced.
+        holders: the servers that vote and hold the state.
+        new_key: creates the keys.
+
+    Raises:
+        RequestRefused: a step is invalid, or could leave the cell without a quorum that holds the state.
+    """
+    if unknown := sorted(set(refreshed) - current.client_keys.keys()):
+        raise RequestRefused(
+            "bad_request", f"{unknown[0]!r} has no key", f"choose from {', '.join(current.client_keys)}"
+        )
+    if wanted.rules.application != current.rules.application:
+        message = "the cell file changes a setting that decides execution, such as `listen` or `determinism`"
+        raise RequestRefused(
+            "bad_request", message, "undo the change; or take a backup, and restore it into a new cell"
+        )
+    steps, holding = list(_steps(current, wanted, refreshed, new_key)), set(holders)
+    for step in steps:
+        if objection := current.objection_to(step.membership):
+            raise RequestRefused("bad_request", f"cannot {step.text}: {objection}", "make the change in smaller steps")
+        _require_holders(step, holding)
+        current = step.membership
+        holding.update(step.admitted)
+    return steps
+
+
+def _require_holders(step: Step, holders: Collection[int]) -> None:
+    """Raise `RequestRefused` unless these servers could run the next epoch alone."""
+    if not (step.membership.is_quorum(set(holders)) and step.membership.is_weak_certificate(holders)):
+        names = ", ".join(map(client_name_of, sorted(holders))) or "none"
+        message = f"cannot {step.text}: the servers that hold the state ({names}) would be no quorum"
+        raise RequestRefused("not_ready", message, "repair the others first; see `spare status`")
+
+
+def _steps(now: Membership, wanted: Wanted, refreshed: Collection[str], new_key: NewKey) -> Iterator[Step]:
+    # Keys come first, so that a server that never catches up cannot delay the end of a stolen key.
+    keys = now.client_keys | {
+        name: new_key(name) for name in sorted({*refreshed, *(set(wanted.clients) - now.client_keys.keys())})
+    }
+    names = {one.name for one in now.clients}
+    texts = [f"replace the key of {name}" for name in sorted(refreshed)]
+    texts += [
+        f"{'remove' if name in names else 'add'} the client {name}" for name in sorted(names ^ set(wanted.clients))
+    ]
+    if texts:
+        servers = tuple(replace(one, key=keys[client_name_of(one.id)]) for one in now.servers)
+        clients = tuple(Client(name, keys[name]) for name in wanted.clients)
+        now = now.successor(servers=servers, clients=clients, operator=keys[OPERATOR])
+        yield Step(", ".join(texts), now, [one.id for one in servers if client_name_of(one.id) in refreshed])
+    for server in sorted(wanted.weights.keys() - now.weights.keys()):
+        servers = (*now.servers, Server(server, new_key(client_name_of(server)), 0))
+        now = now.successor(servers=tuple(sorted(servers, key=lambda one: one.id)))
+        yield Step(f"add server {server} with weight 0", now, [server])
+    leaving = sorted(now.weights.keys() - wanted.weights.keys())
+    # Even with weight 0, a server counts towards `f + 1` equal replies. So `f` falls only when the last one has left.
+    f = max(now.f, wanted.f) if leaving else wanted.f
+    servers = tuple(replace(one, weight=wanted.weights.get(one.id, 0)) for one in now.servers)
+    if (f, servers, wanted.rules) != (now.f, now.servers, now.rules):
+        now = now.successor(f=f, servers=servers, rules=wanted.rules)
+        weights = " ".join(f"s{one.id}:{one.weight}" for one in servers)
+        yield Step(f"use {'rebft' if now.rules.has_passive_servers else 'pbft'}, f = {f}, weights {weights}", now)
+    for server in leaving:
+        f = wanted.f if server == leaving[-1] else now.f
+        text = f"remove server {server}" + (f", and use f = {f}" if f != now.f else "")
+        now = now.successor(f=f, servers=tuple(one for one in now.servers if one.id != server))
+        yield Step(text, now)

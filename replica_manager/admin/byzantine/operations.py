@@ -1,0 +1,124 @@
+"""The commands that each server carries out for itself: replacing its domain, and resolving or explaining a request."""
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from replica_manager.admin.byzantine.orders import ask_servers, call_server, polls
+from replica_manager.admin.byzantine.snapshots import Snapshot
+from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened
+from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.byzantine.reports import Explanation, Report
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
+from replica_manager.protocol.health import SERVES
+from replica_manager.records.processes import Reporter
+
+
+def replace_domain(config: Config, server: int, tell: Reporter, limit_s: float, image: str = "") -> None:
+    """Have a server replace its domain by state transfer. The old one serves until the new one has caught up.
+
+    Raises:
+        ControlError: the server refuses, fails, or has not finished after `limit_s`.
+    """
+    before, shown, shown_s = call_server(config, server, Report, "recover", image=image), "", 0.0
+    for _ in polls(limit_s, lambda: f"server {server} has not replaced its domain", "it continues; see `spare status`"):
+        now = call_server(config, server, Report, "status")
+        if now.replacements > before.replacements:
+            return tell(f"server {server} has replaced its domain")
+        if now.repair is None:
+            raise RequestRefused("failed", f"server {server} has given up: {now.last_failure or 'it has restarted'}")
+        if (text := f"{now.repair.domain} {now.repair.step}") != shown and time.monotonic() > shown_s + 1:
+            tell(text)
+            shown, shown_s = text, time.monotonic()
+    return None
+
+
+def recover(config: Config, tell: Reporter, limit_s: float, *, is_resilient: bool) -> Mapping[str, Any]:
+    """Replace the domains of all servers, one at a time. See `recovery.recover_and_wait`."""
+    _require_service(config)
+    for server in _outvoted(config, limit_s) if is_resilient else ():
+        tell(f"server {server} does not have the state that the others confirm")
+    given_up: dict[str, str] = {}
+    for one in config.server:
+        try:
+            replace_domain(config, one.id, tell, limit_s)
+        except ControlError as error:
+            given_up[str(one.id)] = str(shortened(error))
+    renewed = [one.id for one in config.server if str(one.id) not in given_up]
+    kind = "resilient" if is_resilient else "lightweight"
+    return {"number": 0, "recovery": kind, "renewed": renewed, "given_up": given_up}
+
+
+def roll(config: Config, images: Mapping[int, str], tell: Reporter, limit_s: float) -> Mapping[str, Any]:
+    """Change the image of one server after the other. See `rollout.roll_and_wait`.
+
+    The roll-out halts at the first server that fails. If its new domain has another state than the others, that server
+    goes back to its former image.
+    """
+    former = {row["server"]: row["image"] for row in _require_service(config) if row["role"] != "starting"}
+    proved, halted = [], ""
+    for server, image in images.items():
+        try:
+            replace_domain(config, server, tell, limit_s, image)
+            if server in _outvoted(config, limit_s):
+                replace_domain(config, server, tell, limit_s, former.get(server, ""))
+                raise RequestRefused("failed", "its state on the new image differs, so it has gone back")
+        except ControlError as error:
+            halted = f"server {server}: {shortened(error)}"
+            break
+        proved.append(server)
+    rows = {"images": {str(server): image for server, image in images.items()}, "proved": proved, "left_out": {}}
+    return {"number": 0, **rows, "halted": halted, "outcome": "halted" if halted else "complete"}
+
+
+def resolve(config: Config, sequence: int, action: str) -> Mapping[str, Any]:
+    """Tell every server to skip or retry an operation that stops its domain. Raises `ControlError` if none does."""
+    told = ask_servers(config, lambda _, client: client.call("resolve", sequence=sequence, action=action))
+    return {"sequence": sequence, "action": action, "servers": sorted(told)}
+
+
+def explain(config: Config, sequence: int) -> dict[str, Any]:
+    """Return each server's result of an operation, and what `f + 1` confirm. See `explanation.explain_sequence`."""
+    found = ask_servers(
+        config, lambda server, client: checked(client.call("explain", sequence=sequence), Explanation, server)
+    )
+    needed = look_at_servers(config).newest.get("threshold", config.cell.f + 1)
+    place = confirmed(((one.slot, one.client, one.timestamp_us) for one in found.values()), needed)
+    result = confirmed(((one.outcome, one.digest) for one in found.values() if one.outcome), needed)
+    votes = [
+        {"domain": f"s{server}", "server": server, "digest": one.digest or None, "verdict": _vote(one, result)}
+        for server, one in sorted(found.items())
+    ]
+    outcome, digest = result or ("unconfirmed", None)
+    facts = dict(zip(("slot", "client", "timestamp_us"), place or (None, None, None), strict=True))
+    outcome = "stable" if outcome == "answered" else outcome
+    return {
+        "sequence": sequence,
+        "kind": "request",
+        **facts,
+        "outcome": outcome,
+        "stable_digest": digest,
+        "votes": votes,
+    }
+
+
+def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
+    if not one.outcome or result is None:
+        return "unconfirmed" if one.outcome else "waiting"
+    return "agrees" if (one.outcome, one.digest) == result else "differs"
+
+
+def _outvoted(config: Config, limit_s: float) -> list[int]:
+    """Compare the states, and return the servers that have not shown the confirmed one."""
+    snapshot = Snapshot(config, limit_s, keeps_parts=False)
+    agreeing = [server for server, offer in snapshot.offers.items() if offer.manifest == snapshot.agreed]
+    return [one.id for one in config.server if one.id not in agreeing]
+
+
+def _require_service(config: Config) -> list[Mapping[str, Any]]:
+    """Return the domains of a cell that serves."""
+    view = look_at_servers(config)
+    if view.state not in SERVES:
+        raise ControlUnavailable(f"cell {config.cell.name} is not confirmed to serve", "see `spare status`")
+    return list(view.domains())

@@ -1,0 +1,121 @@
+"""Learns the current membership, and gives commands with the operator's signing key."""
+
+import base64
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import OPERATOR, Membership
+from agreement.pbft.messages import Command, Handover, Reconfigure, Request
+from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, checked_report, reached, shortened
+from replica_manager.admin.cell_view import ASK_TIMEOUT_S, no_server_responds
+from replica_manager.admin.connections import connect
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.members import in_parallel
+from replica_manager.byzantine.signing import Ed25519Signer
+from replica_manager.config import signing_files
+from replica_manager.config.paths import key_directory
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+
+POLL_S = 0.1
+ASK_LIMIT_S = 30.0
+"""For all calls to one server together, so that it cannot hold a command by answering slowly."""
+ResultT = TypeVar("ResultT")
+
+
+def ask_servers(
+    config: Config, ask: Callable[[int, ControlClient], ResultT], servers: Iterable[int] | None = None
+) -> dict[int, ResultT]:
+    """Return the results of `ask` by server, without those that fail. By default, all servers are asked.
+
+    Raises:
+        ControlError: all have failed.
+    """
+
+    def run(member: MemberId) -> ResultT:
+        with connect(config, member, ASK_TIMEOUT_S) as client:
+            return ask(member.number, client)
+
+    members = map(MemberId.server, [one.id for one in config.server] if servers is None else servers)
+    results = {member.number: one for member, one in in_parallel(members, run, ASK_LIMIT_S).items()}
+    errors = {server: shortened(one) for server, one in results.items() if isinstance(one, ControlError)}
+    if len(errors) == len(results):
+        refusals = [one for one in errors.values() if isinstance(one, RequestRefused) or len(errors) == 1]
+        raise refusals[0] if refusals else no_server_responds(config, errors)
+    return {server: one for server, one in results.items() if not isinstance(one, ControlError)}
+
+
+def call_server(config: Config, server: int, kind: type[ResultT], method: str, **parameters: Any) -> ResultT:
+    """Call one server, and check the type of its answer. Raises `ControlError`."""
+    return ask_servers(config, lambda _, client: checked(client.call(method, **parameters), kind, server), [server])[
+        server
+    ]
+
+
+def polls(limit_s: float, failure: Callable[[], str], hint: str = "see `spare status`") -> Iterator[None]:
+    """Yield at intervals, and raise `ControlTimeout` with the text from `failure` after `limit_s`."""
+    deadline_s = time.monotonic() + limit_s
+    while True:
+        yield
+        if time.monotonic() > deadline_s:
+            raise ControlTimeout(f"{failure()} after {limit_s:g} s", hint)
+        time.sleep(POLL_S)
+
+
+def decoded(data: bytes, kind: type[ResultT], server: int) -> ResultT:
+    """Decode a value of the protocol that a server has sent. Raises `InvalidAnswer`."""
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidAnswer(f"server {server} sent an invalid {kind.__name__}") from error
+
+
+def current_membership(config: Config) -> Membership:
+    """Follow the handovers from the first membership on. Each is certified, so a server can only withhold one.
+
+    Raises:
+        ControlError: the first membership is not on this machine, or no server responds.
+    """
+    first = signing_files.read_membership(key_directory(config))
+
+    def follow(server: int, client: ControlClient) -> Membership:
+        epochs = Epochs(first, Signatures(Ed25519Signer()))
+        while data := checked(client.call("handover", epoch=epochs.membership.epoch), bytes, server):
+            if not epochs.accept(decoded(data, Handover, server)):
+                hint = f"if all servers do, {key_directory(config)} is not the key directory of this cell"
+                raise InvalidAnswer(f"server {server} sent a handover that is not certified", hint)
+        return epochs.membership
+
+    return max(ask_servers(config, follow).values(), key=lambda membership: membership.epoch)
+
+
+def give_command(config: Config, membership: Membership, command: Command | Reconfigure) -> int:
+    """Sign a command and pass it to every server. Return the request's number; the caller watches for its effect.
+
+    Raises:
+        ControlError: the operator's key is not on this machine, or no server accepts the command.
+    """
+    directory = key_directory(config)
+    signer = Ed25519Signer(signing_files.read_secrets(directory, OPERATOR))
+    if not signer.can_sign(membership.operator):
+        message = f"{signing_files.party_directory(directory, OPERATOR)} lacks the operator's current signing key"
+        raise signing_files.SigningFileError(message, "run this command where the cell's keys were created")
+    # The number must exceed the last one, even if that came from a machine whose clock is ahead.
+    used = ask_servers(config, lambda server, client: checked_report(client.call("status"), server).operator_number)
+    number = max(time.time_ns() // 1000, reached(used.values(), membership.weak_count) + 1)
+    # Separate sessions keep a scheduled backup from superseding a reconfiguration.
+    unsigned = Request(OPERATOR, int(isinstance(command, Command)), number, 0, (), command)
+    request = Signatures(signer).signed_request(membership, unsigned)
+    if isinstance(command, Reconfigure):  # the list would outgrow a control message, and each server can derive it
+        request = msgspec.structs.replace(
+            request, command=Reconfigure(msgspec.structs.replace(command.membership, retired=()))
+        )
+    data = base64.b64encode(msgspec.msgpack.encode(request)).decode()
+    ask_servers(config, lambda _, client: client.call("submit", request=data), used)
+    return number

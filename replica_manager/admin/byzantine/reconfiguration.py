@@ -1,0 +1,118 @@
+"""Changes the membership of a running cell. Each function can be repeated after a failure.
+
+A server creates its new key itself, and reveals only the public half. The keys of clients and of the operator are
+created in this machine's key directory, where a former key is erased only once a handover has retired it.
+"""
+
+import secrets
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+
+from agreement.pbft.membership import Membership, PublicKey, client_name_of
+from agreement.pbft.messages import Reconfigure
+from replica_manager.admin.byzantine.membership_plan import Step, Wanted, plan_steps
+from replica_manager.admin.byzantine.orders import call_server, current_membership, give_command, polls
+from replica_manager.admin.byzantine.verdict import Verdict
+from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.admin.pki.signing_keys import create_key, ensure_client_certificate, ensure_key
+from replica_manager.byzantine.configured import rules_of
+from replica_manager.config import signing_files
+from replica_manager.config.byzantine_rules import weights_of
+from replica_manager.config.paths import key_directory
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+from replica_manager.protocol.health import SERVES, Effect
+from replica_manager.records.processes import Reporter
+
+LIMIT_S = 600.0
+"""The default for each wait. The longest is that for a server's boot and state transfer."""
+
+
+def reconfigure(config: Config, tell: Reporter, limit_s: float = LIMIT_S, *, dry_run: bool = False) -> Sequence[str]:
+    """Bring the membership in line with the file, and give new keys to servers that cannot vote. Return the steps.
+
+    Servers that the file adds must be running, except in a dry run.
+
+    Raises:
+        ControlError: the change is refused, or a step has not finished in time.
+    """
+    wanted = Wanted(config.cell.f, weights_of(config), config.byzantine.clients, rules_of(config))
+    return _change(config, wanted, (), tell, limit_s, dry_run=dry_run)
+
+
+def refresh_keys(
+    config: Config, names: Collection[str], tell: Reporter, limit_s: float = LIMIT_S, *, dry_run: bool = False
+) -> Sequence[str]:
+    """Like `reconfigure`, but only replace the keys of these servers (`sN`), clients or `operator`."""
+    return _change(config, None, names, tell, limit_s, dry_run=dry_run)
+
+
+def refresh_server_key(config: Config, server: int, tell: Reporter) -> None:
+    """Give a running server a new key, and wait until it votes and holds the state. It may have been wiped."""
+    refresh_keys(config, [client_name_of(server)], tell)
+
+
+def wait_until_whole(config: Config, tell: Reporter, limit_s: float) -> None:
+    """Wait until `f + 1` servers confirm that all serve. Raises `ControlTimeout`."""
+    _await(config, lambda verdict: verdict.state == "serving", tell, limit_s)
+
+
+def _change(
+    config: Config, wanted: Wanted | None, names: Collection[str], tell: Reporter, limit_s: float, *, dry_run: bool
+) -> Sequence[str]:
+    current, view = current_membership(config), look_at_servers(config)
+    if view.verdict is None or view.state not in SERVES:
+        raise ControlUnavailable(f"cell {config.cell.name} is not confirmed to serve", "see `spare status`")
+    if wanted is not None:
+        keyless = {server for server, answer in view.answers.items() if answer["needs_key"]}
+        names = [client_name_of(server) for server in keyless & current.weights.keys()]
+    arguments = (current, wanted or Wanted.of(current), set(names), view.verdict.sound)
+    steps = plan_steps(*arguments, lambda _name: secrets.token_bytes(32))  # refuse before any key is created
+    for step in () if dry_run else plan_steps(*arguments, partial(_new_key, config, current)):
+        tell(f"epoch {step.membership.epoch}: {step.text}")
+        _execute(config, current, step, tell, limit_s)
+        current = step.membership
+    return [step.text for step in steps]
+
+
+def _new_key(config: Config, current: Membership, name: str) -> bytes:
+    directory, servers = key_directory(config), {client_name_of(one.id): one.id for one in config.server}
+    if name in servers:
+        return call_server(config, servers[name], PublicKey, "new_key")
+    if name in map(client_name_of, current.weights):
+        raise RequestRefused("bad_request", f"{config.path.name} lacks {name}", "run `spare cell reconfigure`")
+    ensure_client_certificate(directory, config.cell.name, name)
+    # A new client may already have been given the key that `spare keys init` has created for it.
+    key = b"" if name in current.client_keys else ensure_key(directory, name)
+    return key if key and key not in current.retired else create_key(directory, name)
+
+
+def _execute(config: Config, former: Membership, step: Step, tell: Reporter, limit_s: float) -> None:
+    epoch = step.membership.epoch
+    give_command(config, former, Reconfigure(step.membership))
+    for _ in polls(limit_s, lambda: f"epoch {epoch} has not begun", "it may still begin; see `spare status`"):
+        if (found := current_membership(config)).epoch >= epoch:
+            break
+    if found != step.membership:
+        raise RequestRefused("under_way", "someone else has reconfigured the cell meanwhile", "repeat the command")
+    for name, key in former.client_keys.items():
+        if key in found.retired and (name not in map(client_name_of, found.weights)):
+            signing_files.erase_secret(key_directory(config), name, key)
+
+    def has_settled(verdict: Verdict) -> bool:
+        is_held = found.is_quorum(verdict.sound) and set(step.admitted) <= set(verdict.sound)
+        return is_held and verdict.facts["epoch"] >= epoch
+
+    _await(config, has_settled, tell, limit_s)
+
+
+def _await(config: Config, is_reached: Callable[[Verdict], bool], tell: Reporter, limit_s: float) -> None:
+    shown = ""
+    for _ in polls(limit_s, lambda: f"{shown or 'nothing is confirmed'}, still"):
+        verdict = look_at_servers(config).verdict
+        assert verdict is not None
+        if is_reached(verdict):
+            return
+        gaps = "; ".join(one.text for one in verdict.conditions if one.effect is not Effect.WARNING)
+        if gaps and gaps != shown:
+            tell(shown := gaps)

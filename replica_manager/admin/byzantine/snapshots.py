@@ -1,0 +1,162 @@
+"""Has every server take a snapshot at one position, counts the offers, and verifies the parts."""
+
+import base64
+import queue
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.orders import ASK_LIMIT_S, current_membership, decoded, give_command, polls
+from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, shortened
+from replica_manager.admin.connections import connect, is_local
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.byzantine.messages import Manifest, StateWanted
+from replica_manager.byzantine.reports import Offer
+from replica_manager.byzantine.settings import Application
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+from replica_manager.protocol.state_digest import part_digest
+from replica_manager.records.processes import Reporter
+from replica_manager.records.state_files.state_file import StateHead
+
+MANIFEST_BYTES_MAX = 16 * 1024 * 1024
+GRACE_S, GRACE_FACTOR = 20.0, 4
+"""Once `f + 1` offers agree, the other servers get this time, plus this multiple of the time that it has taken."""
+
+
+class Snapshot:
+    """One snapshot of all servers. Creating it gives the command, and waits for the offers."""
+
+    def __init__(self, config: Config, limit_s: float, *, keeps_parts: bool) -> None:
+        """With `keeps_parts`, wait only until `f + 1` offers agree; otherwise also for the other servers.
+
+        Raises:
+            ControlError: the command was not accepted, or fewer than `f + 1` servers have offered a snapshot in time.
+        """
+        self._config, self._membership = config, current_membership(config)
+        self._number = give_command(config, self._membership, StateWanted(keeps_parts=keeps_parts).command)
+        self.offers: dict[int, Offer] = {}
+        self.errors: dict[int, ControlError] = {}
+        """Why each of the other members has no offer."""
+        self._arrived: queue.Queue[tuple[int, Offer | ControlError]] = queue.Queue()
+        self._is_over = False
+        servers = [one.id for one in config.server if one.id in self._membership.weights]
+        for server in servers:
+            threading.Thread(target=self._poll, args=(server, limit_s), daemon=True).start()
+        try:
+            self._collect(len(servers), limit_s, 0.0 if keeps_parts else 1.0)
+        finally:
+            self._is_over = True
+        late = ControlTimeout("it has not offered a snapshot in time")
+        self.errors |= {server: late for server in servers if server not in (*self.offers, *self.errors)}
+        if len(self.offers) < self._membership.weak_count:
+            reasons = "; ".join(f"server {server}: {error}" for server, error in sorted(self.errors.items()))
+            raise RequestRefused(
+                "export_failed", f"too few servers have taken a snapshot: {reasons}", "see `spare status`"
+            )
+
+    @property
+    def agreed(self) -> str | None:
+        """The digest of the manifest that `f + 1` servers offer."""
+        return confirmed((one.manifest for one in self.offers.values()), self._membership.weak_count)
+
+    @property
+    def point(self) -> int:
+        """The position that `f + 1` servers name; 0 if there is none."""
+        return confirmed((one.point for one in self.offers.values()), self._membership.weak_count) or 0
+
+    def _poll(self, server: int, limit_s: float) -> None:
+        try:
+            with connect(self._config, MemberId.server(server), ASK_LIMIT_S) as client:
+                for _ in polls(limit_s, lambda: "it has offered no snapshot"):
+                    if (answer := client.call("offer", number=self._number)) is not None or self._is_over:
+                        break
+            offer = checked(answer, Offer, server)
+            if not offer.domain.startswith(f"s{server}."):
+                raise InvalidAnswer(f"server {server} speaks for the domain {offer.domain}")
+            self._arrived.put((server, offer))
+        except ControlError as error:
+            self._arrived.put((server, shortened(error)))
+
+    def _collect(self, count: int, limit_s: float, patience: float) -> None:
+        began_s = time.monotonic()
+        deadline_s = began_s + limit_s
+        for _ in range(count):
+            try:
+                server, result = self._arrived.get(timeout=max(0.0, deadline_s - time.monotonic()))
+            except queue.Empty:
+                return
+            if isinstance(result, Offer):
+                self.offers[server] = result
+            else:
+                self.errors[server] = result
+            if self.agreed:
+                now_s = time.monotonic()
+                deadline_s = min(deadline_s, now_s + patience * (GRACE_S + GRACE_FACTOR * (now_s - began_s)))
+
+    def items(self, tell: Reporter, preferred: int | None) -> Iterator[Mapping[str, Any]]:
+        """Yield the agreed state, in the form of a SPARE server's `send_state`. Each part is verified first.
+
+        Raises:
+            RequestRefused: no `f + 1` offers agree, or none of these servers has supplied a correct part.
+        """
+        if not self.agreed:
+            raise RequestRefused("no_effect", "no f + 1 servers have the same state", "see `spare checkpoint`")
+        # A server whose offer was late may have the snapshot by now, and its parts are verified like any other.
+        sources = sorted(
+            self._membership.weights.keys() & {one.id for one in self._config.server},
+            key=lambda one: (
+                one != preferred,
+                one not in self.offers,
+                not is_local(self._config, MemberId.server(one)),
+            ),
+        )
+        progress = _Progress()
+        for server in sources:
+            try:
+                with connect(self._config, MemberId.server(server), ASK_LIMIT_S) as client:
+                    tell(f"server {server} is sending the state")
+                    yield from self._fetch(server, client, progress)
+                    return
+            except ControlError as error:
+                tell(f"server {server} has failed to: {shortened(error)}")
+        raise RequestRefused("export_failed", "no server has supplied the agreed state", "see `spare events`")
+
+    def _fetch(self, server: int, client: ControlClient, progress: "_Progress") -> Iterator[Mapping[str, Any]]:
+        manifest = decoded(self._read(server, client, None, MANIFEST_BYTES_MAX), Manifest, server)
+        if manifest.digest.hex() != self.agreed:
+            raise InvalidAnswer("its manifest is not the agreed one")
+        point, digests = manifest.sequence + 1, manifest.part_digests
+        part_bytes_max = Application.of(self._membership).state_part_bytes_max
+        if not progress.parts:
+            service = confirmed((one.service for one in self.offers.values()), self._membership.weak_count) or ""
+            times = (time.time_ns() // 1000, manifest.time_us)
+            head = StateHead(self._config.cell.name, service, manifest.state_format, part_bytes_max, point, *times)
+            yield {"head": msgspec.to_builtins(head)}
+        for index in range(progress.parts, len(digests)):
+            data, is_last = self._read(server, client, index, part_bytes_max), index == len(digests) - 1
+            if part_digest(point, index, is_last, data) != digests[index]:
+                raise InvalidAnswer(f"its part {index} is not the agreed one")
+            progress.parts, progress.bytes = index + 1, progress.bytes + len(data)
+            yield {"data": base64.b64encode(data), "more": False, "is_last": is_last}
+            yield {"parts": progress.parts, "parts_agreed": len(digests), "bytes": progress.bytes}
+        yield {"done": {"point": point, **msgspec.structs.asdict(progress), "digest": manifest.content_digest.hex()}}
+
+    def _read(self, server: int, client: ControlClient, index: int | None, bytes_max: int) -> bytes:
+        """Return a part, or the manifest. Either may be too large for one response."""
+        data, deadline_s = bytearray(), time.monotonic() + ASK_LIMIT_S
+        client.stream_timeout_s = ASK_LIMIT_S
+        for piece in client.stream("part", number=self._number, index=index):
+            data += checked(piece, bytes, server)
+            if len(data) > bytes_max or time.monotonic() > deadline_s:
+                raise InvalidAnswer("it sends too much, or too slowly")
+        return bytes(data)
+
+
+class _Progress(msgspec.Struct):
+    parts: int = 0
+    bytes: int = 0

@@ -1,0 +1,242 @@
+"""Merges the servers' reports into what can be believed about the cell. Pure.
+
+A statement about the cell needs `f + 1` servers, one of which is correct. A server is believed alone only if it speaks
+against itself, by reporting a problem, contradicting a certificate or sending an invalid report: whether or not that is
+honest, the server is not working correctly. A faulty server can therefore change the verdict by one fault, its own.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import msgspec
+
+from replica_manager.byzantine.reports import Members, Report
+from replica_manager.config.byzantine_rules import weights_of
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
+from replica_manager.protocol.health import SERVES, Condition, Effect, Kind
+
+ValueT = TypeVar("ValueT", bound=Hashable)
+AnswerT = TypeVar("AnswerT")
+DISAGREES = "disagrees"
+_ABSENCES = {
+    "no answer": "does not answer",
+    "not live": "is silent or far behind, according to the others",
+    "unconfirmed": "is not confirmed to keep up",
+}
+ERROR_LENGTH_MAX = 300
+
+
+class InvalidAnswer(ControlUnavailable):
+    """Raised when a server answers what no correct server of this release does."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """What `f + 1` servers confirm."""
+
+    state: str
+    states: Mapping[int, str]
+    """By server: the state that it reports, or `disagrees`, `not live`, `unconfirmed`, `no answer` or `unknown`."""
+    conditions: Sequence[Condition] = ()
+    facts: Mapping[str, Any] = field(default_factory=dict)
+    """The cell's epoch, view, positions and fault tolerance. Empty if no membership is confirmed."""
+    sound: Collection[int] = ()
+    """The members that vote, hold the state and keep up."""
+
+
+def checked(answer: object, kind: type[AnswerT], server: int) -> AnswerT:
+    """Return a server's answer as a value of this type.
+
+    Raises:
+        InvalidAnswer: it is not one.
+    """
+    try:
+        return msgspec.convert(answer, kind)
+    except msgspec.ValidationError as error:
+        raise InvalidAnswer(f"server {server} sent an invalid answer: {str(error)[:ERROR_LENGTH_MAX]}") from error
+
+
+def checked_report(answer: object, server: int) -> Report:
+    """Like `checked`, for `status`. A server may describe only itself and its own domains."""
+    report = checked(answer, Report, server)
+    names = [one.domain for one in report.domains] + ([report.repair.domain] if report.repair else [])
+    owners = {report.server, *(one.server for one in report.domains)}
+    if owners != {server} or not all(name.startswith(f"s{server}.") for name in names):
+        raise InvalidAnswer(f"server {server} sent an invalid answer: it speaks for another server")
+    return report
+
+
+def confirmed(values: Iterable[ValueT], needed: int) -> ValueT | None:
+    """Return the most frequent value if it occurs `needed` times, and otherwise None."""
+    return next((value for value, count in Counter(values).most_common(1) if count >= needed), None)
+
+
+def reached(positions: Iterable[int], needed: int) -> int:
+    """Return the highest position that `needed` servers have reached, or 0."""
+    return next(iter(sorted(positions, reverse=True)[needed - 1 :]), 0)
+
+
+def judge(config: Config, reports: Mapping[int, Report], absent: Mapping[int, str]) -> Verdict:
+    """Return the verdict.
+
+    Args:
+        config: the cell file. It may have been edited, so its `f` is only a lower bound for that of the membership.
+        reports: the valid reports, by server.
+        absent: for each other server `disagrees` if its report was invalid, `no answer` if it is known to be down, or
+            else `unknown`.
+    """
+    counts = Counter(one.members for one in reports.values())
+    supported = [one for one, count in counts.most_common() if count > max(config.cell.f, one.f)]
+    if (members := max(supported, key=lambda one: one.epoch, default=None)) is None:
+        return _unconfirmed(config, reports, absent)
+    weights, needed = dict(members.weights), members.f + 1
+    objections = dict(_objections(members, reports))
+    witnesses = [one for server, one in reports.items() if server in weights and server not in objections]
+    states = {server: _state_of(server, reports, absent, witnesses, needed) for server in (*weights, *reports, *absent)}
+    states |= dict.fromkeys(objections, DISAGREES)
+    sound = [one for one in weights if states[one] in (*SERVES, "unknown")]
+    liveness = _faults_for_liveness(members, sound)
+    safety = max(0, members.f - sum(states[server] == DISAGREES for server in weights))
+    conditions = [
+        *_missing(members, states, objections),
+        *_claims(members, reports),
+        *_pending_changes(config, members),
+    ]
+    if sum(one.state in SERVES for one in witnesses) >= needed:
+        is_whole = len(sound) == len(weights) and all(one.effect is Effect.WARNING for one in conditions)
+        state = "serving" if is_whole else "degraded"
+    elif sum(one.state not in SERVES for one in witnesses) < needed and "unknown" in absent.values():
+        state = "unknown"
+    else:
+        state = "starting" if sum(one.state == "starting" for one in witnesses) >= needed else "not_serving"
+    # A server without state or with a false report may still vote, but a stopped one certainly does not.
+    if sum(weight for one, weight in weights.items() if states[one] != "no answer") < members.quorum_weight:
+        state = "not_serving"
+    tolerated = {"safety": safety, "liveness": liveness if state in SERVES else 0}
+    return Verdict(state, states, conditions, _facts(members, witnesses) | {"faults_tolerated": tolerated}, sound)
+
+
+def judge_answers(
+    config: Config, answers: Mapping[int, object], elsewhere: Collection[int]
+) -> tuple[Verdict, dict[int, Report], dict[int, ControlError]]:
+    """Return the verdict, the valid reports and the errors.
+
+    Args:
+        config: the cell file.
+        answers: what each server has answered to `status`, or the `ControlError` of the attempt.
+        elsewhere: the servers whose silence proves nothing, because the fault may be in the path to them.
+    """
+    reports: dict[int, Report] = {}
+    errors: dict[int, ControlError] = {}
+    for server, answer in answers.items():
+        try:
+            if isinstance(answer, ControlError):
+                errors[server] = shortened(answer)
+            else:
+                reports[server] = checked_report(answer, server)
+        except InvalidAnswer as error:
+            errors[server] = error
+    absent = {
+        one.id: "unknown" if one.id in elsewhere else "no answer" for one in config.server if one.id not in reports
+    }
+    absent |= {server: DISAGREES for server, error in errors.items() if isinstance(error, InvalidAnswer)}
+    return judge(config, reports, absent), reports, errors
+
+
+def shortened(error: ControlError) -> ControlError:
+    """Cut the texts of an error, which may come from a server, to a length that can be shown."""
+    error.args, error.hint = (str(error)[:ERROR_LENGTH_MAX],), error.hint[:ERROR_LENGTH_MAX]
+    return error
+
+
+def _unconfirmed(config: Config, reports: Mapping[int, Report], absent: Mapping[int, str]) -> Verdict:
+    states = {**absent, **{server: one.state for server, one in reports.items()}}
+    text = f"fewer than {config.cell.f + 1} servers report the same membership, so nothing is confirmed"
+    conditions = [Condition(Effect.WARNING, Kind.NO_QUORUM, text)] if reports else []
+    return Verdict("unknown" if "unknown" in absent.values() else "not_serving", states, conditions)
+
+
+def _objections(members: Members, reports: Mapping[int, Report]) -> Iterator[tuple[int, str]]:
+    """Yield the servers that contradict the others. Reports are taken at different times, so being ahead is no lie."""
+    for server, report in reports.items():
+        slot, digest = report.checkpoint
+        digests = [one.checkpoint[1] for one in reports.values() if one.checkpoint[0] == slot]
+        if report.members != members and report.members.epoch == members.epoch:
+            yield server, f"it reports another membership for epoch {members.epoch}"
+        elif confirmed(digests, members.f + 1) not in (None, digest):
+            yield server, f"it reports another checkpoint at slot {slot}"
+
+
+def _state_of(
+    server: int, reports: Mapping[int, Report], absent: Mapping[int, str], witnesses: Sequence[Report], needed: int
+) -> str:
+    state = reports[server].state if server in reports else absent.get(server, "unknown")
+    vouching = sum(server in one.following for one in witnesses)
+    if state not in (*SERVES, "unknown"):
+        return state
+    return "not live" if len(witnesses) - vouching >= needed else state if vouching >= needed else "unconfirmed"
+
+
+def _faults_for_liveness(members: Members, sound: Collection[int]) -> int:
+    """Return how many of the sound servers may fail, while the rest are a quorum and can still confirm a reply."""
+    weights = sorted((weight for server, weight in members.weights if server in sound), reverse=True)
+    return sum(sum(weights[count:]) >= members.quorum_weight for count in range(1, len(weights) - members.f))
+
+
+def _facts(members: Members, witnesses: Sequence[Report]) -> dict[str, Any]:
+    needed, current = members.f + 1, [one for one in witnesses if one.members == members]
+    view, leader = confirmed(((one.view, one.leader) for one in current), needed) or (None, None)
+    passive = confirmed((one.passive for one in current), needed)
+    return {
+        "mode": members.mode,
+        "f": members.f,
+        "threshold": needed,
+        "epoch": members.epoch,
+        "configuration": members.epoch,
+        "view": view,
+        "leader": leader,
+        "weights": {str(server): weight for server, weight in members.weights},
+        "quorum_weight": members.quorum_weight,
+        "active": None if passive is None else [server for server, _ in members.weights if server not in passive],
+        "passive": None if passive is None else list(passive),
+        **{key: reached((getattr(one, key) for one in witnesses), needed) for key in ("delivered", "stable", "slot")},
+        "checkpoint_slot": reached((one.checkpoint[0] for one in witnesses), needed),
+    }
+
+
+def _missing(members: Members, states: Mapping[int, str], objections: Mapping[int, str]) -> Iterator[Condition]:
+    for server, state in sorted(states.items()):
+        effect = Effect.DEGRADED if server in dict(members.weights) else Effect.WARNING
+        text = (
+            f"disagrees: {objections.get(server, 'its report is invalid')}"
+            if state == DISAGREES
+            else _ABSENCES.get(state)
+        )
+        if state not in (*SERVES, "unknown"):
+            yield Condition(effect, Kind.SERVER_MISSING, f"server {server} {text or 'is ' + state.replace('_', ' ')}")
+
+
+def _claims(members: Members, reports: Mapping[int, Report]) -> Iterator[Condition]:
+    """Yield the conditions that the servers report. One that too few report is only a warning, with their names."""
+    for one in dict.fromkeys(one for report in reports.values() for one in report.conditions):
+        servers = [server for server in sorted(reports) if one in reports[server].conditions]
+        if len(dict(members.weights).keys() & servers) <= members.f or one.kind not in list(Kind):
+            yield _warning(f"unconfirmed, from {', '.join(f's{server}' for server in servers)}: {one.text}")
+        elif one.kind != Kind.SERVER_MISSING:  # `_missing` covers it
+            yield Condition(Effect(one.effect), Kind(one.kind), one.text)
+    for server, report in sorted(reports.items()):
+        if report.members.epoch != members.epoch:
+            yield _warning(f"unconfirmed, from s{server}: the epoch is {report.members.epoch}")
+
+
+def _pending_changes(config: Config, members: Members) -> Iterator[Condition]:
+    wanted = (config.cell.mode, config.cell.f, weights_of(config), set(config.byzantine.clients))
+    if wanted != (members.mode, members.f, dict(members.weights), set(members.clients)):
+        yield _warning(f"{config.path.name} differs from the membership; run `spare cell reconfigure`")
+
+
+def _warning(text: str) -> Condition:
+    return Condition(Effect.WARNING, Kind.HOST_WARNING, text)

@@ -1,0 +1,131 @@
+"""What a server tells the operator. A faulty server may send anything, so every value has a type and a bound."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from agreement.pbft.membership import CLIENTS_MAX, SERVERS_MAX, Name, Number, ServerNumber
+from agreement.pbft.messages import ServerSet
+
+TEXT_LENGTH_MAX = 500
+
+Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
+Hex = Annotated[str, Meta(pattern=r"^[0-9a-f]{0,64}\Z")]
+Amount = Annotated[float, Meta(ge=0, le=1e18)]
+DomainName = Annotated[str, Meta(pattern=r"^s[0-9]{1,3}\.g[0-9]{1,9}\Z")]
+
+
+class Members(Struct, frozen=True):
+    """A membership without its keys."""
+
+    epoch: Number
+    digest: Hex
+    mode: Literal["pbft", "rebft"]
+    f: Annotated[int, Meta(ge=0, le=SERVERS_MAX)]
+    weights: Annotated[tuple[tuple[ServerNumber, Number], ...], Meta(min_length=1, max_length=SERVERS_MAX)]
+    quorum_weight: Number
+    clients: Annotated[tuple[Name, ...], Meta(max_length=CLIENTS_MAX)]
+
+
+class Domain(Struct, frozen=True):
+    """One of the server's own domains."""
+
+    domain: DomainName
+    server: ServerNumber
+    role: Literal["starting", "passive", "active"]
+    image: Text = ""
+    power: Text = ""
+    cursor: Number = 0
+    hypervisor_state: Text | None = None
+    cpu_seconds: Amount | None = None
+    memory_bytes: Number | None = None
+    written_bytes: Number | None = None
+    suspended_seconds: Amount | None = None
+
+
+class Repair(Struct, frozen=True):
+    """The progress of a state transfer into a fresh domain."""
+
+    domain: DomainName
+    step: Text
+    parts: Number | None = None
+    parts_total: Number | None = None
+
+
+class Condition(Struct, frozen=True):
+    """A `protocol.health.Condition`."""
+
+    effect: Literal["not_serving", "degraded", "warning"]
+    kind: Text
+    text: Text
+
+
+class Certificate(Struct, frozen=True):
+    """The expiry of the server's TLS certificate."""
+
+    expires: Text
+    warning: Text | None = None
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """The answer to `status`. Keys that a SPARE server has too mean the same here."""
+
+    server: ServerNumber
+    state: Literal["starting", "learning", "serving", "degraded", "not_serving"]
+    """`learning`: it is no member yet, must not vote with its key, or lacks the service's state."""
+    conditions: Annotated[tuple[Condition, ...], Meta(max_length=SERVERS_MAX + 4)] = ()
+    members: Members
+    needs_key: bool = False
+    """Whether it cannot vote until a new epoch names a new key for it."""
+    view: Number = 0
+    leader: Name | None = None
+    """None during a view change."""
+    passive: ServerSet = ()
+    following: ServerSet = ()
+    """This server, and those whose heartbeats show that they keep up with it."""
+    delivered: Number = 0
+    """The last ordered sequence number."""
+    stable: Number = 0
+    """The last sequence number whose effect it has, by execution or by a verified update."""
+    slot: Number = 0
+    checkpoint: tuple[Number, Hex] = (0, "")
+    """The slot and digest of its last stable checkpoint."""
+    domains: Annotated[tuple[Domain, ...], Meta(max_length=8)] = ()
+    repair: Repair | None = None
+    clients: Number = 0
+    """How many are connected."""
+    replacements: Number = 0
+    """How many state transfers it has completed since it started."""
+    last_failure: Text = ""
+    """Why the last one was abandoned."""
+    operator_number: Number = 0
+    """The highest number of a delivered request of the operator."""
+    release: Text = ""
+    certificate: Certificate | None = None
+    cpu_seconds: Amount = 0
+    rss_bytes: Number = 0
+    uptime_s: Amount = 0
+    counters: Annotated[dict[Name, Amount], Meta(max_length=100)] = {}
+
+
+class Explanation(Struct, frozen=True):
+    """The answer to `explain`: one server's result of one operation."""
+
+    slot: Number
+    client: Name
+    timestamp_us: Annotated[int, Meta(ge=0, le=2**53)]
+    outcome: Text
+    """Empty while the operation has no result."""
+    digest: Hex
+    """Of the reply."""
+
+
+class Offer(Struct, frozen=True):
+    """The answer to `offer`: the snapshot that a server has taken for the operator."""
+
+    domain: DomainName
+    service: Text
+    point: Number
+    digest: Hex
+    """Of the state's content."""
+    manifest: Hex

@@ -1,0 +1,95 @@
+"""`spare cell reconfigure` and `spare keys refresh`."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.questions import confirm_plan
+
+if TYPE_CHECKING:
+    from replica_manager.config.schema import Config
+
+_timeout_option = click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.FloatRange(min=1),
+    default=600,
+    show_default=True,
+    help="Seconds for each step.",
+)
+
+
+@click.command()
+@_timeout_option
+@config_option
+@output_option
+@plan_options
+@click.pass_obj
+def reconfigure(settings: Settings, timeout_s: float, output: str, yes: bool, dry_run: bool) -> int:
+    """Apply the cell file's servers, f, weights, clients and mode (pbft, rebft).
+
+    The cell keeps serving. A step is refused unless a quorum of its membership holds the state. A server that has lost
+    its log gets a new key. Needs the operator's signing key. After a failure, run the command again.
+    """
+    from replica_manager.admin.byzantine import reconfiguration
+
+    config, report = _byzantine(settings), progress()
+    change = partial(reconfiguration.reconfigure, config, report, timeout_s)
+    steps = change(dry_run=True)
+    if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
+        if config.cell.kind == "one-machine":
+            from replica_manager.lab.reconfiguration import following_the_file
+
+            with following_the_file(config, report):
+                steps = change()
+        else:
+            steps = change()
+    return _show(steps, output, dry_run=dry_run)
+
+
+@click.command()
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@_timeout_option
+@config_option
+@output_option
+@plan_options
+@click.pass_obj
+def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output: str, yes: bool, dry_run: bool) -> int:
+    """Replace signing keys for good (pbft, rebft).
+
+    NAME is a server (s0), a client, or `operator`. A server creates its key on its host; it must be running, and may
+    have been wiped. Other keys are written to signing/NAME in the key directory: copy that to where it is used.
+    """
+    from replica_manager.admin.byzantine.reconfiguration import refresh_keys
+
+    change = partial(refresh_keys, _byzantine(settings), names, progress(), timeout_s)
+    steps = change(dry_run=True)
+    if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
+        change()
+    return _show(steps, output, dry_run=dry_run)
+
+
+def _byzantine(settings: Settings) -> "Config":
+    config = settings.load()
+    if not config.cell.is_byzantine:
+        raise click.UsageError(f'this command applies only to pbft and rebft, and the mode is "{config.cell.mode}"')
+    return config
+
+
+def _is_confirmed(steps: Sequence[str], output: str, *, yes: bool, dry_run: bool) -> bool:
+    return bool(steps) and not (dry_run and output == "json") and confirm_plan(steps, yes=yes, dry_run=dry_run)
+
+
+def _show(steps: Sequence[str], output: str, *, dry_run: bool) -> int:
+    if output == "json":
+        print_json({"steps": list(steps), "dry_run": dry_run})
+    elif not steps:
+        click.echo("the membership matches the file; nothing to do")
+    elif not dry_run:
+        click.echo("\n".join(f"done: {step}" for step in steps))
+    return ExitCode.OK

@@ -1,0 +1,177 @@
+"""The endpoints for operators: the control socket, the management port and the HTTP health endpoint.
+
+These methods affect only this server. Whatever changes the cell is a request that the operator has signed.
+"""
+
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+from typing import Any, Literal, TypeVar, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from agreement.identifiers import MemberId
+from agreement.pbft.membership import OPERATOR, Number
+from agreement.pbft.messages import Reconfigure, Request
+from replica_manager.byzantine import reports
+from replica_manager.byzantine.messages import Manifest
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import SigningFileError
+from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.server.byzantine.status import LOOK_S, StatusSource
+from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.image_requests import image_handlers
+from replica_manager.server.control.log_files import read_log_handler
+from replica_manager.server.control.management_port import management_socket
+from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.system.clock import monotonic_ms
+
+PIECE_BYTES = 1024 * 1024
+ValueT = TypeVar("ValueT")
+Parameters = Mapping[str, Any]
+
+
+async def open_endpoints(
+    config: Config, server: ByzantineServer, lifecycle: Lifecycle, stack: contextlib.AsyncExitStack
+) -> None:
+    """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
+    own, source = MemberId.server(server.id), StatusSource(server)
+    methods = Methods(server, source, lifecycle)
+
+    def record(kind: str, data: Mapping[str, Any]) -> None:
+        server.events.record(kind, **data)
+
+    handlers: dict[str, Handler] = {
+        **{name: getattr(methods, name) for name in Methods.NAMES},
+        **image_handlers(config, server.id),
+        "status": lambda _: source.status(),
+        "events": events_handler(server.events),
+        "read_log": read_log_handler(CellPaths.of(config), own),
+        "note_backup": source.backups.note,
+        "set_aside": server.booting.list_all,
+        "prune": server.booting.prune,
+    }
+    transport = cast(PeerTransport, methods)  # the port calls only `disconnect`
+    control = management_socket(
+        config, own, handlers, audit=server.audit, transport=transport, report=record, stack=stack
+    )
+    await control.open()
+    lifecycle.repeat(LOOK_S, source.look)
+    if address := next(one.admin_address for one in config.server if one.id == server.id):
+        admin = AdminServer(parse_address(address), source.status, on_event=record)
+        await admin.open()
+        stack.push_async_callback(admin.close)
+
+
+class Methods:
+    """The control methods that differ from those of a SPARE server."""
+
+    NAMES = ("explain", "handover", "new_key", "offer", "part", "recover", "resolve", "stop", "submit")
+
+    def __init__(self, server: ByzantineServer, source: StatusSource, lifecycle: Lifecycle) -> None:
+        self._server, self._core, self._source, self._lifecycle = server, server.core, source, lifecycle
+
+    def disconnect(self, member: MemberId, _reason: object, detail: str) -> None:
+        """Close the link to a server whose certificate has been revoked."""
+        self._server.links.shut_out(str(member), detail)
+
+    def stop(self, parameters: Parameters) -> dict[str, Any]:
+        """Shut the process down cleanly."""
+        self._lifecycle.stop(str(parameters.get("reason", "the operator requested it")))
+        return {"stopping": True}
+
+    def handover(self, parameters: Parameters) -> bytes:
+        """Return the encoded handover that has ended `epoch`; empty if there is none."""
+        handovers, epoch = self._core.replica.context.epochs.handovers, _number(parameters, "epoch")
+        return msgspec.msgpack.encode(handovers[epoch]) if epoch < len(handovers) else b""
+
+    async def new_key(self, _parameters: Parameters) -> bytes:
+        """Return the public half of a key that this server uses as soon as an epoch names it."""
+        try:
+            return await self._server.keys.create()
+        except (SigningFileError, OSError) as error:
+            raise RequestRefused("failed", f"server {self._server.id} cannot store a key: {error}") from error
+
+    def submit(self, parameters: Parameters) -> dict[str, Any]:
+        """Have the encoded `request` ordered. A new membership comes without its retired keys."""
+        try:
+            request = msgspec.msgpack.decode(_parameter(parameters, "request", bytes), type=Request)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise RequestRefused("bad_request", f"the request is invalid: {error}") from error
+        if isinstance(request.command, Reconfigure):
+            new, old = request.command.membership, self._core.replica.context.membership
+            retired = old.successor(servers=new.servers, clients=new.clients, operator=new.operator).retired
+            request = replace(request, command=Reconfigure(replace(new, retired=retired)))
+        self._require(self._core.submit(request, monotonic_ms()))
+        return {"submitted": True}
+
+    def offer(self, parameters: Parameters) -> reports.Offer | None:
+        """Describe the snapshot for the operator's request `number`; None until it is complete."""
+        status = self._core.status()
+        if not status.has_state:
+            raise RequestRefused("not_ready", "it lacks the service's state")
+        if (manifest := self._manifest(parameters)) is None:
+            return None
+        domain = min(status.domains, key=lambda one: one.role == "starting").domain
+        digests = (manifest.content_digest.hex(), manifest.digest.hex())
+        return reports.Offer(domain, self._server.service[: reports.TEXT_LENGTH_MAX], manifest.sequence + 1, *digests)
+
+    async def part(self, parameters: Parameters) -> AsyncIterator[bytes]:
+        """Yield the part `index` of that snapshot in pieces; without an index, its encoded manifest."""
+        data, manifest = None, self._manifest(parameters)
+        if manifest is not None and parameters.get("index") is None:
+            data = msgspec.msgpack.encode(manifest)
+        elif manifest is not None:
+            data = self._core.read_part(OPERATOR, _number(parameters, "index"))
+        if data is None:
+            raise RequestRefused("export_failed", "it does not have that part of the snapshot")
+        for start in range(0, len(data), PIECE_BYTES):
+            yield data[start : start + PIECE_BYTES]
+
+    def _manifest(self, parameters: Parameters) -> Manifest | None:
+        wanted, (number, manifest) = _number(parameters, "number"), self._core.offer_for(OPERATOR) or (-1, None)
+        if number > wanted:
+            raise RequestRefused("under_way", "a later checkpoint or export has replaced the snapshot")
+        return manifest if number == wanted else None
+
+    def recover(self, parameters: Parameters) -> dict[str, Any]:
+        """Begin to replace the domain, with `image` if that is given. Return the status from before."""
+        before = self._source.status()
+        self._require(self._core.recover(_parameter({"image": "", **parameters}, "image", str)))
+        return before
+
+    def resolve(self, parameters: Parameters) -> dict[str, Any]:
+        """Skip or retry the operation `sequence`, on which the domain keeps failing."""
+        action = _parameter(parameters, "action", cast(type[str], Literal["skip", "retry"]))
+        self._require(self._core.resolve(_number(parameters, "sequence"), skip=action == "skip"))
+        return {"action": action}
+
+    def explain(self, parameters: Parameters) -> reports.Explanation:
+        """Return this server's result of the operation `sequence`."""
+        sequence = _number(parameters, "sequence")
+        if (found := self._core.explain(sequence)) is None:
+            raise RequestRefused("unknown_sequence", f"sequence {sequence} has not been ordered, or is no longer kept")
+        return reports.Explanation(found.slot, found.client, found.time_us, found.outcome, found.reply_digest.hex())
+
+    def _require(self, objection: str) -> None:
+        """Raise the core's objection to an input, or else carry out its effects."""
+        if objection:
+            raise RequestRefused("no_effect", f"server {self._server.id} refuses: {objection}")
+        self._server.touch()
+
+
+def _parameter(parameters: Parameters, name: str, kind: type[ValueT]) -> ValueT:
+    try:
+        return msgspec.convert(parameters.get(name), kind)
+    except msgspec.ValidationError as error:
+        raise RequestRefused("bad_request", f"the parameter {name} is invalid: {error}") from error
+
+
+def _number(parameters: Parameters, name: str) -> int:
+    return _parameter(parameters, name, Number)

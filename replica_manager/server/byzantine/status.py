@@ -1,0 +1,185 @@
+"""What one server believes about itself and its cell, for `status`, `/healthz`, `/metrics` and alarms.
+
+Its view of the others rests on their heartbeats, which are only claims. The operator's commands compare the reports.
+"""
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from agreement.pbft.membership import OPERATOR, SESSIONS_PER_CLIENT, client_name_of, digest_of
+from replica_manager.byzantine import reports
+from replica_manager.byzantine.status import CoreStatus, DomainStatus
+from replica_manager.config.key_files import member_files
+from replica_manager.config.paths import CellPaths
+from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
+from replica_manager.server.control.state_watch import StateWatch
+from replica_manager.server.peers.certificate_watch import certificate_report
+from replica_manager.system.release import release
+
+LOOK_S = 1.0
+LOOKS_KEPT = 5
+"""A peer may lag for this many looks, and requests may wait for as long, before it counts as a problem."""
+SILENCE_MS = 4000
+
+
+class StatusSource:
+    """Builds the status of one server."""
+
+    def __init__(self, server: ByzantineServer) -> None:
+        self._server, self._context = server, server.core.replica.context
+        self._own = MemberId.server(server.id)
+        self._watch = StateWatch(server.events.record)
+        self._stable_slots: deque[int] = deque([0], LOOKS_KEPT)
+        self._awaited: deque[int | None] = deque(maxlen=LOOKS_KEPT)
+        """At each recent look, the executed slot if requests were waiting."""
+        self.backups = BackupMark(server.config, server.id)
+
+    def look(self) -> None:
+        """Note the progress, and log changes of health. Call this every `LOOK_S`."""
+        status = self._server.core.status()
+        is_waiting = self._server.core.replica.pending or status.executed_slot < status.delivered_slot
+        self._stable_slots.append(status.stable_slot)
+        self._awaited.append(status.executed_slot if is_waiting else None)
+        self._watch.note(self)
+
+    @property
+    def state(self) -> str:
+        """See `Watched`."""
+        return self.health.state
+
+    @property
+    def health(self) -> Health:
+        """The server's own judgement."""
+        status, membership, following = self._server.core.status(), self._context.membership, self._following()
+        is_booted = any(one.role != "starting" and one.power not in ("starting", "gone") for one in status.domains)
+        if self._server.id not in membership.weights:
+            return Health("learning", 0, (self._lack(Kind.LEFT_CELL, "is no member; see `spare cell reconfigure`"),))
+        if self._needs_key():
+            text = f"must not vote; run `spare keys refresh {self._own}`"
+            return Health("learning", 0, (self._lack(Kind.LEFT_CELL, text),))
+        if not (status.has_state and is_booted) and status.stuck_sequence is None:
+            return Health("learning" if status.recovery.reason else "starting")
+        if stops := tuple(Condition(Effect.NOT_SERVING, *one) for one in self._stops(status, following)):
+            return Health("not_serving", 0, stops)
+        missing = tuple(
+            Condition(Effect.DEGRADED, Kind.SERVER_MISSING, f"server {server} is silent or far behind")
+            for server in membership.weights
+            if server not in following
+        )
+        weights = sorted((membership.weights[server] for server in following), reverse=True)
+        tolerated = sum(sum(weights[count:]) >= membership.quorum_weight for count in range(1, membership.f + 1))
+        return Health("degraded" if missing else "serving", tolerated, missing)
+
+    def _lack(self, kind: Kind, text: str) -> Condition:
+        return Condition(Effect.NOT_SERVING, kind, f"server {self._server.id} {text}")
+
+    def _stops(self, status: CoreStatus, following: list[int]) -> Iterator[tuple[Kind, str]]:
+        if status.stuck_sequence is not None:
+            yield Kind.REQUEST_HELD, f"request {status.stuck_sequence} keeps stopping domains; see `spare resolve`"
+        elif not self._context.membership.is_quorum(following):
+            yield Kind.NO_QUORUM, "the servers that keep up are no quorum"
+        elif not self._context.has_begun:
+            yield Kind.NO_LEADER, "the view is changing"
+        elif self._awaited.count(status.executed_slot) == LOOKS_KEPT:
+            yield Kind.REQUESTS_STALLED, "requests are waiting, and none is executed"
+
+    def _needs_key(self) -> bool:
+        key = self._context.membership.server_keys.get(self._server.id)
+        return key is not None and not self._server.keys.signer.can_sign(key)
+
+    def _following(self) -> list[int]:
+        context = self._context
+        oldest_ms = context.now_ms - max(SILENCE_MS, 4 * context.settings.heartbeat_ms)
+        peers = [
+            server
+            for server, claim in context.statuses.items()
+            if self._server.links.is_up(server) and context.heard_ms[server] >= oldest_ms
+            if claim.epoch >= context.epoch and claim.executed_slot >= self._stable_slots[0]
+        ]
+        return sorted(context.membership.weights.keys() & {self._server.id, *peers})
+
+    def is_up(self, member: MemberId) -> bool:
+        """Return whether the link to another server is open."""
+        return self._server.links.is_up(member.number)
+
+    def status(self) -> dict[str, Any]:
+        """Return a `reports.Report` as plain values, and further keys for this server's own metrics."""
+        server, context, config = self._server, self._context, self._server.config
+        status, membership, sessions = server.core.status(), context.membership, context.history.ledger.sessions
+        mode = "rebft" if membership.rules.has_passive_servers else "pbft"
+        weights, clients = tuple(membership.weights.items()), tuple(one.name for one in membership.clients)
+        members = (membership.epoch, digest_of(membership).hex(), mode, membership.f, weights, membership.quorum_weight)
+        return {
+            "server": server.id,
+            "cell": config.cell.name,
+            "release": release(),
+            **self.health.report(),
+            "members": msgspec.to_builtins(reports.Members(*members, clients)),  # type: ignore[arg-type]
+            "mode": mode,
+            "f": membership.f,
+            "threshold": membership.weak_count,
+            "configuration": membership.epoch,
+            "is_member": server.id in membership.weights,
+            "needs_key": self._needs_key(),
+            "view": status.view,
+            "leader": client_name_of(status.leader) if context.has_begun else None,
+            "is_leader": context.has_begun and status.leader == server.id,
+            "passive": status.passive,
+            "following": self._following(),
+            "delivered": status.delivered_sequence,
+            "stable": status.executed_sequence,
+            "slot": status.delivered_slot,
+            "checkpoint": (context.stable.slot, context.stable.digest.hex()) if context.stable else (0, ""),
+            "clients": len(server.links.clients),
+            "operator_number": max(sessions.get((OPERATOR, one), (0,))[0] for one in range(SESSIONS_PER_CLIENT)),
+            "domains": [self._domain(one) for one in status.domains],
+            **self._recovery(status),
+            "import": server.importing(),
+            "certificate": certificate_report(member_files(CellPaths.of(config).keys, self._own)),
+            "counters": self._counters(status),
+            "uptime_s": round(time.monotonic() - server.started_s, 1),
+            **usage_report(),
+            **member_report(config, self._own, self, server.log.storage.counters.write_ms),
+            **self.backups.report(),
+        }
+
+    def _domain(self, one: DomainStatus) -> dict[str, Any]:
+        domains, name = self._server.domains, DomainId(one.domain)
+        row = {**msgspec.structs.asdict(one), "server": self._server.id, "suspended_seconds": domains.suspended_s(name)}
+        if (seen := domains.observed.get(name)) is not None:
+            row |= {key: getattr(seen, key) for key in ("cpu_seconds", "memory_bytes", "written_bytes")}
+            row["hypervisor_state"] = seen.state.value
+        return row
+
+    def _recovery(self, status: CoreStatus) -> dict[str, Any]:
+        recovery, repair = status.recovery, None
+        if recovery.reason:
+            fresh = next((one.domain for one in status.domains if one.role == "starting"), f"{self._own}.g0")
+            step = "takes its state" if recovery.parts_total else "waits for agreed state"
+            repair = {"domain": fresh, "step": step, "parts": recovery.parts_done, "parts_total": recovery.parts_total}
+        failure = recovery.last_failure[: reports.TEXT_LENGTH_MAX]
+        return {"repair": repair, "replacements": recovery.completed, "last_failure": failure}
+
+    def _counters(self, status: CoreStatus) -> dict[str, float]:
+        links, storage = self._server.links, self._server.log.storage.counters
+        return {
+            "slots": status.delivered_slot,
+            "view_changes": status.view,
+            "contradictions": status.contradictions,
+            "log_writes": storage.batch_count,
+            "syncs": storage.sync_count,
+            "log_bytes": storage.byte_count,
+            "peer_frames_sent": links.counters.sent_frame_count,
+            "peer_bytes_sent": links.counters.sent_byte_count,
+            "peer_frames_dropped": links.counters.dropped_frame_count,
+            "client_bytes_sent": links.client_counters.sent_byte_count,
+            "client_bytes_received": links.client_counters.received_byte_count,
+        }
