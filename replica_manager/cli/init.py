@@ -30,10 +30,19 @@ from replica_manager.cli.exit_codes import ExitCode
     "--hosts",
     metavar="[USER@]HOST,...",
     multiple=True,
-    help="2f+1 hosts: servers, then f witnesses.  [default: this machine]",
+    help="2f+1 hosts: servers, then f witnesses; 3f+1 with pbft and rebft.  [default: this machine]",
+)
+@click.option(
+    "--mode",
+    type=click.Choice(["spare", "pbft", "rebft"]),
+    default="spare",
+    show_default=True,
+    help="pbft and rebft also tolerate a host that lies.",
 )
 @click.option("--expose-metrics", is_flag=True, help="Serve /metrics and /healthz to other machines, without a login.")
-def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...], expose_metrics: bool) -> int:
+def init(
+    directory: Path, service: str, driver: str, hosts: tuple[str, ...], expose_metrics: bool, mode: str = "spare"
+) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
     from replica_manager.hosts.errors import DeployError
@@ -44,7 +53,7 @@ def init(directory: Path, service: str, driver: str, hosts: tuple[str, ...], exp
         raise DeployError("--hosts names no host", "omit the option for a cell on this machine")
     if expose_metrics and not hosts:
         raise click.UsageError("--expose-metrics needs --hosts")
-    for path in create_cell(directory, service, driver, [Host.parse(word) for word in words], expose_metrics):
+    for path in create_cell(directory, service, driver, [Host.parse(word) for word in words], expose_metrics, mode):
         click.echo(f"created {path}")
     build = f"spare image build {'.' if service in template_names() else service}"
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")

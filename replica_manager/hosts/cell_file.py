@@ -67,7 +67,9 @@ def title(member: MemberId) -> str:
 
 
 def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> str:
-    """Turn the text of a new one-machine cell into that of a cell on `hosts`. The first `f + 1` get the servers.
+    """Turn the text of a new one-machine cell into that of a cell on `hosts`.
+
+    The first `f + 1` get the servers; with `pbft` and `rebft`, all do.
 
     Each `admin_address` is on loopback, or with `exposes_metrics` on the host's address.
 
@@ -77,25 +79,34 @@ def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> s
     names = [host.name for host in hosts]
     if repeated := next((name for name in names if names.count(name) > 1), None):
         raise DeployError(f"the host {repeated} is listed twice", "each member needs a host of its own")
-    if len(hosts) < 3 or len(hosts) % 2 == 0:
+    values = tomlkit.parse(text).unwrap()
+    is_byzantine = values["cell"].get("mode") in ("pbft", "rebft")
+    if is_byzantine and len(hosts) < 4:
+        hint = "list 4 hosts to tolerate one fault, 7 for two, and so on"
+        raise DeployError(f"a cell in this mode needs at least 4 hosts; got {len(hosts)}", hint)
+    if not is_byzantine and (len(hosts) < 3 or len(hosts) % 2 == 0):
         hint = "list 3 hosts to tolerate one fault, 5 for two, and so on"
         raise DeployError(f"a cell needs an odd number of hosts, at least 3; got {len(hosts)}", hint)
-    f, values = len(hosts) // 2, tomlkit.parse(text).unwrap()
-    name, is_http = values["cell"]["name"], values["service"].get("listen") == "http"
-    cell = f'name = "{name}"\nkind = "hosts"\n# Simultaneous faults to tolerate. It cannot change later.\nf = {f}\n'
+    f = (len(hosts) - 1) // (3 if is_byzantine else 2)
+    count = len(hosts) if is_byzantine else f + 1
+    name, is_http = values["cell"]["name"], values["service"].get("listen") == "http" and not is_byzantine
+    size = f"\nf = {f}\nservers = {count}" if is_byzantine else f" It cannot change later.\nf = {f}"
+    cell = f'name = "{name}"\nkind = "hosts"\n# Simultaneous faults to tolerate.{size}\n'
     text = text.replace(f'name = "{name}"\n', f'{cell}state_dir = "{DATA_DIRECTORY}/{name}"\n', 1)
     text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{DATA_DIRECTORY}/images"\n', 1)
     text = f"# A cell on {len(hosts)} hosts. Run `spare deploy` after each change.\n" + text.partition("\n")[2]
-    text += "\n# Clients connect to public_address, and members to private_address.\n"
+    text += (
+        f"\n# {'Proxies' if is_byzantine else 'Clients'} connect to public_address, and members to private_address.\n"
+    )
     text += "# admin_address serves /metrics and /healthz, without authentication."
     text += (
         "" if exposes_metrics else "\n# To scrape it from another machine, replace 127.0.0.1 with the host's address."
     )
-    for number, host in enumerate(hosts[: f + 1]):
+    for number, host in enumerate(hosts[:count]):
         ports = {"public": PUBLIC_PORT, **({"framed": FRAMED_PORT} if is_http else {}), "private": PRIVATE_PORT}
         text += _section("server", number, host, ports, exposes_metrics)
-    text += "\n# A witness runs no domain, so a small host is enough."
-    for number, host in enumerate(hosts[f + 1 :]):
+    text += "\n# A witness runs no domain, so a small host is enough." if hosts[count:] else ""
+    for number, host in enumerate(hosts[count:]):
         text += _section("witness", number, host, {"private": PRIVATE_PORT}, exposes_metrics)
     _require_valid(text)
     return text

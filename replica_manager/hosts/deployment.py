@@ -4,12 +4,15 @@ from pathlib import Path
 from typing import Any
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.reconfiguration import reconfigure, refresh_keys, wait_until_whole
+from replica_manager.admin.connections import key_directory
 from replica_manager.config.key_files import member_name
-from replica_manager.config.loader import read_text
+from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Request
+from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role
 from replica_manager.records.state_files.fitting import ImportedState
@@ -40,7 +43,24 @@ def deploy(
         DeployError: the deployment was refused, or a step failed.
     """
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
-    return _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
+    try:
+        has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
+    finally:
+        if config.cell.is_byzantine and not dry_run:
+            erase_server_keys(config, key_directory(config))
+    if config.cell.is_byzantine and dry_run:
+        report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")
+    elif config.cell.is_byzantine:
+        has_steps |= _admit(config, options, report)
+    return has_steps
+
+
+def _admit(config: Config, options: Options, report: Report, *refreshed: str) -> bool:
+    """Replace these keys, or else apply the file to the membership. Wait until the cell is confirmed to be whole."""
+    limit_s = options.timeout_s or 2 * config.timeouts.boot_ms / 1000
+    steps = refresh_keys(config, refreshed, report, limit_s) if refreshed else reconfigure(config, report, limit_s)
+    wait_until_whole(config, report, limit_s)
+    return bool(steps)
 
 
 def stop_cell(config: Config, options: Options, report: Report, *, dry_run: bool = False) -> bool:
@@ -85,6 +105,8 @@ def replace_member(
     assert moved is not None
     change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
     run_role(moved, _request(config, options, dry_run=dry_run, **change), options, report)
+    if config.cell.is_byzantine and not dry_run:
+        _admit(load(config.path), options, report, str(member))
 
 
 def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:

@@ -7,6 +7,7 @@ from typing import Any, Literal
 import msgspec
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.verdict import Verdict, judge_answers
 from replica_manager.config.key_files import member_name
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections
@@ -152,8 +153,20 @@ class Survey:
         return next((one for one in sections(self.config) if member_name(one) == self.request.member), None)
 
     @property
+    def verdict(self) -> Verdict:
+        """With `pbft` and `rebft`: what `f + 1` servers confirm. No decision may read a server's status itself."""
+        answers = {member.number: status for member in self.members if (status := self.of(member).status)}
+        return judge_answers(self.config, answers, ())[0]
+
+    @property
     def serving(self) -> Mapping[MemberId, Mapping[str, Any]]:
         """The status of each server that answers clients."""
+        if self.config.cell.is_byzantine:
+            verdict = self.verdict
+            return {
+                MemberId.server(one): {"state": verdict.state, "is_leader": verdict.facts["leader"] == f"s{one}"}
+                for one in (verdict.sound if verdict.state in SERVES else ())
+            }
         answers = {member: self.of(member).status or {} for member in self.members if member.is_server}
         return {member: status for member, status in answers.items() if status.get("state") in SERVES}
 

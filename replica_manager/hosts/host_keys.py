@@ -2,6 +2,9 @@
 
 Hosts renew their certificates and exchange revocations, so their files may be newer than the workstation's. Nothing
 newer is overwritten, and nothing is deleted.
+
+With `pbft` and `rebft`, a host gets no key but its own server's. A signing key is copied only at a bootstrap, for which
+it was just created: a server that got an earlier key back after losing its log could vote twice.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,15 +18,26 @@ from replica_manager.admin.connections import key_directory
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files, replace_member_key
 from replica_manager.admin.pki.certificates import key_id_of
 from replica_manager.admin.pki.pem_files import load_certificate
-from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, member_files
+from replica_manager.admin.pki.signing_keys import ensure_membership
+from replica_manager.byzantine.signing import public_key_of
+from replica_manager.config import signing_files
+from replica_manager.config.key_files import MEMBERSHIP, OPERATORS_AUTHORITY, REVOKED, member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections, title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Survey
-from replica_manager.hosts.safety import former_host_error
+from replica_manager.hosts.safety import former_host_error, needs_bootstrap
 
 AUTHORITIES = ("authority.crt", OPERATORS_AUTHORITY)
+AUTHORITY_KEY = "authority.key"
+
+
+def erase_server_keys(config: Config, directory: Path) -> None:
+    """Erase the workstation's copies of the servers' signing keys."""
+    for name in (f"s{server.id}" for server in config.server):
+        for secret in signing_files.read_secrets(directory, name):
+            signing_files.erase_secret(directory, name, public_key_of(secret))
 
 
 class HostKeys:
@@ -34,6 +48,7 @@ class HostKeys:
         self._survey, found = survey, key_directory(local)
         self._directory = found if (found / AUTHORITIES[0]).exists() else local.path.parent / "keys"
         self._to_revoke = self._displaced()
+        self._is_new_membership = survey.config.cell.is_byzantine and needs_bootstrap(survey)
 
     def _displaced(self) -> list[MemberId]:
         """Return the members whose former hosts must be kept out of the cell, should they come back."""
@@ -61,7 +76,7 @@ class HostKeys:
     def must_issue(self) -> bool:
         """Whether `issue` has anything to create."""
         files = [path for member in self._survey.members for path in host_files(self._directory, member)]
-        return bool(self._to_revoke) or not all(path.exists() for path in files)
+        return bool(self._to_revoke) or self._is_new_membership or not all(path.exists() for path in files)
 
     def require_same_authority(self) -> None:
         """Refuse hosts whose keys come from another key directory.
@@ -76,6 +91,21 @@ class HostKeys:
                     raise DeployError(f"{name} has keys of this cell, but {file} does not exist", hint)
                 if not _is_same_key(_certificate(file.read_text()), _certificate(host.keys[file.name])):
                     raise DeployError(f"{name} trusts another certificate authority than {file}", hint)
+        if self._survey.config.cell.is_byzantine:
+            self._require_membership(hint)
+
+    def _require_membership(self, hint: str) -> None:
+        hosts, file = self._survey.reachable, self._directory / MEMBERSHIP
+        if holders := [name for name, host in hosts.items() if AUTHORITY_KEY in host.keys]:
+            message = f"{holders[0]} has the authority's key from another mode, and could pose as any server"
+            raise DeployError(message, f"move {self._directory} and the hosts' key directories away, and deploy again")
+        if self._is_new_membership:
+            return
+        if not file.exists():
+            raise DeployError(f"the cell has been bootstrapped, but {file} does not exist", hint)
+        others = [name for name, host in hosts.items() if host.keys.get(MEMBERSHIP) not in (None, file_digest(file))]
+        if len(others) > self._survey.config.cell.f:
+            raise DeployError(f"{', '.join(others)} have another membership than {file}", hint)
 
     def require_no_former_host(self) -> None:
         """Refuse a host that was replaced and has come back. With the current key, its member would run twice.
@@ -104,6 +134,9 @@ class HostKeys:
         ensure_keys(self._survey.config, self._directory)
         if is_new:
             (self._directory / ".gitignore").write_text("*\n")
+        if self._is_new_membership:
+            erase_server_keys(self._survey.config, self._directory)
+            ensure_membership(self._survey.config, self._directory, is_new_cell=True)
         while self._to_revoke:
             replace_member_key(self._survey.config, self._directory, self._to_revoke.pop())
 
@@ -122,8 +155,13 @@ class HostKeys:
         there, own = self._there(member), member_files(self._directory, member)
         if self._needs_identity(member):
             yield from (own.key.name, own.certificate.name)
+        if self._is_new_membership:
+            keys = signing_files.party_directory(self._directory, str(member)).glob("*.key")
+            yield from (MEMBERSHIP, *(str(path.relative_to(self._directory)) for path in keys))
         for path in host_files(self._directory, member):
             name = str(path.relative_to(self._directory))
+            if name == AUTHORITY_KEY and self._survey.config.cell.is_byzantine:
+                continue  # listed until the membership exists
             if name not in there or (name in AUTHORITIES and _is_newer(path, there[name])):
                 yield name
 

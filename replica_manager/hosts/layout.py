@@ -18,10 +18,12 @@ from replica_manager.config.marks import SERVED_MARK
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config, ServerSection
+from replica_manager.config.signing_files import party_directory
 from replica_manager.config.syntax import parse
 from replica_manager.hosts.cell_file import DATA_DIRECTORY, sections
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import CELL_FILE, Request
+from replica_manager.hosts.settings import is_fencing
 from replica_manager.protocol.addresses import parse_address
 
 RUNTIME_DIRECTORY = "/run/spare"
@@ -68,7 +70,7 @@ def require_deployable(config: Config, text: str) -> None:
     for key, directories in places.items():
         if not all(map(os.path.isabs, directories)):
             raise DeployError(f"{key} must be an absolute path on the hosts", f"use one below {DATA_DIRECTORY}")
-    program = "" if config.cell.witnesses else shlex.split(config.cell.fencing)[0]
+    program = shlex.split(config.cell.fencing)[0] if is_fencing(config) else ""
     if "/" in program and not os.path.isabs(program):
         raise DeployError(f"servers would not find the fencing command {program}", "use its absolute path on the hosts")
     if not Path(config.cell.runtime_dir).is_relative_to(RUNTIME_DIRECTORY):
@@ -94,6 +96,10 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
     files = [_ETC / path for path in referenced_files(config)] if is_server else []
     backups = [config.backup.directory] if is_server and config.backup.directory else []
     private = [*map(str, (paths.state_dir, paths.keys, paths.keys / REVOKED)), *backups]
+    # Servers that may lie get neither the authority's key nor the operator's, so they cannot renew or back up.
+    is_trusted = not config.cell.is_byzantine
+    signing = [] if is_trusted else [party_directory(paths.keys, str(member)) for member in members]
+    private += [str(directory) for own in signing for directory in (own.parent, own)]
     shared = [*(str(file.parent) for file in files), *(_catalog_directories(config) if is_server else ())]
     departing = [one for one in sections(config) if member_name(one) == request.member and request.action == "replace"]
     return {
@@ -111,9 +117,9 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "private_directories": private,
         "packages": DRIVER_PACKAGES[config.hypervisor.driver] if is_server else (),
         "may_downgrade": bool(request.package),
-        "timers": TIMERS if is_server else (),
+        "timers": TIMERS if is_server and is_trusted else (),
         "departing": str(departing[0]) if departing else "",
-        "departure_s": config.timeouts.crash_ms / 1000 + DEPARTURE_MARGIN_S if departing else 0,
+        "departure_s": config.timeouts.crash_ms / 1000 + DEPARTURE_MARGIN_S if departing and is_trusted else 0,
     }
 
 
@@ -136,7 +142,7 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
         "socket": str(paths.runtime(kind, member.number) / "control.sock"),
         "address": parse_address(section.private_address).host,
         "bootstrap_arguments": shlex.join(["--bootstrap", *(imports if member.is_server else ())]),
-        "is_fenced_if_silent": member.is_server and not config.cell.witnesses,
+        "is_fenced_if_silent": member.is_server and is_fencing(config),
         "confined_unit": "spare-renew.service" if member.is_server else unit,
         "writable": "" if paths.state_dir.is_relative_to(DATA_DIRECTORY) else config.cell.state_dir,
     }

@@ -31,7 +31,12 @@ clock_start_us = 1700000000000000
 
 
 def create_cell(
-    directory: Path, service: str, driver: str, hosts: Sequence[Host], exposes_metrics: bool = False
+    directory: Path,
+    service: str,
+    driver: str,
+    hosts: Sequence[Host],
+    exposes_metrics: bool = False,
+    mode: str = "spare",
 ) -> Sequence[Path]:
     """Write a cell file, and the files of a service template. Return the new files.
 
@@ -41,6 +46,7 @@ def create_cell(
         driver: how domains run.
         hosts: empty for a cell on this machine.
         exposes_metrics: whether other machines can reach the members' `admin_address`.
+        mode: `spare`, `pbft` or `rebft`.
 
     Raises:
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
@@ -48,6 +54,9 @@ def create_cell(
     """
 
     def place(text: str) -> str:
+        if mode != "spare":
+            text = text.replace("two servers and a witness", "four servers", 1)
+            text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
         return spread(text, hosts, exposes_metrics) if hosts else text
 
     if service in template_names():

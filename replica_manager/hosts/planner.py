@@ -19,7 +19,7 @@ from replica_manager.hosts.cell_file import title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import CELL_FILE, Copy, Supplies, Survey
 from replica_manager.hosts.safety import check, needs_bootstrap
-from replica_manager.hosts.settings import restart_keys
+from replica_manager.hosts.settings import is_fencing, restart_keys
 
 
 class Work(msgspec.Struct):
@@ -119,7 +119,9 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     _plan_turns(survey, plan, waiting)
     is_whole = [status["state"] for status in survey.serving.values()] == ["serving"] * len(survey.config.server)
     if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
-        plan.goal = "serving" if _is_complete(survey, plan) else "joined"
+        # With `pbft` and `rebft`, a new server gets its key only after the role, and the cell is degraded until then.
+        is_final = not survey.config.cell.is_byzantine or any(work.unmark for work in plan.hosts.values())
+        plan.goal = "serving" if is_final and _is_complete(survey, plan) else "joined"
     is_installed = any(one.package for one in plan.hosts.values()) or any(one.package for one in plan.turns)
     if is_installed and supplies.package and not survey.request.package:
         plan.notes.append(f"the package is {supplies.package.path}")
@@ -184,7 +186,7 @@ def _plan_member(survey: Survey, plan: Plan, member: MemberId) -> bool:
     """Start `member` at once if the cell does not rely on it. Return whether it has to wait for its turn instead."""
     found, work, name = survey.of(member), plan.hosts[survey.host_of(member)], member_name(member)
     is_stale = found.is_running and bool(_stale_reason(survey, work, member))
-    if survey.subject not in (None, member) and (survey.config.cell.witnesses or not found.is_running):
+    if survey.subject not in (None, member) and not (is_fencing(survey.config) and found.is_running):
         if is_stale:
             plan.notes.append(f"{title(member)} has changes pending; `spare deploy` restarts it")
         return False

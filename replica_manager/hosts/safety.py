@@ -11,6 +11,9 @@ inspected, and one of these holds:
    `state_dir`, so a disk that has lost the second mark has lost the first one too.
 
 In the last two cases, the role stops all members, has this decision made again, and then sets their state aside.
+
+With `pbft` and `rebft`, up to `f` hosts may report anything. Rule 1 needs every host to deny having state, so a liar
+can prevent a bootstrap but not cause one. Rule 3 is not used, because it rests on marks that a host can forge.
 """
 
 from agreement.identifiers import MemberId
@@ -65,7 +68,8 @@ def needs_bootstrap(survey: Survey) -> bool:
 
 def _is_bootstrap_unfinished(survey: Survey) -> bool:
     hosts = [survey.hosts[server.host] for server in survey.config.server]
-    return not survey.serving and all(host.bootstrap_mark is not None and not host.has_served for host in hosts)
+    is_marked = all(host.bootstrap_mark is not None and not host.has_served for host in hosts)
+    return is_marked and not survey.serving and not survey.config.cell.is_byzantine
 
 
 def check(survey: Survey) -> None:
@@ -167,7 +171,8 @@ def _check_settings(survey: Survey) -> None:
             if is_up and value_of(former, ALL_AT_ONCE) != value_of(survey.config, ALL_AT_ONCE):
                 raise DeployError(f"{ALL_AT_ONCE} cannot change while the cell runs", "run `spare deploy --stop` first")
             for member, section in sections(former).items():
-                _check_move(survey, member, section.host)
+                if member in sections(survey.config):
+                    _check_move(survey, member, section.host)
 
 
 def _refuse_change(name: str, key: str, before: object, after: object) -> None:
@@ -183,13 +188,29 @@ def _check_move(survey: Survey, member: MemberId, former: str) -> None:
         raise DeployError(f"the cell file moves {title(member)} from {former} to {name}", hint)
 
 
+def _check_quorum_without(survey: Survey, member: MemberId) -> None:
+    verdict = survey.verdict
+    if (
+        sum(verdict.facts["weights"][str(one)] for one in verdict.sound if one != member.number)
+        < verdict.facts["quorum_weight"]
+    ):
+        message = (
+            f"without {title(member)}, the servers that hold the state are no quorum, and could not admit its new key"
+        )
+        raise DeployError(message, "repair the other servers first; see `spare status`")
+
+
 def _check_replacement(survey: Survey, member: MemberId) -> None:
     if not set(survey.serving) - {member}:
         message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
         raise DeployError(message, "bring its host back if you can; otherwise see docs/runbook.md")
+    if survey.config.cell.is_byzantine:
+        _check_quorum_without(survey, member)
     found, is_first_attempt = survey.of(member), bool(survey.request.cell_text)
     is_resumed = found.is_running and not is_first_attempt
-    if not is_resumed and (survey.is_linked(member) or survey.is_counted(member)):
+    # A server that may lie could stay alive on purpose. Its key is replaced, so it cannot run twice.
+    is_alive = not survey.config.cell.is_byzantine and (survey.is_linked(member) or survey.is_counted(member))
+    if is_alive and not is_resumed:
         stop = f"run `spare server leave {member.number}`" if member.is_server else "stop its unit"
         raise DeployError(f"{title(member)} is still alive", f"{stop}, or power its host off")
     # That log may be from before a restore, and nothing in the protocol tells the logs of two cells apart.

@@ -359,6 +359,8 @@ def gap_of(status: Any, goal: str) -> str:
         return "does not answer"
     if (outage := status.get("outage")) and outage["is_final"]:
         raise Failure(outage["reason"], outage["hint"])
+    if status.get("is_member") is False or (status.get("needs_key") and goal == "joined"):
+        return ""  # only the operator's key can admit it
     state = status["state"]
     if state not in (SERVES if goal == "joined" else ("serving",)):
         problems = [one["text"] for one in status.get("conditions", ()) if one["effect"] != "warning"]
