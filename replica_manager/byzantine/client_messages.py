@@ -13,8 +13,6 @@ class Submit(Value, frozen=True, tag=140):
     """A new request or a repetition. It must be that of the client which has proved its key on this link."""
 
     request: Request
-    is_repetition: bool = False
-    """Whether the client wants whole replies from this server, even if it is not the replier."""
 
 
 class Recall(Value, frozen=True, tag=143):

@@ -67,4 +67,5 @@ def settings_of(config: Config, *, is_founder: bool) -> Settings:
         skips_automatically=config.cell.held_requests == "resolve",
         recovery_interval_ms=1000 * config.recovery.interval_s,
         recovery_updates=config.recovery.updates,
+        dissent_interval_ms=1000 * config.recovery.dissent_interval_s,
     )

@@ -1,25 +1,55 @@
 """The pure core of a server in the modes `pbft` and `rebft`: the interface of this package."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from typing import Literal, assert_never
 
+import msgspec
+
+from agreement.pbft import records
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import Membership
-from agreement.pbft.messages import Request
+from agreement.pbft.messages import Checkpoint, Handover, Request
+from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, SlotsSkipped, ViewBegan
 from agreement.pbft.replica import Replica
-from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
-from replica_manager.byzantine.client_messages import ToServer
-from replica_manager.byzantine.messages import Manifest, PeerMessage
+from agreement.pbft.state import Delivery
+from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
+from replica_manager.byzantine.client_messages import Recall, ToServer
+from replica_manager.byzantine.context import Context, Scan
+from replica_manager.byzantine.domains import Domains
+from replica_manager.byzantine.donor import Donor, Spool
+from replica_manager.byzantine.execution import Execution
+from replica_manager.byzantine.feed import Feed
+from replica_manager.byzantine.messages import (
+    FetchState,
+    Manifest,
+    PeerMessage,
+    StateFetched,
+    StateOffer,
+    Stuck,
+    Update,
+)
+from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.output import Output
+from replica_manager.byzantine.passive import Passive
+from replica_manager.byzantine.recovery import Recovery
+from replica_manager.byzantine.replies import Replies, result_of
 from replica_manager.byzantine.settings import Settings
-from replica_manager.byzantine.status import CoreStatus, Explanation
+from replica_manager.byzantine.skipping import Skipping
+from replica_manager.byzantine.status import CoreStatus, DomainStatus, Explanation
+from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import UNREQUESTED, WRAPPER_ERROR
+from replica_manager.protocol.state_digest import StateOrderError
+
+SYNC_OPERATIONS = 20_000
+"""The domain syncs after this many operations, or after half the history. That bounds the replay after a power cut."""
+_NO_SERVER = -1
+_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck)
 
 
 class ByzantineCore:
     """Orders and executes requests. Inputs are method calls; `take_output` returns the work."""
-
-    replica: Replica
 
     def __init__(
         self,
@@ -27,59 +57,348 @@ class ByzantineCore:
         first: Membership,
         signatures: Signatures,
         settings: Settings,
-        scan: Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]],
-        spool: object,
+        scan: Scan,
+        spool: Spool,
         *,
         wall_us: Callable[[], int],
         random: Callable[[], bytes],
         now_ms: int,
     ) -> None:
-        """See `Replica`. `scan` is that of the `StableStorage`, and `spool` a `PartSpool`."""
+        """See `Replica`. `scan` reads the server's log, and is called only here. `spool` keeps snapshots on disk.
+
+        Raises:
+            StorageError: the log is damaged, or belongs to another server or cell.
+        """
+        stored = scan(records.PREFIX, records.PREFIX_END)
+        self.replica = Replica(
+            own, first, signatures, settings.agreement, stored, wall_us=wall_us, random=random, now_ms=now_ms
+        )
+        self.context = context = Context(self.replica, settings, now_ms)
+        self._replies, self._outcomes, self._passive = Replies(context), Outcomes(context), Passive(context)
+        self._domains, self._skipping = Domains(context, scan), Skipping(context, scan)
+        self._execution = Execution(context, self._replies, self._outcomes)
+        self._donor = Donor(context, self._domains, spool)
+        self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
+        self._tick_ms = self._heartbeat_ms = now_ms
+        self._epoch = context.agreement.epoch
+        self._synced = context.journal.base
+        """The end of the journal when the last sync was requested."""
+        self._passive_set: tuple[int, ...] = ()
+        self._informed: set[int] = set()
+        """The servers that have shown this one the newest handover."""
+
+    # -- from clients and servers ----------------------------------------------------------------------------------
 
     def on_client(self, client: str, message: ToServer, now_ms: int) -> str:
         """Handle a message of a client that has proved its key. Return why it is invalid, or an empty string."""
+        self.context.now_ms = now_ms
+        if isinstance(message, Handover):
+            self.replica.receive(_NO_SERVER, message, now_ms)
+            return ""
+        request = message.summary if isinstance(message, Recall) else message.request
+        if request.client != client:
+            return "the request names another client"
+        if self.context.agreement.history.ledger.is_new(request):
+            return self.replica.submit(request, now_ms) if isinstance(request, Request) else ""
+        if isinstance(message, Recall):
+            self._replies.ask(message.summary, frozenset(message.bodies))
+        else:
+            self._replies.ask(message.request.summary, None)
+        return ""
 
     def submit(self, request: Request, now_ms: int) -> str:
         """Have a signed request ordered that came on no client link. Return why it is invalid, or an empty string."""
+        return self.replica.submit(request, now_ms)
 
     def receive(self, sender: int, message: PeerMessage, now_ms: int) -> None:
         """Handle a message. Except for `Handover`, the link must prove that `sender` has its key of this epoch."""
+        context, agreement = self.context, self.context.agreement
+        context.now_ms = now_ms
+        if isinstance(message, _OWN_MESSAGES):
+            if sender in agreement.peers:
+                self._dispatch(sender, message)
+            return
+        self.replica.receive(sender, message, now_ms)
+        self._follow_epoch()
+        if isinstance(message, Checkpoint) and sender in agreement.peers:
+            self._outcomes.on_checkpoint(sender, message)
+        elif (
+            isinstance(message, Handover)
+            and sender in agreement.peers
+            and message.state.membership == agreement.membership
+        ):
+            self._informed.add(sender)
+
+    def _dispatch(self, sender: int, message: PeerMessage) -> None:
+        self._follow_epoch()
+        transfer = self._recovery.transfer
+        match message:
+            case Update():
+                self._passive.on_update(sender, message)
+            case FetchState():
+                self._donor.on_fetch(sender, message)
+            case Stuck():
+                self._skipping.on_stuck(sender, message)
+            case StateOffer() if transfer is not None:
+                transfer.on_offer(sender, message)
+            case StateFetched() if transfer is not None:
+                transfer.on_fetched(sender, message)
+
+    def _follow_epoch(self) -> None:
+        """Forget the claims of an earlier epoch. Those made with a replaced key must not add up with later ones."""
+        if self._epoch == self.context.agreement.epoch:
+            return
+        self._epoch = self.context.agreement.epoch
+        self._passive.clear()
+        self._outcomes.claims.clear()
+        self._skipping.claims.clear()
+        self._informed.clear()
+        if self._recovery.transfer is not None:
+            self._recovery.transfer.offers.clear()
+
+    # -- from the clock, the disk and the domains ------------------------------------------------------------------
 
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. Call this at least twice per heartbeat interval."""
+        context = self.context
+        # If this process was paused, the domain is not to blame for the delay.
+        passed_ms, self._tick_ms, context.now_ms = min(now_ms - self._tick_ms, 2 * context.heartbeat_ms), now_ms, now_ms
+        self._advance()
+        self.replica.on_timer(now_ms)
+        self._domains.on_timer(passed_ms)
+        if now_ms >= self._heartbeat_ms:
+            self._heartbeat_ms = now_ms + context.heartbeat_ms
+            self._drain()
+            self._replies.on_heartbeat()
+            self._outcomes.on_heartbeat(self._domains.serving)
+            self._skipping.on_heartbeat(self._domains.serving, self._execution.sequence)
+            self._donor.on_heartbeat()
+            self._recovery.on_heartbeat()
+            self._maintain_log()
 
     def on_persisted(self, token: int, now_ms: int) -> None:
         """Note that the writes of the output with this token, and of all earlier ones, are durable."""
+        self.context.now_ms = now_ms
+        self.replica.on_persisted(token, now_ms)
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello, now_ms: int) -> None:
         """Note that a domain has booted."""
+        self.context.now_ms = now_ms
+        self._domains.on_linked(domain, hello)
 
     def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:
         """Handle a domain's answers."""
+        self.context.now_ms = now_ms
+        feed = self._domains.feed_of(domain)
+        if feed is None or not feed.is_linked:
+            return
+        feed.silent_ms = 0
+        try:
+            for frame in frames:
+                if not feed.take(frame) and not self._on_other_frame(feed, frame):
+                    return
+        except (FeedMisuse, StateOrderError) as misuse:
+            self.context.report("domain_misbehaved", domain=domain, reason=str(misuse))
+            feed.suspicion = "it has violated the wrapper protocol"
+            self._domains.on_gone(feed, str(misuse))
+
+    def _on_other_frame(self, feed: Feed, frame: FromWrapper) -> bool:
+        """Return whether the domain lives on."""
+        transfer = self._recovery.transfer if feed is self._domains.fresh else None
+        if isinstance(frame, Failed):
+            self._domains.on_gone(feed, WRAPPER_ERROR.format(text=frame.text))
+        elif isinstance(frame, StatePart):
+            self._donor.on_part(feed.domain, frame)
+        elif transfer is None or not transfer.on_frame(frame):
+            raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
+        return feed.is_linked
 
     def on_domain_gone(self, domain: DomainId, reason: str, now_ms: int) -> None:
         """Note that a domain has stopped, or has failed to boot."""
+        self.context.now_ms = now_ms
+        if (feed := self._domains.feed_of(domain)) is not None:
+            self._domains.on_gone(feed, reason)
 
     def on_power_done(self, domain: DomainId, action: PowerAction, now_ms: int) -> None:
         """Note that the hypervisor has completed an action."""
+        self.context.now_ms = now_ms
+        self._domains.on_power_done(domain, action)
+
+    # -- the output ------------------------------------------------------------------------------------------------
 
     def take_output(self) -> Output:
         """Return all pending work. Calling this once for many inputs makes batches and writes larger."""
+        context = self.context
+        self._advance()
+        while context.to_self:
+            self._dispatch(context.own, context.to_self.pop(0))
+        self._pump()
+        self._replies.flush()
+        output, context.output = context.output, Output()
+        return output
+
+    def _advance(self) -> None:
+        self._follow_epoch()
+        self._passive.deliver()
+        self._drain()
+        self._execution.advance(self._domains.serving)
+
+    def _pump(self) -> None:
+        context, donor, serving = self.context, self._donor, self._domains.serving
+        self._recovery.pump(is_donating=donor.is_busy)
+        feed = self._domains.serving
+        if feed is not serving:
+            self._execution.advance(feed)
+        self._drain()
+        while True:
+            limit = donor.limit
+            is_lazy = limit is None and (
+                context.agreement.is_passive or context.own not in context.agreement.membership.weights
+            )
+            feed.pump(context.journal.end.sequence if limit is None else limit, is_lazy=is_lazy)
+            if not donor.pump():
+                return
+
+    def _drain(self) -> None:
+        """Move the output of agreement into this core's, and handle its events."""
+        taken, output = self.replica.take_output(), self.context.output
+        if taken.token is not None:
+            output.writes += taken.writes
+            output.token = taken.token
+        output.sends += taken.sends
+        for event in taken.events:
+            self._on_event(event)
+
+    def _on_event(self, event: Event) -> None:
+        context = self.context
+        match event:
+            case Delivery():
+                self._on_delivery(event)
+            case SlotsSkipped(state):
+                context.report("slots_skipped", first=context.journal.end.slot + 1, last=state.slot)
+                context.journal.restart_at(state)
+                self._replies.drop_through(state.slot)
+            case ViewBegan(view, leader):
+                context.report("view_began", view=view, leader=leader)
+            case EpochBegan(membership):
+                context.output.membership = membership
+                context.report("epoch_began", epoch=membership.epoch, servers=list(membership.weights), f=membership.f)
+            case Misbehaved(server, reason):
+                if server != _NO_SERVER:
+                    context.blame(server, reason)
+            case Equivocated(server, first, second):
+                votes = [msgspec.msgpack.encode(vote).hex() for vote in (first, second)]
+                context.report("server_equivocated", server=server, view=first.view, slot=first.slot, votes=votes)
+            case _:
+                assert_never(event)
+
+    def _on_delivery(self, delivery: Delivery) -> None:
+        context, head = self.context, delivery.head
+        entry = context.journal.append(delivery)
+        self._replies.on_delivered(delivery)
+        is_new = delivery.slot > context.restart_slot
+        if head.requests and head.passive != self._passive_set:
+            self._passive_set = head.passive
+            if is_new:
+                context.report("passive_set_changed", slot=delivery.slot, passive=list(head.passive))
+        if is_new and len(entry.requests) < len(delivery.accepted):
+            for accepted in delivery.accepted:
+                self._donor.want(accepted.summary)
+
+    def _maintain_log(self) -> None:
+        """Have the domain sync when that is due, and cut the log where no local domain needs it.
+
+        A server that is too far behind a checkpoint which it never signed lets the log pass its domain, and then needs
+        a state transfer. Nobody relies on its state, and its memory stays bounded.
+        """
+        context, journal, feed = self.context, self.context.journal, self._domains.serving
+        is_due = (
+            journal.end.sequence - self._synced.sequence >= SYNC_OPERATIONS or context.backlog(self._synced.slot) >= 0.5
+        )
+        if is_due and feed.sync_wanted is None:
+            self._synced, feed.sync_wanted = journal.end, journal.end.sequence
+        reached = max(self._execution.slot, context.restart_slot)
+        is_left_behind = reached < context.agreement.stable_slot and context.backlog(reached) > 1
+        is_lost = not self._domains.disks.serving or (feed.hello is not None and feed.sent < journal.base.sequence)
+        slot = (
+            journal.end.slot
+            if is_lost or is_left_behind
+            else min(journal.slot_through(feed.durable), self._execution.slot)
+        )
+        needed_slot = self._recovery.needed_slot
+        self.replica.compact(slot if needed_slot is None else min(slot, needed_slot))
+        base = context.agreement.history.base.slot
+        if base > journal.base.slot:
+            self._replies.flush()
+            self._replies.drop_through(base)
+            journal.drop_through(base)
+
+    # -- for the operator ------------------------------------------------------------------------------------------
 
     def recover(self, image: str = "") -> str:
         """Begin to replace the domain, optionally with another image. Return why not, or an empty string."""
+        return self._recovery.begin("the operator has asked for it", image)
 
     def resolve(self, sequence: int, *, skip: bool) -> str:
         """Allow a stuck operation to be skipped, or retry it now. Return why not, or an empty string."""
+        return self._skipping.resolve(self._domains.serving, sequence, skip=skip)
 
     def offer_for(self, client: str) -> tuple[int, Manifest] | None:
         """Return the number of the client's last `StateWanted` request and its manifest, once that is complete."""
+        snapshot = self._donor.snapshots.get(client)
+        return None if snapshot is None or snapshot.manifest is None else (snapshot.number, snapshot.manifest)
 
     def read_part(self, client: str, index: int) -> bytes | None:
         """Return a part of the snapshot that `offer_for` describes; None if it is gone."""
+        return self._donor.read(client, index)
 
     def status(self) -> CoreStatus:
         """Return this server's position."""
+        agreement, domains, feed = self.context.agreement, self._domains, self._domains.serving
+        listed = (
+            [_domain_status(feed, "passive" if agreement.is_passive else "active")] if domains.disks.serving else []
+        )
+        if domains.fresh is not None:
+            listed.append(_domain_status(domains.fresh, "starting"))
+        return CoreStatus(
+            self._member_state(),
+            *(agreement.epoch, agreement.view, agreement.leader),
+            *(agreement.stable_slot, agreement.delivered_slot, agreement.executed_slot),
+            *(agreement.history.ledger.sequence, self._execution.sequence if agreement.executed_slot else 0),
+            feed.has_state,
+            self._passive_set,
+            tuple(listed),
+            self._recovery.status,
+            feed.deadly if feed.deaths > 1 else None,
+            self._outcomes.contradictions,
+        )
+
+    def _member_state(self) -> Literal["voter", "follower", "joining", "leaving", "removed"]:
+        agreement, epochs = self.context.agreement, self.context.agreement.epochs
+        if agreement.own in agreement.membership.weights:
+            return "voter" if agreement.is_voter else "follower"
+        if not any(
+            agreement.own in one.weights for one in (epochs.first, *(h.state.membership for h in epochs.handovers))
+        ):
+            return "joining"
+        return "removed" if agreement.membership.is_quorum(self._informed) else "leaving"
 
     def explain(self, sequence: int) -> Explanation | None:
         """Describe an operation; None unless the log holds it."""
+        context, journal = self.context, self.context.journal
+        if not journal.base.sequence < sequence <= journal.end.sequence:
+            return None
+        entry = journal.entry_of(sequence)
+        summary, request, first, time_us, _ = next(one for one in reversed(entry.requests) if one.sequence <= sequence)
+        result = result_of(entry.marks, sequence - entry.first) if entry.marks else None
+        return Explanation(
+            *(sequence, entry.slot, summary.client, time_us + sequence - first + context.clock_offset_us),
+            entry.delivery.head.passive,
+            None if request is None else request.operations[sequence - first],
+            *(("", b"") if result is None else (result.outcome.name.lower(), result.digest)),
+        )
+
+
+def _domain_status(feed: Feed, role: Literal["active", "passive", "starting"]) -> DomainStatus:
+    image = "" if feed.hello is None else feed.hello.image
+    return DomainStatus(feed.domain, role, feed.power.value, feed.confirmed + 1, max(feed.durable, 0) + 1, image)

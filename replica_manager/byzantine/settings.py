@@ -57,3 +57,5 @@ class Settings:
     recovery_interval_ms: int = 0
     recovery_updates: int = 0
     """Each server replaces its domain once per interval, and once per this many updates. 0 disables a trigger."""
+    dissent_interval_ms: int = 600_000
+    """The least time between two replacements of a domain that is suspected. A client may be able to cause them."""

@@ -1,0 +1,79 @@
+"""What all parts of the core share."""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from agreement.pbft.membership import client_name_of
+from agreement.pbft.messages import Command, Request
+from agreement.pbft.replica import Replica
+from agreement.storage import Write
+from replica_manager.byzantine.journal import Journal
+from replica_manager.byzantine.messages import PeerMessage
+from replica_manager.byzantine.output import NamedEvent, Output
+from replica_manager.byzantine.settings import Application, Settings
+
+Scan = Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]]
+"""`StableStorage.scan`."""
+
+
+class Context:
+    """The replica, the journal, the settings and the output."""
+
+    def __init__(self, replica: Replica, settings: Settings, now_ms: int) -> None:
+        self.replica, self.agreement, self.own = replica, replica.context, replica.context.own
+        self.settings, self.application = settings, Application.of(replica.context.epochs.first)
+        self.heartbeat_ms, self.election_ms = settings.agreement.heartbeat_ms, settings.agreement.election_ms
+        self.journal = Journal(self.agreement.history.base)
+        self.restart_slot = self.agreement.delivered_slot
+        """The slots up to this one were delivered by an earlier process, and come from the log."""
+        self.now_ms = now_ms
+        self.output = Output()
+        self.to_self: list[PeerMessage] = []
+
+    @property
+    def clock_offset_us(self) -> int:
+        """The service's time minus the agreed time. It is constant from the first operation on."""
+        wanted_us, start_us = self.application.clock_start_us, self.agreement.history.ledger.start_us
+        return wanted_us - start_us if wanted_us and start_us else 0
+
+    def backlog(self, slot: int) -> float:
+        """Return the size of the log after a slot, as a multiple of the history that a server keeps anyway."""
+        limits, history = self.settings.agreement, self.agreement.history
+        slots = history.ledger.slot - slot
+        return max(history.bytes_after(slot) / limits.history_bytes, slots / limits.history_slots)
+
+    def report(self, kind: str, **data: Any) -> None:
+        """Add an entry to the event log."""
+        self.output.events.append(NamedEvent(kind, data))
+
+    def blame(self, server: int, reason: str) -> None:
+        """Report a message that no correct server sends."""
+        self.output.offenders.append(server)
+        self.report("server_misbehaved", server=server, reason=reason)
+
+    def send(self, servers: Iterable[int], message: PeerMessage) -> None:
+        """Send a message. This server may be among the receivers."""
+        for server in servers:
+            if server == self.own:
+                self.to_self.append(message)
+            else:
+                self.output.sends.append((server, message))
+
+    def write(self, write: Write, then: Callable[[], None] | None = None) -> None:
+        """Store a record, in order with the agreement log. `then` is called once it is durable."""
+        self.agreement.outbox.write(write)
+        if then is not None:
+            self.agreement.outbox.when_durable(then)
+
+    def submit_command(self, session: int, command: Command, attachments: tuple[bytes, ...] = ()) -> Request | None:
+        """Sign and submit a command of this server. Return None if it has no key that it may use."""
+        agreement, name = self.agreement, client_name_of(self.own)
+        key = agreement.membership.server_keys.get(self.own)
+        if key is None or not agreement.signatures.signer.can_sign(key):
+            return None
+        used = [one.number for one in self.replica.pending if (one.client, one.session) == (name, session)]
+        used.append(agreement.history.ledger.sessions.get((name, session), (0, b""))[0])
+        request = Request(name, session, max(agreement.wall_us(), max(used) + 1), self.own, attachments, command)
+        request = agreement.signatures.signed_request(agreement.membership, request)
+        self.replica.submit(request, self.now_ms)
+        return request

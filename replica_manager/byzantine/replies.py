@@ -1,0 +1,164 @@
+"""Sends results to clients once their slot is in the log, and keeps them for clients that ask again."""
+
+from collections import deque
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+
+from agreement.pbft.messages import Summary
+from agreement.pbft.state import Delivery
+from replica_manager.byzantine.client_messages import Reply, Result, Superseded
+from replica_manager.byzantine.context import Context
+from replica_manager.protocol.requests import Outcome
+
+NO_REPLY = sha256().digest()
+LOST = Result(Outcome.REPLY_LOST, NO_REPLY)
+MARK_BYTES = 33
+RESULT_OVERHEAD_BYTES = 256
+MESSAGE_BYTES = 1024 * 1024
+"""The replies in one message are at most this large, unless there is only one."""
+BUDGET_BYTES = 4 * 1024 * 1024
+"""What a client may be sent again per heartbeat. An overdraft is paid off first."""
+_EVERY = range(2**16)
+
+
+def result_of(marks: bytes, index: int) -> Result:
+    """Return the result of one operation in `Body.marks`."""
+    start = index * MARK_BYTES
+    return Result(Outcome(marks[start]), marks[start + 1 : start + MARK_BYTES])
+
+
+@dataclass(slots=True)
+class _Record:
+    summary: Summary
+    slot: int
+    is_replier: bool
+    results: list[Result | None]
+    marks: bytes = b""
+    """Stands for `results` on a passive server, which is seldom asked."""
+    size: int = 0
+
+
+class Replies:
+    """The results of the delivered requests, by request digest. The oldest complete ones are evicted."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._open: dict[bytes, _Record] = {}
+        self._complete: dict[bytes, _Record] = {}
+        self._evictable: deque[bytes] = deque()
+        self._size = 0
+        self._unlogged: deque[tuple[int, bytes, int, Sequence[Result]]] = deque()
+        self._asked: list[tuple[Summary, Container[int] | None]] = []
+        self._spent: dict[str, int] = {}
+        self._seen_slot = self._confirmed_slot = context.restart_slot
+
+    def on_delivered(self, delivery: Delivery) -> None:
+        """Expect the results of a slot. A command has its result at once, and waits for no domain."""
+        own, passive = self._context.own, delivery.head.passive
+        stand_in = next(server for server in delivery.membership.weights if server not in passive)
+        for summary, request, _, _, refusal in delivery.accepted:
+            is_replier = request is not None and own == (stand_in if request.replier in passive else request.replier)
+            count = summary.operation_count if summary.command is None else 1
+            if count:
+                self._open[summary.digest] = _Record(summary, delivery.slot, is_replier, [None] * count)
+            if summary.command is not None:
+                self._open[summary.digest].is_replier, text = True, refusal.encode()
+                self.record(summary.digest, 0, [Result(Outcome.ANSWERED, sha256(text).digest(), text)], delivery.slot)
+
+    def record(self, request: bytes, first: int, results: Sequence[Result], slot: int) -> None:
+        """Send and keep the results of consecutive operations, once `slot` is in the log."""
+        self._unlogged.append((slot, request, first, results))
+
+    def record_marks(self, request: bytes, marks: bytes) -> None:
+        """Keep the verified digests of a request that this server has not executed. They are sent only on demand."""
+        if (record := self._open.get(request)) is not None:
+            record.marks = marks
+            self._grow(record, len(marks) + RESULT_OVERHEAD_BYTES, is_complete=True)
+
+    def drop_through(self, slot: int) -> None:
+        """Forget the requests up to a slot that still lack results, because this server will never have them."""
+        while self._open and (record := next(iter(self._open.values()))).slot <= slot:
+            self._size -= self._open.pop(record.summary.digest).size
+
+    def ask(self, summary: Summary, bodies: Container[int] | None) -> None:
+        """Answer a client that asks again; with whole replies for `bodies`, or as at first if that is None."""
+        self._asked.append((summary, bodies))
+
+    def flush(self) -> None:
+        """Send what is due. The journal must have every slot that agreement has delivered."""
+        logged_slot, unlogged = self._context.agreement.history.logged_slot, self._unlogged
+        while unlogged and unlogged[0][0] <= logged_slot:
+            _, request, first, results = unlogged.popleft()
+            if (record := self._open.get(request) or self._complete.get(request)) is not None:
+                self._store(record, first, results)
+        for summary, bodies in self._asked:
+            if self._spent.get(summary.client, 0) < BUDGET_BYTES:
+                self._spent[summary.client] = self._spent.get(summary.client, 0) + self._answer(summary, bodies)
+        self._asked.clear()
+
+    def _store(self, record: _Record, first: int, results: Sequence[Result]) -> None:
+        size = RESULT_OVERHEAD_BYTES * len(results) + sum([len(one.reply) for one in results if one.reply])
+        if any(one is not LOST for one in results):
+            self._send(record.summary, first, results, _EVERY if record.is_replier else ())
+        if size > RESULT_OVERHEAD_BYTES * len(results) and record.size + size > self._context.settings.reply_bytes_max:
+            results, size = [Result(one.outcome, one.digest) for one in results], RESULT_OVERHEAD_BYTES * len(results)
+        record.results[first : first + len(results)] = results
+        self._grow(record, size, is_complete=all(record.results))
+
+    def _grow(self, record: _Record, size: int, *, is_complete: bool) -> None:
+        record.size, self._size = record.size + size, self._size + size
+        if is_complete and self._open.pop(record.summary.digest, None) is not None:
+            self._complete[record.summary.digest] = record
+            self._evictable.append(record.summary.digest)
+        while self._size > self._context.settings.reply_bytes_max and self._evictable:
+            self._size -= self._complete.pop(self._evictable.popleft()).size
+
+    def _answer(self, summary: Summary, bodies: Container[int] | None) -> int:
+        """Send what is known about a delivered request, and return the cost."""
+        context = self._context
+        record = self._open.get(summary.digest) or self._complete.get(summary.digest)
+        if record is None or record.summary.client != summary.client:
+            last = context.agreement.history.ledger.sessions.get((summary.client, summary.session))
+            if last == (summary.number, summary.digest):
+                return self._send(summary, 0, [LOST] * (summary.operation_count if summary.command is None else 1), ())
+            if last is not None and last[0] >= summary.number:
+                context.output.replies.append((summary.client, Superseded(summary.digest, last[0])))
+            return RESULT_OVERHEAD_BYTES
+        if record.marks:
+            return self._send(summary, 0, [result_of(record.marks, one) for one in range(len(record.results))], ())
+        if bodies is None:
+            bodies = _EVERY if record.is_replier else ()
+        cost, run = 0, list[Result]()
+        for index, result in enumerate([*record.results, None]):
+            if result is not None:
+                run.append(result)
+            elif run:
+                cost, run = cost + self._send(summary, index - len(run), run, bodies), []
+        return cost or self._send(summary, 0, (), ())
+
+    def _send(self, summary: Summary, first: int, results: Sequence[Result], bodies: Container[int]) -> int:
+        """Send consecutive results in as few messages as their size allows, and return the cost."""
+        replies, view = self._context.output.replies, self._context.agreement.view
+        taken, size, cost = list[Result](), 0, RESULT_OVERHEAD_BYTES * (len(results) + 1)
+        for index, result in enumerate(results, first):
+            if result.reply is None or index not in bodies:
+                taken.append(result if result.reply is None else Result(result.outcome, result.digest))
+                continue
+            if size and size + len(result.reply) > MESSAGE_BYTES:
+                replies.append((summary.client, Reply(view, summary.digest, first, tuple(taken))))
+                first, taken, size = index, [], 0
+            taken.append(result)
+            size, cost = size + len(result.reply), cost + len(result.reply)
+        replies.append((summary.client, Reply(view, summary.digest, first, tuple(taken))))
+        return cost
+
+    def on_heartbeat(self) -> None:
+        """Renew the budgets, and confirm the delivery of requests that have waited for a result since the last call."""
+        self._spent = {client: spent - BUDGET_BYTES for client, spent in self._spent.items() if spent > BUDGET_BYTES}
+        for record in reversed(self._open.values()):
+            if record.slot <= self._confirmed_slot:
+                break
+            if record.slot <= self._seen_slot and not any(record.results):
+                self._send(record.summary, 0, (), ())
+        self._confirmed_slot, self._seen_slot = self._seen_slot, self._context.agreement.history.logged_slot

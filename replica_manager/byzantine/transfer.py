@@ -1,0 +1,167 @@
+"""Fills one fresh domain with a state that `f + 1` servers vouch for.
+
+Their offers name the digest of a manifest, and the manifest has the digest of every part, so each answer is checked on
+its own. Only a few parts are in memory at a time.
+"""
+
+from agreement.pbft.messages import Request
+from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet
+from replica_manager.byzantine.context import Context
+from replica_manager.byzantine.feed import Feed
+from replica_manager.byzantine.messages import FetchState, Manifest, StateFetched, StateOffer, StateWanted
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.protocol.identifiers import domain_id, server_of
+
+SESSION = 0
+PAUSE_FACTOR_MAX = 16
+"""The pause between two requests for the state doubles up to this multiple of `state_ms`. It must be able to outgrow
+the donors' rest, or they might never accept the same request."""
+
+
+class Transfer:
+    """One attempt. It ends when the feed is filled, or with `failure`."""
+
+    def __init__(self, context: Context, feed: Feed, state_format: int, first_slot: int, *, trusts_self: bool) -> None:
+        """Ask for a snapshot at `first_slot` or later. `trusts_self` says whether this server's own offer counts."""
+        self._context, self._feed, self._format = context, feed, state_format
+        self._first_slot, self._trusts_self = first_slot, trusts_self
+        self.slot = context.journal.end.slot
+        """The log after this slot is needed."""
+        self.failure = ""
+        self.manifest: Manifest | None = None
+        self.filling: Filling | None = None
+        self.offers: dict[int, StateOffer] = {}
+        self._chosen: StateOffer | None = None
+        self._sources: list[int] = []
+        """The servers that have made the chosen offer; the one to ask comes first."""
+        self._dropped: set[int] = set()
+        self._request: Request | None = None
+        self._pause_ms = 2 * context.election_ms
+        self._ask_ms = self._asked_ms = self._moved_ms = context.now_ms
+        self._want()
+
+    def _want(self) -> None:
+        """Ask all servers for a snapshot. The pause before the next request begins when this one is delivered."""
+        context = self._context
+        if self._request is not None and self._request in context.replica.pending:
+            self._ask_ms = context.now_ms + self._pause_ms
+        elif context.now_ms >= self._ask_ms:
+            if self._request is not None:
+                self._pause_ms = min(2 * self._pause_ms, PAUSE_FACTOR_MAX * context.settings.state_ms)
+            self._request = context.submit_command(SESSION, StateWanted(self._format).command)
+            self._ask_ms = context.now_ms + (self._pause_ms if self._request else 0)
+
+    def on_offer(self, sender: int, offer: StateOffer) -> None:
+        """Count an offer, and begin to fetch when one has a weak certificate."""
+        context, journal = self._context, self._context.journal
+        if sender == context.own and not self._trusts_self:
+            return
+        self.offers[sender] = offer
+        if self._chosen is not None:
+            if offer == self._chosen and sender not in self._sources and sender not in self._dropped:
+                self._sources.append(sender)
+            return
+        if not max(self._first_slot, journal.base.slot) <= offer.slot <= journal.end.slot:
+            return
+        equal = [server for server, one in self.offers.items() if one == offer]
+        if context.agreement.membership.is_weak_certificate(equal):
+            self._chosen, self.slot, self._moved_ms = offer, offer.slot, context.now_ms
+            self._sources = sorted(equal, key=lambda server: server != context.own)
+            self._fetch()
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether every peer has offered a snapshot of the same slot, and too few of these are equal."""
+        slots = [offer.slot for server, offer in self.offers.items() if server != self._context.own]
+        is_complete = len(slots) == len(self._context.agreement.peers) and len(set(slots)) == 1
+        return self._chosen is None and is_complete and self._first_slot <= slots[0] <= self._context.journal.end.slot
+
+    def _fetch(self) -> None:
+        context, chosen = self._context, self._chosen
+        assert chosen is not None
+        self._asked_ms = context.now_ms
+        if self.filling is None:
+            context.send(self._sources[:1], FetchState(chosen.digest))
+            return
+        for index, source in self.filling.wanted():
+            context.send([server_of(source)], FetchState(chosen.digest, index))
+        for frame in self.filling.frames():
+            self._feed.send(frame)
+
+    def on_fetched(self, sender: int, answer: StateFetched) -> None:
+        """Use a manifest or a part if it matches its digest, and otherwise stop asking its sender."""
+        context, filling = self._context, self.filling
+        if self._chosen is None or answer.digest != self._chosen.digest or sender not in self._sources or self.failure:
+            return
+        if answer.manifest is None and answer.data is None:
+            self._drop_source(sender)
+        elif filling is None and answer.manifest is not None and answer.manifest.digest == answer.digest:
+            self._begin(answer.manifest)
+        elif filling is not None and answer.manifest is None and answer.index is not None and answer.data is not None:
+            moved = filling.moved
+            if not filling.take(answer.index, answer.data):
+                context.report("state_part_damaged", server=sender, slot=self.slot, part=answer.index)
+                self._drop_source(sender)
+            elif filling.moved != moved:
+                self._moved_ms = context.now_ms
+                self._fetch()
+        elif filling is None:
+            context.blame(sender, f"its manifest of slot {self.slot} does not match the offer")
+            self._drop_source(sender)
+
+    def _begin(self, manifest: Manifest) -> None:
+        feed = self._feed
+        assert feed.hello is not None
+        if manifest.state_format > feed.hello.state_format:
+            self.failure = f"its image cannot read the state format {manifest.state_format}"
+            return
+        self.manifest, self._moved_ms = manifest, self._context.now_ms
+        point, digests = manifest.sequence + 1, manifest.part_digests
+        self.filling = Filling(
+            feed.domain, point, manifest.state_format, digests, lambda _: [domain_id(self._sources[0], 0)]
+        )
+        self.filling.is_whole = True
+        self._fetch()
+
+    def _drop_source(self, server: int) -> None:
+        self._dropped.add(server)
+        self._sources.remove(server)
+        if self._sources:
+            self._ask_again()
+        else:
+            self.failure = f"no server supplies the snapshot of slot {self.slot} any more"
+
+    def _ask_again(self) -> None:
+        if self.filling is not None:
+            self.filling.change_sender()
+        self._fetch()
+
+    def on_frame(self, frame: FromWrapper) -> bool:
+        """Handle the domain's acknowledgement of a part or of the whole state. Return whether it was due."""
+        filling = self.filling
+        if filling is None:
+            return False
+        self._moved_ms = self._context.now_ms
+        if isinstance(frame, Pong) and filling.on_pong(frame.token):
+            if not self.failure:
+                self._fetch()
+            return True
+        if isinstance(frame, StateSet) and filling.on_set(frame.point):
+            self._feed.on_filled(frame.point - 1)
+            return True
+        return False
+
+    def on_heartbeat(self) -> None:
+        """Ask again, or ask another server."""
+        context = self._context
+        if self.failure or self._feed.is_filled:
+            return
+        if self._chosen is None:
+            self._want()
+        elif self.slot < context.journal.base.slot:
+            self.failure = f"the log has grown too long while the snapshot of slot {self.slot} was loaded"
+        elif context.now_ms - self._moved_ms > context.settings.state_ms:
+            self.failure = f"the snapshot of slot {self.slot} has made no progress for {context.settings.state_ms} ms"
+        elif context.now_ms - self._asked_ms >= context.election_ms:
+            self._sources.append(self._sources.pop(0))
+            self._ask_again()
