@@ -1,0 +1,15 @@
+"""Simulates cells of the modes `pbft` and `rebft`: the real server and client cores, with everything else faked.
+
+A seed decides a run exactly. Faults occur in the first phase. Then the network is timely, the faulty servers fall
+silent, and every correct server must catch up and every client must finish.
+
+| Module | Content |
+| --- | --- |
+| `options`, `run` | what a seed draws, and the two phases |
+| `cell`, `server`, `domains`, `clients` | the shells around the cores |
+| `faults`, `mutator` | accidents and Twins; a server that lies with the faulty keys |
+| `order`, `checkers` | the expected result of the log, and the rules |
+| `situations`, `canaries` | what a campaign must reach, and removed rules that it must find |
+
+Source: Bano et al., "Twins: BFT Systems Made Robust" (2021), for two unmodified servers that share one key.
+"""

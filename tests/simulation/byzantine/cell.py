@@ -1,0 +1,134 @@
+"""The machines of a run, the network between them, and the record that the checkers read."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+
+from agreement.pbft.membership import OPERATOR, client_name_of
+from replica_manager.byzantine.messages import PeerMessage
+from replica_manager.byzantine.output import Output
+from tests.agreement.pbft.fake_signer import key_of
+from tests.simulation.byzantine import checkers, situations
+from tests.simulation.byzantine.clients import SimulatedClient
+from tests.simulation.byzantine.options import CLIENTS, Options
+from tests.simulation.byzantine.order import Order
+from tests.simulation.byzantine.server import SimulatedServer
+from tests.simulation.cell.network import Network, NetworkFaults
+from tests.simulation.cell.world import World
+
+_decoder = msgspec.msgpack.Decoder(PeerMessage)
+
+
+def through_codec(message: object) -> PeerMessage:
+    """Return a message as its receiver decodes it.
+
+    Raises:
+        msgspec.ValidationError: it exceeds a limit of its type.
+    """
+    return _decoder.decode(msgspec.msgpack.encode(message))
+
+
+class Cell:
+    """Addresses are strings: a client's name, or `s` and a server's id, with a mark for each further machine."""
+
+    def __init__(self, seed: int, options: Options) -> None:
+        self.options, self.world, self.first = options, World(seed), options.membership()
+        faults = NetworkFaults(options.loss, options.duplication, options.latency_ms * 1000, options.spike)
+        self.network: Any = Network(self.world, faults)
+        self.order = Order(self.first)
+        self.votes = checkers.Votes(self)
+        self.situations: Counter[str] = Counter()
+        self.faulty_keys: set[bytes] = set()
+        """The keys that the adversary holds."""
+        self.suspects: set[int] = set()
+        """The ids of the servers that are faulty, or were so before they were reinstalled."""
+        self.passes: Callable[[str, str, Any], bool] | None = None
+        """Decides for each message between two addresses whether it is delivered."""
+        self.trace: Callable[[str], None] | None = None
+        self.servers: dict[str, SimulatedServer] = {}
+        self._addresses: dict[int, list[str]] = {}
+        self._is_linking_due = False
+        for server in self.first.weights:
+            self.add_machine(server, key_of(server), is_founder=True)
+        self.clients = {name: SimulatedClient(self, name) for name in (*CLIENTS, OPERATOR)}
+
+    def add_machine(self, server: int, key: bytes, *, is_founder: bool) -> SimulatedServer:
+        """Add a machine with an empty disk. It gets whatever is sent to its id."""
+        addresses = self._addresses.setdefault(server, [])
+        address = client_name_of(server) + "'" * len(addresses)
+        addresses.append(address)
+        self.servers[address] = SimulatedServer(self, server, address, key, is_founder=is_founder)
+        return self.servers[address]
+
+    @property
+    def correct(self) -> list[SimulatedServer]:
+        """The correct machines that are not retired, whether or not they run."""
+        return [server for server in self.servers.values() if server.is_correct and not server.is_retired]
+
+    # -- the network -----------------------------------------------------------------------------------------------
+
+    def addresses_of(self, server: int) -> list[str]:
+        """Return the addresses of all machines with this id."""
+        return self._addresses.get(server, [])
+
+    def post(
+        self, sender: SimulatedServer, sends: Iterable[tuple[int, Any]], replies: Iterable[tuple[str, Any]] = ()
+    ) -> None:
+        """Send a server's messages, in one packet per receiver."""
+        packets: dict[str, list[Any]] = {}
+        for server, message in sends:
+            for address in self._addresses.get(server, ()) if server != sender.id else ():
+                packets.setdefault(address, []).append(through_codec(message) if self.options.is_encoded else message)
+        for client, message in replies:
+            if client in self.clients:
+                packets.setdefault(client, []).append(message)
+        for address, messages in packets.items():
+            self.send(sender, address, messages)
+
+    def send(self, sender: Any, address: str, messages: list[Any]) -> None:
+        """Send a packet from a server or a client."""
+        if self.passes is not None:
+            messages = [message for message in messages if self.passes(sender.address, address, message)]
+        if self.trace is not None:
+            for message in messages:
+                self.log(f"{sender.address} -> {address} {situations.describe(message)}")
+        if messages:
+            self.network.send(sender.address, address, messages)
+
+    def on_links_changed(self) -> None:
+        """Let the clients notice soon which servers they can reach, and with which keys."""
+        if not self._is_linking_due:
+            self._is_linking_due = True
+            self.world.after(self.world.random.randrange(self.options.latency_ms * 1000), self._link_clients)
+
+    def _link_clients(self) -> None:
+        self._is_linking_due = False
+        for client in self.clients.values():
+            client.link()
+
+    # -- the record ------------------------------------------------------------------------------------------------
+
+    def observe(self, server: SimulatedServer, output: Output) -> None:
+        """Check an honest server's output, before it is carried out."""
+        self.order.observe(server.address, server.context.history)
+        last = None
+        for _, message in output.sends:
+            if message is not last:
+                self.votes.observe(server, last := message)
+        if output.offenders or output.events:
+            checkers.check_blame(self, server, output)
+            for event in output.events:
+                self.log(f"{server.address} {event.kind} {event.data}")
+                if situation := situations.of_event(self, server.id, event):
+                    self.note(situation)
+
+    def note(self, situation: str) -> None:
+        """Count a situation."""
+        self.situations[situation] += 1
+
+    def log(self, text: str) -> None:
+        """Add a line to the trace of a replay."""
+        if self.trace is not None:
+            self.trace(f"{self.world.now_us / 1000:9.1f} {text}")

@@ -1,0 +1,224 @@
+"""What goes wrong in the first phase of a run, apart from the mutator's lies."""
+
+from collections.abc import Callable
+from itertools import product
+from typing import Any
+
+from agreement.pbft.messages import Commit, Decided, Fetched, NewView, Prepare, PrePrepare, ViewChange
+from replica_manager.byzantine.messages import StateWanted
+from tests.simulation.byzantine.cell import Cell
+from tests.simulation.byzantine.clients import FaultyClient
+from tests.simulation.byzantine.mutator import Mutator
+from tests.simulation.byzantine.operator import Operator
+from tests.simulation.byzantine.options import CLIENTS, SKEW_MS
+from tests.simulation.byzantine.order import LETHAL
+from tests.simulation.byzantine.server import SimulatedServer
+from tests.simulation.cell.misbehaviour import KINDS
+from tests.simulation.cell.network import NetworkFaults
+
+_OF_A_VIEW = (PrePrepare, Prepare, Commit, ViewChange, NewView)
+LIES = (*KINDS["votes"], *(kind for kinds in KINDS.values() for kind in kinds))
+
+
+class ViewPartitions:
+    """Loses agreement's messages according to a plan that is drawn for each view. Heartbeats always pass."""
+
+    def __init__(self, cell: Cell) -> None:
+        self._cell, self._draw = cell, cell.world.random
+        self._plans: dict[tuple[int, int], tuple[set[str], dict[type, set[str]]]] = {}
+
+    def __call__(self, sender: str, receiver: str, message: Any) -> bool:
+        if isinstance(message, _OF_A_VIEW):
+            view, kind = (message.epoch, message.view), type(message)
+        elif isinstance(message, Decided | Fetched):
+            context = self._cell.servers[sender].context
+            view, kind = (context.epoch, context.view), Decided
+        else:
+            return True
+        if view not in self._plans:
+            self._plans[view] = self._plan()
+        side, deaf = self._plans[view]
+        return (sender in side) == (receiver in side) and receiver not in deaf.get(kind, ())
+
+    def _plan(self) -> tuple[set[str], dict[type, set[str]]]:
+        """Return one side of a partition, and for some kinds of message the machines that get none."""
+        draw, servers = self._draw, self._cell.servers
+        twins = [address for address, server in servers.items() if not server.is_honest and "'" in address]
+        others = [address for address, server in servers.items() if server.is_honest]
+        side = {*twins, *draw.sample(others, draw.randint(0, len(others)) if twins else draw.choice((0, 0, 1)))}
+        kinds = draw.choice(((), (Commit,), (Commit,), (Prepare,), (PrePrepare, Commit), (ViewChange,), (NewView,)))
+        deaf = {kind: set(draw.sample(list(servers), len(servers) - draw.randint(0, 1))) for kind in kinds}
+        if PrePrepare in deaf:
+            deaf[PrePrepare] = {draw.choice(others)}
+        return side, deaf | ({Decided: set(servers)} if kinds and draw.random() < 0.7 else {})
+
+
+class Faults:
+    """Schedules the faults that the options name. At most `f` servers are faulty, and any number may crash."""
+
+    def __init__(self, cell: Cell) -> None:
+        self._cell, self._draw, self._options = cell, cell.world.random, cell.options
+        self._is_over = False
+        self.operator = Operator(cell)
+        if cell.options.adversary:
+            self._corrupt()
+        for name in cell.options.faults:
+            getattr(self, "_" + name.replace(" ", "_"))()
+
+    def end(self) -> None:
+        """Repair the network and the clocks, start the correct servers, and silence the faulty ones."""
+        cell = self._cell
+        self._is_over, cell.passes = True, None
+        self.operator.plans.clear()
+        cell.network.heal_all()
+        cell.network.faults = NetworkFaults(latency_us_max=self._options.latency_ms * 1000)
+        for server in cell.servers.values():
+            server.clock_offset_us %= SKEW_MS * 1000 // 2
+            if server.is_correct:
+                server.start()
+            else:
+                server.retire()
+        cell.on_links_changed()
+
+    def _after(self, share: float, action: Callable[[], None]) -> None:
+        """Do something after this share of the first phase, unless that is over by then."""
+        self._cell.world.after(int(share * self._options.faults_ms * 1000), lambda: self._is_over or action())
+
+    def _sometimes(self, count_max: int, action: Callable[[], None]) -> None:
+        for _ in range(self._draw.randint(1, count_max)):
+            self._after(self._draw.random(), action)
+
+    def _victim(self) -> SimulatedServer:
+        return self._draw.choice([server for server in self._cell.servers.values() if not server.is_retired])
+
+    # -- faulty servers --------------------------------------------------------------------------------------------
+
+    def _corrupt(self) -> None:
+        cell, draw, adversary = self._cell, self._draw, self._options.adversary
+        servers = sorted(cell.servers.values(), key=lambda server: draw.random() * (1 + server.id))[: cell.first.f]
+        mutator = Mutator(cell, servers) if adversary == "mutator" else None
+        for server in servers:
+            key = cell.first.server_keys[server.id]
+            cell.suspects.add(server.id)
+            server.is_correct, server.is_honest, server.mutator = False, adversary in ("domain", "silence"), mutator
+            if not server.is_honest:
+                cell.faulty_keys.add(key)
+            if adversary == "twins":
+                twin = cell.add_machine(server.id, key, is_founder=True)
+                twin.is_correct = twin.is_honest = False
+            elif adversary == "domain":
+                self._sometimes(2, lambda server=server: self._lie(server))
+            elif adversary == "silence":
+                self._after(draw.random(), server.retire)
+        if adversary == "twins" and servers:
+            self._views()
+
+    def _lie(self, server: SimulatedServer) -> None:
+        for domain in server.domains.running.values():
+            domain.lie = self._draw.choice(LIES)(self._draw)
+            if self._draw.random() < 0.5:
+                domain.service.rows[b"a"] = b"corrupt"
+
+    # -- the network -----------------------------------------------------------------------------------------------
+
+    def _cut(self, links: list[tuple[str, str]], share: float) -> None:
+        cell = self._cell
+
+        def apply(change: Callable[[str, str], None]) -> None:
+            cell.log(f"{change.__name__} {links}")
+            for link in links:
+                change(*link)
+            cell.on_links_changed()
+
+        apply(cell.network.cut)
+        self._after(share, lambda: apply(cell.network.heal))
+
+    def _partition(self) -> None:
+        def split() -> None:
+            addresses = [*self._cell.servers, *self._cell.clients]
+            side = self._draw.sample(addresses, self._draw.randint(1, len(addresses) // 2))
+            links = list(product(side, [one for one in addresses if one not in side]))
+            is_mutual = self._draw.random() < 0.7
+            self._cut(links + [(to, of) for of, to in links if is_mutual], self._draw.random() / 2)
+
+        self._sometimes(3, split)
+
+    def _isolation(self) -> None:
+        """Cut one correct server off for so long that the others may delete what it lacks."""
+
+        def isolate() -> None:
+            alone = self._draw.choice(self._cell.correct[1:] or self._cell.correct).address
+            links = [(alone, other) for other in self._cell.servers]
+            self._cut(links + [(to, of) for of, to in links], self._draw.uniform(0.4, 0.8))
+
+        self._after(self._draw.random() / 5, isolate)
+
+    def _views(self) -> None:
+        partitions = ViewPartitions(self._cell)
+        self._after(self._draw.random() / 2, lambda: setattr(self._cell, "passes", self._cell.passes or partitions))
+
+    # -- machines --------------------------------------------------------------------------------------------------
+
+    def _crash(self, servers: list[SimulatedServer], trigger: SimulatedServer) -> None:
+        """Cut the power now or, more often, when `trigger` has just begun to write."""
+
+        def crash() -> None:
+            for server in () if self._is_over else servers:
+                self._cell.log(f"{server.address} loses power")
+                server.stop()
+                self._after(self._draw.random() * self._draw.choice((0.01, 0.1, 0.4)), server.start)
+
+        if self._draw.random() < 0.7:
+            trigger.on_write = crash
+        else:
+            crash()
+
+    def _restart(self) -> None:
+        self._sometimes(4, lambda: self._crash([victim := self._victim()], victim))
+
+    def _power_cut(self) -> None:
+        def cut_all() -> None:
+            self._cell.note("power cut of all")
+            self._crash(list(self._cell.servers.values()), self._victim())
+
+        self._sometimes(2, cut_all)
+
+    def _clock(self) -> None:
+        def jump() -> None:
+            self._victim().clock_offset_us += self._draw.choice((-20, -3, -1, 1, 3, 20)) * SKEW_MS * 1000
+
+        self._sometimes(2, jump)
+
+    # -- domains ---------------------------------------------------------------------------------------------------
+
+    def _domain_death(self) -> None:
+        def kill() -> None:
+            if running := list((server := self._victim()).domains.running):
+                server.domains.kill(self._draw.choice(running), "killed")
+
+        self._sometimes(3, kill)
+
+    def _lethal_operation(self) -> None:
+        self._after(self._draw.random(), lambda: self._cell.clients[CLIENTS[0]].submit(LETHAL + b"a now"))
+
+    def _recovery(self) -> None:
+        def recover() -> None:
+            if (server := self._victim()).is_up:
+                server.core.recover()
+                server.touch()
+
+        self._sometimes(2, recover)
+
+    # -- the operator and clients ----------------------------------------------------------------------------------
+
+    def _wipe(self) -> None:
+        self._after(self._draw.random() * 0.7, lambda: self.operator.plan(self.operator.reinstall))
+
+    def _reconfiguration(self) -> None:
+        self._sometimes(2, lambda: self.operator.plan(self.operator.reconfigure))
+
+    def _snapshot(self) -> None:
+        self._sometimes(2, lambda: self.operator.client.submit(StateWanted().command))
+
+    def _faulty_client(self) -> None:
+        self._sometimes(8, FaultyClient(self._cell).act)

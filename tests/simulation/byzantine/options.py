@@ -1,0 +1,148 @@
+"""What a seed decides before the run: the cell, the load, and the classes of faults."""
+
+import random
+from dataclasses import dataclass, replace
+from typing import Any
+
+from agreement.pbft.context import Settings as AgreementSettings
+from agreement.pbft.membership import Membership, Rules
+from replica_manager.byzantine.settings import Application, Settings
+from tests.agreement.pbft.fake_signer import membership_of
+
+HEARTBEAT_MS = 160
+SKEW_MS = 400
+REQUEST_BYTES_MAX = 8192
+CLIENTS = ("alice", "bob")
+FAULTY_CLIENT = "mallory"
+
+SHAPES = {
+    ((1, 1, 1, 1), 1): 70,
+    ((2, 2, 1, 1, 1), 1): 10,
+    ((1, 1, 1, 1, 1), 1): 5,
+    ((1, 1, 1, 1, 0), 1): 3,
+    ((1,) * 7, 2): 4,
+    ((1, 1, 1), 1): 3,
+    ((1, 1, 1), 0): 3,
+    ((1,), 0): 2,
+}
+"""Weights and `f`, with how often they are drawn. Three servers with `f = 1` are safe with a fault, but not live."""
+ADVERSARIES = {"": 20, "mutator": 45, "twins": 20, "domain": 10, "silence": 5}
+FAULTS = {
+    "partition": 0.3,
+    "isolation": 0.4,
+    "views": 0.3,
+    "restart": 0.35,
+    "power cut": 0.15,
+    "domain death": 0.2,
+    "lethal operation": 0.08,
+    "clock": 0.1,
+    "wipe": 0.15,
+    "reconfiguration": 0.25,
+    "recovery": 0.2,
+    "snapshot": 0.08,
+    "faulty client": 0.25,
+}
+"""The chance of each class in a run. `faults.Faults` has a method for each."""
+ATTACKS = (
+    "equivocation",
+    "censorship",
+    "proposals",
+    "view changes",
+    "status",
+    "checkpoints",
+    "updates",
+    "states",
+    "decisions",
+    "replies",
+    "results",
+    "omission",
+    "commands",
+    "replay",
+    "flood",
+)
+"""What `mutator.Mutator` may do."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """One run. The times and the victims of the faults are drawn as it goes."""
+
+    weights: tuple[int, ...]
+    f: int
+    is_rebft: bool
+    is_best_effort: bool
+    checkpoint_slots: int
+    history_slots: int
+    calm_slots: int
+    refresh_updates: int
+    recovery_interval_ms: int
+    is_blocking: bool
+    """Whether a domain executes nothing while it supplies its state."""
+    is_encoded: bool
+    """Whether the messages of correct servers pass through the codec. Those of the mutator always do."""
+    faults_ms: int
+    """The length of the first phase."""
+    think_ms: int
+    """The mean pause between two submissions."""
+    latency_ms: int
+    sync_ms: int
+    pass_ms: int
+    """How long a server collects inputs before it takes the output."""
+    loss: float
+    duplication: float
+    spike: float
+    adversary: str
+    """What controls the faulty servers; empty if there are none."""
+    attacks: tuple[str, ...]
+    faults: tuple[str, ...]
+
+    def membership(self) -> Membership:
+        """Return the membership of epoch 0."""
+        application = Application(is_best_effort=self.is_best_effort).encode()
+        rules = Rules(self.checkpoint_slots, REQUEST_BYTES_MAX, SKEW_MS, self.is_rebft, application)
+        return membership_of(self.weights, self.f, (*CLIENTS, FAULTY_CLIENT), rules)
+
+    def settings(self, *, is_founder: bool) -> Settings:
+        """Return a server's settings. The timeouts are a few heartbeats, because idle heartbeats cost the most."""
+        agreement = AgreementSettings(
+            HEARTBEAT_MS, election_ms=320, stall_ms=160, calm_slots=self.calm_slots, history_slots=self.history_slots
+        )
+        return Settings(
+            agreement,
+            is_founder,
+            refresh_updates_max=self.refresh_updates,
+            execution_limit_ms=2000,
+            state_ms=2000,
+            recovery_interval_ms=self.recovery_interval_ms,
+        )
+
+
+def draw_options(seed: int, **steered: Any) -> Options:
+    """Draw the options of a seed, and then replace those in `steered`."""
+    draw = random.Random(f"options {seed}")
+    weights, f = draw.choices(list(SHAPES), list(SHAPES.values()))[0]
+    options = Options(
+        weights=weights,
+        f=f,
+        is_rebft=draw.random() < 0.55,
+        is_best_effort=draw.random() < 0.0,
+        checkpoint_slots=draw.randint(2, 5),
+        history_slots=draw.choice((1, 2, 4, 1000)),
+        calm_slots=draw.choice((1, 2, 4)),
+        refresh_updates=draw.choice((1, 3, 100)),
+        recovery_interval_ms=draw.choice((0,) * 19 + (5000,)),
+        is_blocking=draw.random() < 0.3,
+        is_encoded=draw.random() < 0.1,
+        faults_ms=draw.choice((1200,) * 6 + (2000,) * 3 + (4000,)),
+        think_ms=draw.choice((50, 80, 120)),
+        latency_ms=draw.choice((3, 10, 30)),
+        sync_ms=draw.choice((2, 10, 30)),
+        pass_ms=draw.choice((0, 3, 8)),
+        loss=draw.choice((0, 0, 0.02, 0.1)),
+        duplication=draw.choice((0, 0, 0.05)),
+        spike=draw.choice((0, 0, 0.03)),
+        adversary=draw.choices(list(ADVERSARIES), list(ADVERSARIES.values()))[0],
+        attacks=tuple(draw.sample(ATTACKS, draw.choice((1, 3, 5, 8)))),
+        faults=tuple(name for name, chance in FAULTS.items() if draw.random() < chance),
+    )
+    return replace(options, **steered)

@@ -1,0 +1,133 @@
+"""One run: faults under load, then a calm in which everything must finish, then the checks of the whole history."""
+
+from collections.abc import Callable
+from typing import Any
+
+from replica_manager.byzantine.messages import StateWanted
+from replica_manager.protocol.requests import Outcome
+from tests.simulation.byzantine import checkers
+from tests.simulation.byzantine.cell import Cell
+from tests.simulation.byzantine.faults import Faults
+from tests.simulation.byzantine.operator import is_live
+from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
+from tests.simulation.byzantine.server import SimulatedServer
+from tests.simulation.cell.nondeterminism import CHOICES
+from tests.simulation.cell.rules import require
+
+CALM_US = 60_000_000
+"""How long each step after the faults may take. The view timeout may have doubled several times."""
+OPEN_CALLS_MAX = 8
+KEYS = (b"a", b"b", b"c")
+
+
+class Run:
+    """A cell, its load and its faults."""
+
+    def __init__(self, seed: int, options: Options, trace: Callable[[str], None] | None = None) -> None:
+        self.cell = cell = Cell(seed, options)
+        cell.trace = trace
+        self._world, self._options, self._count = cell.world, options, 0
+        self._clients = [cell.clients[name] for name in CLIENTS]
+        self._faults = Faults(cell)
+
+    def go(self) -> None:
+        """Run both phases.
+
+        Raises:
+            RuleBroken: a checker has found a violation.
+        """
+        cell, world = self.cell, self._world
+        for server in cell.servers.values():
+            server.start()
+        self._load()
+        world.run_until(self._options.faults_ms * 1000, lambda: False)
+        cell.log("the faults end")
+        self._faults.end()
+        try:
+            if is_live(cell, cell.first):
+                self._await(self._unfinished)
+                self._probe()
+        finally:
+            checkers.check_calls(cell, [call for client in self._clients for call in client.calls])
+        for server in self._members[:1]:
+            checkers.check_memory(cell, server)
+
+    # -- load ------------------------------------------------------------------------------------------------------
+
+    def _load(self) -> None:
+        draw, options = self._world.random, self._options
+        if self._world.now_ms < options.faults_ms:
+            if (client := draw.choice(self._clients)).core.open_count < OPEN_CALLS_MAX:
+                client.submit(*[self._operation() for _ in range(draw.choice((1, 1, 1, 3)))])
+            self._world.after(int(draw.expovariate(1 / options.think_ms) * 1000), self._load)
+
+    def _operation(self) -> bytes:
+        """Return a payload that is unique in this run."""
+        draw, self._count = self._world.random, self._count + 1
+        is_random = self._options.is_best_effort and draw.random() < 0.3
+        command = draw.choice(list(CHOICES) if is_random else (b"get", b"set", b"append", b"append"))
+        return b"%s %s %d," % (command, draw.choice(KEYS), self._count)
+
+    # -- the calm --------------------------------------------------------------------------------------------------
+
+    @property
+    def _members(self) -> list[SimulatedServer]:
+        return [server for server in self.cell.correct if server.id in self._faults.operator.wanted.weights]
+
+    def _await(self, unfinished: Callable[[], str]) -> None:
+        is_done = self._world.run_until(self._world.now_us + CALM_US, lambda: not unfinished())
+        for server in () if is_done else self.cell.correct:
+            self.cell.log(f"{server.address} ends with {server.core.status()}")
+        require(is_done, "liveness", unfinished())
+
+    def _unfinished(self) -> str:
+        """Return what still has to happen, or an empty string."""
+        for name, client in self.cell.clients.items():
+            if client.core.open_count:
+                return f"{name} waits for {next(call for call in client.calls if call.outcome is None)}"
+        if self.cell.order.memberships[-1] != self._faults.operator.wanted:
+            return "the last reconfiguration is not ordered"
+        lags = (f"{one.address}: {lag}" for one in self._members if (lag := checkers.lag_of(self.cell, one)))
+        return next(lags, "")
+
+    def _probe(self) -> None:
+        """A cell that has caught up answers again, and every correct server can show its state, passive or not."""
+        self.cell.log("the cell has caught up")
+        for server in self.cell.correct:
+            if server not in self._members and server.core.status().member == "removed":
+                server.retire()
+        client, operator, slot = self._clients[0], self._faults.operator.client, len(self.cell.order.batches)
+        client.submit(b"append a last")
+        operator.submit(StateWanted().command)
+        self._await(lambda: self._unfinished() or self._missing_offer(slot))
+        require(client.calls[-1].outcome is Outcome.ANSWERED, "liveness", client.calls[-1])
+
+    def _missing_offer(self, slot: int) -> str:
+        for server in self._members:
+            offer = server.core.offer_for(self._faults.operator.client.address)
+            if offer is None or offer[1].slot <= slot:
+                return f"{server.address} takes no snapshot for the operator"
+        return ""
+
+
+def run_seed(seed: int, trace: Callable[[str], None] | None = None, **steered: Any) -> dict[str, Any]:
+    """Run one seed, and return what happened. `steered` replaces drawn options.
+
+    Raises:
+        RuleBroken: with the seed and the options in its notes.
+    """
+    options = draw_options(seed, **steered)
+    run = Run(seed, options, trace)
+    try:
+        run.go()
+    except Exception as error:
+        error.add_note(f"seed {seed}: {options}")
+        raise
+    cell = run.cell
+    return {
+        "events": dict(cell.situations),
+        "slots": len(cell.order.batches),
+        "operations": len(cell.order.operations),
+        "world_events": cell.world.event_count,
+        "virtual_ms": cell.world.now_ms,
+    }

@@ -1,0 +1,62 @@
+"""The situations that a campaign must reach. A checker proves nothing about a situation that never arises."""
+
+import re
+import zlib
+from typing import TYPE_CHECKING
+
+from agreement.pbft.membership import client_name_of
+from replica_manager.byzantine.output import NamedEvent
+
+if TYPE_CHECKING:
+    from tests.simulation.byzantine.cell import Cell
+
+_BYTES = re.compile(r"""\bb(['"])(\\.|(?!\1).)*\1""")
+_OF_EVENTS = {
+    "view_began": "view change",
+    "epoch_began": "handover",
+    "slots_skipped": "skipped slots",
+    "domain_gone": "domain reboot",
+    "request_skipped": "skipped operation",
+    "results_contradicted": "contradicted domain",
+    "server_equivocated": "proof of equivocation",
+    "server_misbehaved": "rejected message",
+    "state_part_damaged": "rejected part",
+}
+SITUATIONS = (
+    *_OF_EVENTS.values(),
+    "bound slot",
+    "switch",
+    "return",
+    "applied update",
+    "suspended domain",
+    "state transfer",
+    "state transfer at the limit",
+    "crash before sync",
+    "power cut of all",
+    "lost reply",
+    "outvoted reply",
+    "flood",
+    "wiped server",
+    "added server",
+    "new key",
+    "new weights",
+    "new rules",
+)
+
+
+def describe(message: object) -> str:
+    """Return a message for the trace, with its digests and signatures shortened."""
+    return _BYTES.sub(
+        lambda found: f"{zlib.crc32(found[0].encode()) % 65536:04x}" if "\\x" in found[0] else found[0], repr(message)
+    )
+
+
+def of_event(cell: "Cell", server: int, event: NamedEvent) -> str:
+    """Return the situation that a server's event shows, or an empty string."""
+    if event.kind == "passive_set_changed":
+        return "switch" if not event.data["passive"] else "return" if cell.situations["switch"] else ""
+    if event.kind == "domain_replaced":
+        requests = [one for batch in cell.order.batches[: event.data["slot"]][-1:] for one in batch.requests]
+        is_ordered = any(request.client == client_name_of(server) for request in requests)
+        return "" if is_ordered else "state transfer at the limit"
+    return _OF_EVENTS.get(event.kind, "")
