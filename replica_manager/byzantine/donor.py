@@ -126,7 +126,8 @@ class Donor:
         if feed.sent > limit or is_late:
             self._drop(snapshot)
             return True
-        if self._taking is not None or feed.power is not Power.RUNNING or feed.hello is None:
+        # A death during a snapshot is blamed on no operation, so all earlier ones must have been answered.
+        if self._taking is not None or feed.power is not Power.RUNNING or feed.hello is None or feed.confirmed < limit:
             return False
         self._waiting.popleft()
         # A format that the service does not support stops the domain, so a server's wish alone does not suffice.

@@ -2,7 +2,9 @@
 
 A skip cannot be ordered through the log, because the window fills while nobody executes. Instead, a server whose domain
 keeps stopping tells the others. It skips when a quorum is stuck at the same operation, or when `f + 1` servers have
-skipped it. Faulty servers alone can therefore skip nothing, and neither can a skip reach only some of the servers of a
+skipped it. A server without state counts as stuck once `f + 1` others are.
+
+Faulty servers alone can therefore skip nothing, and neither can a skip reach only some of the servers of a
 deterministic service. If the operation stops only some correct domains, the others differ from then on, and are
 replaced as after any other nondeterministic request.
 """
@@ -54,6 +56,8 @@ class Skipping:
             context.write(DeleteRange(PREFIX, PREFIX + (max(obsolete) + 1).to_bytes(8)))
         if not feed.is_held or sequence <= journal.base.sequence:
             self.held_ms = None
+            if not feed.has_state:
+                self._second(executed)
             return
         if self.held_ms is None:
             self.held_ms = context.now_ms
@@ -71,16 +75,26 @@ class Skipping:
         if context.now_ms - self.held_ms >= pause_ms and sequence != self._skipping:
             feed.is_held, self.held_ms = False, None
 
-    def _may_skip(self, sequence: int) -> bool:
-        context, membership = self._context, self._context.agreement.membership
-        claims = {
-            server: stuck.is_skipped
+    def _second(self, executed: int) -> None:
+        """Join `f + 1` stuck servers. The quorum may need this server, which gets no state until they skip."""
+        agreement = self._context.agreement
+        for sequence in {stuck.sequence for stuck, _ in self.claims.values() if stuck.sequence > executed}:
+            if agreement.membership.is_weak_certificate(self._claims_on(sequence)):
+                self._context.send(agreement.peers, Stuck(sequence))
+
+    def _claims_on(self, sequence: int) -> dict[int, Stuck]:
+        context = self._context
+        return {
+            server: stuck
             for server, (stuck, heard_ms) in self.claims.items()
             if stuck.sequence == sequence and context.now_ms - heard_ms <= context.election_ms
         }
+
+    def _may_skip(self, sequence: int) -> bool:
+        context, membership, claims = self._context, self._context.agreement.membership, self._claims_on(sequence)
         is_allowed = context.settings.skips_automatically or sequence == self._allowed
         is_quorum_stuck = is_allowed and membership.is_quorum({context.own, *claims})
-        return is_quorum_stuck or membership.is_weak_certificate([one for one, skipped in claims.items() if skipped])
+        return is_quorum_stuck or membership.is_weak_certificate([one for one in claims if claims[one].is_skipped])
 
     def _skip(self, feed: Feed, sequence: int) -> None:
         self._skipped.add(sequence)
