@@ -9,25 +9,19 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agreement.identifiers import MemberId
 from agreement.pbft.certificates import Signatures, statement
 from agreement.pbft.epochs import Epochs
-from agreement.pbft.membership import Membership, Server, Value
+from agreement.pbft.membership import Membership, Server
 from agreement.pbft.messages import AgreementState, Certificate, Fetch, Handover, Kind, Request
-from replica_manager.admin.connections import client_context
 from replica_manager.byzantine.client_messages import Submit
-from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, LinkProof, frame_of, prove
-from replica_manager.byzantine.messages import PeerMessage, StateFetched
+from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, frame_of, prove
+from replica_manager.byzantine.messages import StateFetched
 from replica_manager.byzantine.signing import Ed25519Signer
-from replica_manager.config.byzantine_rules import client_port
-from replica_manager.config.key_files import member_files
-from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
-from replica_manager.config.signing_files import client_certificate, read_membership, read_secrets
+from replica_manager.config.signing_files import read_membership, read_secrets
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.server.byzantine.link import READ_AHEAD_BYTES
 from replica_manager.server.byzantine.links import CLIENT_QUEUE_BYTES_MAX, Links
@@ -35,29 +29,10 @@ from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.connection import READ_BUFFER_BYTES
 from replica_manager.system import event_loop
-from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
+from tests.replica_manager.server.byzantine.keyed_cell import End, dial, keyed_config
 
 pytestmark = pytest.mark.slow
 TIMEOUT_S = 60.0
-
-
-class End:
-    """The test's end of a link."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
-        self.binding: bytes = writer.get_extra_info("ssl_object").get_channel_binding()
-
-    def send(self, *messages: Value) -> None:
-        self.writer.write(b"".join(map(frame_of, messages)))
-
-    async def receive(self) -> Any:
-        (length,) = LENGTH.unpack(await self.reader.readexactly(LENGTH.size))
-        return msgspec.msgpack.decode(await self.reader.readexactly(length), type=LinkProof | PeerMessage)
-
-    async def closed(self) -> None:
-        with contextlib.suppress(OSError):
-            await self.reader.read()
 
 
 class Bench:
@@ -102,17 +77,7 @@ class Bench:
         self.links.flush()
 
     async def dial(self, name: str) -> End:
-        """Connect to server 0 with the certificate of `name`."""
-        if name in ("proxy", "other"):
-            certificate = key = client_certificate(self._keys, name)
-            address = client_port(self.config, 0)
-        else:
-            files = member_files(self._keys, MemberId.server(int(name[1:])))
-            certificate, key, address = files.certificate, files.key, private_addresses(self.config)[MemberId.server(0)]
-        context = client_context(certificate, key, self._keys / "authority.crt")
-        end = End(*await asyncio.open_connection(*address, ssl=context))
-        self._stack.callback(end.writer.transport.abort)
-        return end
+        return await dial(self.config, name, self._stack)
 
     async def join(self, name: str, membership: Membership | None = None) -> End:
         """Connect, send the proof of `name`, and check the server's."""
