@@ -1,0 +1,231 @@
+"""The voting client and its proxy over real TLS links, against servers that answer without agreement."""
+
+import asyncio
+import socket
+import ssl
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agreement.identifiers import MemberId
+from agreement.pbft.certificates import statement
+from agreement.pbft.membership import Membership, Server
+from agreement.pbft.messages import AgreementState, Certificate, Handover, Kind
+from replica_manager.admin.pki.cell_keys import ensure_keys
+from replica_manager.admin.pki.signing_keys import ensure_membership
+from replica_manager.byzantine.client_messages import Reply, Result, Submit, ToServer
+from replica_manager.byzantine.link_proof import LENGTH, LinkProof, frame_of, prove
+from replica_manager.byzantine.signing import Ed25519Signer
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.client.errors import ClientClosed
+from replica_manager.client.failover_client import FailoverClient
+from replica_manager.client.proxy.voting_server import VotingProxy, VotingProxySettings
+from replica_manager.client.voting_client import VotingClient, client_ports
+from replica_manager.client.voting_core import Noted
+from replica_manager.config.key_files import member_files
+from replica_manager.config.paths import key_directory
+from replica_manager.config.signing_files import SigningFileError, read_secrets
+from replica_manager.lab.cell import config_text, loopback_members, write_config
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.requests import Outcome
+from replica_manager.system import event_loop
+from tests.replica_manager.client.test_proxy_command import refusal
+from tests.replica_manager.config.test_loader import SMALLEST
+
+pytestmark = pytest.mark.slow
+
+TIMEOUT_S = 60.0
+PAGE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nhi"
+GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
+
+
+def cell_text() -> str:
+    cell = {"name": "voting", "mode": "pbft", "state_dir": "cell", "network": "loopback"}
+    service = {"command": ["/bin/true", "{channel}"], "listen": "http"}
+    document = {"cell": cell, "hypervisor": {"driver": "subprocess", "isolation": "none"}, "service": service}
+    return config_text(document) + loopback_members(4, 0, is_http=True)
+
+
+class FakeCell:
+    """Four servers with real keys. A request that reaches one of them is answered by all, with `PAGE`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.config = write_config(directory / "cell.toml", cell_text())
+        self.keys = key_directory(self.config)
+        ensure_keys(self.config, self.keys)
+        self.first = self.membership = ensure_membership(self.config, self.keys)
+        self.signers = [Ed25519Signer(read_secrets(self.keys, f"s{server}")) for server in range(4)]
+        self.greet: Callable[[int, bytes], bytes] = self.proof
+        self.answering = set(range(4))
+        self.writers: dict[int, asyncio.StreamWriter] = {}
+        self.received: list[tuple[int, LinkProof | ToServer]] = []
+        self.notes: list[Noted] = []
+
+    def proof(self, server: int, binding: bytes) -> bytes:
+        return frame_of(prove(self.membership, self.signers[server], f"s{server}", binding))
+
+    def hand_over(self, successor: Membership) -> Handover:
+        state = AgreementState(successor, epoch_slot=1, slot=1)
+        data = statement(self.first, Kind.CHECKPOINT, 0, 1, state.digest)
+        signatures = tuple((one, self.signers[one].sign(self.first.server_keys[one], data)) for one in range(3))
+        return Handover(Certificate(0, 1, state.digest, signatures), state)
+
+    def client(self, memory: Path | None = None) -> VotingClient:
+        return VotingClient.of(self.config, memory=memory, on_note=self.notes.append)
+
+    def noted(self, kind: str) -> set[int]:
+        return {note.server for note in self.notes if note.kind == kind}
+
+    async def _serve(self, server: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.writers[server] = writer
+        with closing(writer), suppress(EOFError, OSError):
+            writer.write(self.greet(server, writer.get_extra_info("ssl_object").get_channel_binding()))
+            while True:
+                frame = await reader.readexactly(LENGTH.unpack(await reader.readexactly(LENGTH.size))[0])
+                message = msgspec.msgpack.decode(frame, type=LinkProof | ToServer)
+                self.received.append((server, message))
+                if isinstance(message, Submit):
+                    results = (Result(Outcome.ANSWERED, sha256(PAGE).digest(), PAGE),) * len(message.request.operations)
+                    for one in self.answering & {one for one, its in self.writers.items() if not its.is_closing()}:
+                        self.writers[one].write(frame_of(Reply(0, message.request.digest, 0, results)))
+
+    @asynccontextmanager
+    async def _listening(self, server: int, address: Address) -> AsyncIterator[None]:
+        files, tls = member_files(self.keys, MemberId.server(server)), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(files.certificate, files.key)
+        tls.load_verify_locations(files.authority)
+        tls.verify_mode = ssl.CERT_REQUIRED
+        with closing(await asyncio.start_server(lambda *ends: self._serve(server, *ends), *address, ssl=tls)):
+            yield
+
+    def run(self, scenario: Callable[[], Awaitable[None]]) -> None:
+        async def main() -> None:
+            async with asyncio.timeout(TIMEOUT_S), AsyncExitStack() as stack:
+                for server, address in client_ports(self.config).items():
+                    await stack.enter_async_context(self._listening(server, address))
+                await scenario()
+                await until(lambda: all(writer.is_closing() for writer in self.writers.values()))
+
+        event_loop.run(main())
+
+
+@pytest.fixture
+def cell(tmp_path: Path) -> FakeCell:
+    return FakeCell(tmp_path)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.005)
+
+
+@pytest.mark.parametrize("lie", ["replayed proof", "other name", "garbage", "huge frame"])
+def test_a_server_that_misbehaves_on_its_link_is_not_counted(cell: FakeCell, lie: str) -> None:
+    def greet(server: int, binding: bytes) -> bytes:
+        lies = {
+            "replayed proof": cell.proof(3, b"another session"),
+            "other name": cell.proof(2, binding),
+            "garbage": LENGTH.pack(2) + b"\xc1\xc1",
+            "huge frame": LENGTH.pack(2**31),
+        }
+        return lies[lie] if server == 3 else cell.proof(server, binding)
+
+    async def scenario() -> None:
+        async with cell.client() as client:
+            assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
+            await until(lambda: cell.noted("misbehaved") and len(client.core.connected) == 3)
+
+    cell.greet = greet
+    cell.run(scenario)
+    assert (cell.noted("misbehaved"), cell.noted("connected")) == ({3}, {0, 1, 2})
+
+
+def test_a_handover_is_remembered_and_passed_on_and_its_replaced_key_is_not_heard(
+    cell: FakeCell, tmp_path: Path
+) -> None:
+    handover = cell.hand_over(cell.first.successor(servers=(*cell.first.servers[:3], Server(3, bytes(32)))))
+
+    async def scenario() -> None:
+        async with cell.client(tmp_path) as client:
+            await until(lambda: len(client.core.connected) == 4)
+            cell.writers[0].write(frame_of(handover))
+            await until(lambda: (1, handover) in cell.received)
+            assert client.core.connected == {0, 1, 2}
+        async with cell.client(tmp_path) as client:
+            assert client.membership.epoch == 1
+            assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
+
+    cell.run(scenario)
+    (file,) = tmp_path.glob("handovers-*")
+    file.write_bytes(msgspec.msgpack.encode([replace(handover, certificate=replace(handover.certificate, slot=2))]))
+    with pytest.raises(SigningFileError, match="not certified"):
+        cell.client(tmp_path)
+
+
+def test_a_closed_link_is_opened_again_and_closing_the_client_ends_its_requests(cell: FakeCell) -> None:
+    async def scenario() -> None:
+        async with cell.client() as client:
+            await until(lambda: len(client.core.connected) == 4)
+            cell.answering = {0, 1}
+            cell.writers[1].transport.abort()
+            assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
+            cell.answering = {0}
+            unanswered = asyncio.create_task(client.request(GET))
+            await until(lambda: client.core.open_count)
+        with pytest.raises(ClientClosed):
+            await unanswered
+
+    cell.run(scenario)
+    assert cell.noted("lost") == {1}
+
+
+def test_the_proxy_serves_http_clients_and_framed_clients(cell: FakeCell) -> None:
+    lines: list[str] = []
+
+    async def scenario() -> None:
+        http, framed = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
+        proxy = VotingProxy(VotingProxySettings(cell.config), lines.append)
+        serving = asyncio.create_task(proxy.serve(http, framed))
+        reader, writer = await asyncio.open_connection(*http.getsockname())
+        with closing(writer):
+            writer.write(GET)
+            assert await reader.read() == PAGE
+        async with FailoverClient([Address(*framed.getsockname())]) as client:
+            session = await client.open_session()
+            assert await session.request(GET) == (Outcome.ANSWERED, PAGE)
+            assert await session.request(GET + GET) == (Outcome.MALFORMED, b"")
+        proxy.stop()
+        await serving
+
+    cell.run(scenario)
+    assert lines[-1].startswith("stopped: 2 requests answered")
+
+
+def test_the_proxy_loads_nothing_that_believes_a_single_server() -> None:
+    program = "import sys, replica_manager.cli.proxy, replica_manager.client.proxy.voting_server; print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert "replica_manager.client.voting_core" in modules
+    assert not [name for name in modules if "failover" in name or "paxos" in name]
+
+
+@pytest.mark.parametrize(
+    ("is_byzantine", "options", "code", "words"),
+    [
+        (True, ("--client", "../operator"), ExitCode.USAGE, "the file lists proxy"),
+        (True, ("--client", "other"), ExitCode.ERROR, "the client other has no signing key"),
+        (False, ("--client", "proxy"), ExitCode.USAGE, 'do not apply to mode = "spare"'),
+    ],
+)
+def test_the_proxy_command_explains_a_wrong_client(
+    cell: FakeCell, tmp_path: Path, is_byzantine: bool, options: tuple[str, ...], code: int, words: str
+) -> None:
+    text = cell.config.path.read_text() if is_byzantine else SMALLEST
+    said, found = refusal(tmp_path, text, "--listen", client_ports(cell.config)[0].text, *options)
+    assert (found, words in said) == (code, True), said
