@@ -13,6 +13,7 @@ from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, Sl
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
 from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
+from replica_manager.byzantine.best_effort import BestEffort
 from replica_manager.byzantine.client_messages import Recall, ToServer
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
@@ -34,8 +35,11 @@ from replica_manager.byzantine.passive import Passive
 from replica_manager.byzantine.recovery import Recovery
 from replica_manager.byzantine.replies import Replies, result_of
 from replica_manager.byzantine.settings import Settings
+from replica_manager.byzantine.settled_journal import SettledJournal
+from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.byzantine.status import CoreStatus, DomainStatus, Explanation
+from replica_manager.byzantine.tentative_feed import TentativeFeed
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
@@ -45,7 +49,7 @@ from replica_manager.protocol.state_digest import StateOrderError
 SYNC_OPERATIONS = 20_000
 """The domain syncs after this many operations, or after half the history. That bounds the replay after a power cut."""
 _NO_SERVER = -1
-_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck)
+_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck, ResultVote)
 
 
 class ByzantineCore:
@@ -74,9 +78,12 @@ class ByzantineCore:
             own, first, signatures, settings.agreement, stored, wall_us=wall_us, random=random, now_ms=now_ms
         )
         self.context = context = Context(self.replica, settings, now_ms)
+        if is_best_effort := context.application.is_best_effort:
+            context.journal = SettledJournal(context, scan)
         self._replies, self._outcomes, self._passive = Replies(context), Outcomes(context), Passive(context)
-        self._domains, self._skipping = Domains(context, scan), Skipping(context, scan)
-        self._execution = Execution(context, self._replies, self._outcomes)
+        self._domains = Domains(context, scan, TentativeFeed if is_best_effort else Feed)
+        self._skipping = Skipping(context, scan)
+        self._execution = (BestEffort if is_best_effort else Execution)(context, self._replies, self._outcomes)
         self._donor = Donor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
         self._tick_ms = self._heartbeat_ms = now_ms
@@ -139,6 +146,8 @@ class ByzantineCore:
                 self._donor.on_fetch(sender, message)
             case Stuck():
                 self._skipping.on_stuck(sender, message)
+            case ResultVote():
+                self._execution.on_vote(sender, message)
             case StateOffer() if transfer is not None:
                 transfer.on_offer(sender, message)
             case StateFetched() if transfer is not None:
@@ -252,12 +261,13 @@ class ByzantineCore:
         self._drain()
         while True:
             limit = donor.limit
-            is_lazy = limit is None and (
-                context.agreement.is_passive or context.own not in context.agreement.membership.weights
-            )
+            is_passive = context.agreement.is_passive and not self._execution.is_alert
+            is_lazy = limit is None and (is_passive or context.own not in context.agreement.membership.weights)
             feed.pump(context.journal.end.sequence if limit is None else limit, is_lazy=is_lazy)
             if not donor.pump():
-                return
+                break
+        if self._execution.speculate(feed, is_paused=is_lazy or limit is not None):
+            self._drain()
 
     def _drain(self) -> None:
         """Move the output of agreement into this core's, and handle its events."""
@@ -330,7 +340,7 @@ class ByzantineCore:
         base = context.agreement.history.base.slot
         if base > journal.base.slot:
             self._replies.flush()
-            self._replies.drop_through(base)
+            self._replies.drop_through(base, journal.awaited)
             journal.drop_through(base)
 
     # -- for the operator ------------------------------------------------------------------------------------------
@@ -386,11 +396,11 @@ class ByzantineCore:
     def explain(self, sequence: int) -> Explanation | None:
         """Describe an operation; None unless the log holds it."""
         context, journal = self.context, self.context.journal
-        if not journal.base.sequence < sequence <= journal.end.sequence:
+        if (entry := journal.entry_with(sequence)) is None:
             return None
-        entry = journal.entry_of(sequence)
         summary, request, first, time_us, _ = next(one for one in reversed(entry.requests) if one.sequence <= sequence)
-        result = result_of(entry.marks, sequence - entry.first) if entry.marks else None
+        settled = journal.entry_of(sequence) if journal.base.sequence < sequence <= journal.end.sequence else None
+        result = result_of(settled.marks, sequence - settled.first) if settled and settled.marks else None
         return Explanation(
             *(sequence, entry.slot, summary.client, time_us + sequence - first + context.clock_offset_us),
             entry.delivery.head.passive,

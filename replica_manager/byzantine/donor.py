@@ -89,10 +89,13 @@ class Donor:
         feed = self._domains.serving
         if client == client_name_of(context.own) and (not feed.has_state or feed.is_held or feed.suspicion):
             return
+        if (extra := context.journal.extra) is None:
+            return
         if earlier is not None:
             self._drop(earlier)
         self._key += 1
-        self.snapshots[client] = snapshot = Snapshot(self._key, client, request.number, context.journal.end, wanted)
+        snapshot = Snapshot(self._key, client, request.number, context.journal.end, wanted, extra)
+        self.snapshots[client] = snapshot
         self._waiting.append(snapshot)
 
     def _drop(self, snapshot: Snapshot) -> None:
@@ -128,6 +131,8 @@ class Donor:
             return True
         # A death during a snapshot is blamed on no operation, so all earlier ones must have been answered.
         if self._taking is not None or feed.power is not Power.RUNNING or feed.hello is None or feed.confirmed < limit:
+            return False
+        if not feed.drop_tentative():
             return False
         self._waiting.popleft()
         # A format that the service does not support stops the domain, so a server's wish alone does not suffice.

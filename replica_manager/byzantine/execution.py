@@ -13,6 +13,7 @@ from replica_manager.byzantine.messages import BODY_BYTES_MAX, Body
 from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.passive import NOTHING_FOLDED, body_digest, send_update
 from replica_manager.byzantine.replies import LOST, MARK_BYTES, NO_REPLY, Replies
+from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.requests import Outcome
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -116,10 +117,8 @@ class Execution:
     def _adopt(self, entry: Entry, feed: Feed) -> bytes | None:
         """Return the digest of the entry's verified results; None while the domain is too far behind to count them."""
         assert entry.delivery.body is not None
-        if feed.confirmed < entry.first - 1:
-            lacking = entry.updates_before[1] - self._journal.entry_of(feed.confirmed + 1).updates_before[1]
-            if feed.is_held or lacking > self._context.settings.buffer_bytes_max:
-                return None
+        if self._is_far_behind(entry, feed):
+            return None
         for summary, _, sequence, _, _ in entry.requests:
             start = (sequence - entry.first) * MARK_BYTES
             self._replies.record_marks(
@@ -127,3 +126,23 @@ class Execution:
             )
         self.update_count += len(entry.updates or ())
         return body_digest(entry.delivery.head, entry.delivery.body)
+
+    def _is_far_behind(self, entry: Entry, feed: Feed) -> bool:
+        if feed.confirmed >= entry.first - 1:
+            return False
+        lacking = entry.updates_before[1] - self._journal.entry_of(feed.confirmed + 1).updates_before[1]
+        return feed.is_held or lacking > self._context.settings.buffer_bytes_max
+
+    # -- what only `BestEffort` needs ------------------------------------------------------------------------------
+
+    def on_vote(self, sender: int, vote: ResultVote) -> None:
+        """Note a peer's vote on unsettled operations."""
+
+    @property
+    def is_alert(self) -> bool:
+        """Whether the domain must execute although this server is passive."""
+        return False
+
+    def speculate(self, feed: Feed, *, is_paused: bool) -> bool:
+        """Execute unsettled operations unless `is_paused`, and vote. Return whether agreement may have new work."""
+        return False

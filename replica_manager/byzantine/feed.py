@@ -6,8 +6,6 @@ an operation that must not reach the service. The wrapper's cursor is therefore 
 
 from collections import deque
 
-from agreement.pbft.membership import OPERATOR
-from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,
@@ -24,8 +22,6 @@ from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.journal import Entry
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import Power, PowerAction
-from replica_manager.intake.http_head import HeadLimits
-from replica_manager.intake.http_payloads import is_one_request
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import SYNC_OUT_OF_RANGE, WRONG_ANSWER
 from replica_manager.protocol.requests import Outcome
@@ -163,6 +159,10 @@ class Feed:
             self._send_through(limit)
         self._plan_power(needs_cpu=not is_lazy or self.sent < limit or self.is_owing or self.sync_wanted is not None)
 
+    def drop_tentative(self) -> bool:
+        """Have the domain undo what it has executed beyond `sent`. Return whether nothing is left to undo."""
+        return True
+
     def _is_refresh_due(self) -> bool:
         settings, (count, size) = self._context.settings, self._journal.updates_after(self.sent)
         is_needed = self.sync_wanted is not None or self._journal.last_to_execute > self.sent
@@ -206,7 +206,7 @@ class Feed:
             for sequence in range(self.sent + 1, min(first + summary.operation_count, limit + 1)):
                 payload = request.operations[sequence - first]
                 frame: ToWrapper
-                if sequence in skipped or not (summary.client == OPERATOR or self._is_well_formed(payload)):
+                if sequence in skipped or not context.application.is_well_formed(summary.client, payload):
                     frame = ApplyUpdates(sequence - 1, sequence, ())
                     self._owed.append((sequence, 0, Outcome.SKIPPED if sequence in skipped else Outcome.MALFORMED))
                 else:
@@ -218,14 +218,6 @@ class Feed:
                 self.sent = sequence
                 if self._owed_bytes >= OWED_BYTES_MAX:
                     return
-
-    def _is_well_formed(self, payload: bytes) -> bool:
-        """Return whether a client may send this to the service: one HTTP request, or anything but an operator's."""
-        rules = self._context.application
-        if not rules.is_http:
-            return not payload.startswith(PREFIX)
-        limits = HeadLimits(rules.head_bytes_max, rules.header_lines_max, rules.target_bytes_max)
-        return is_one_request(payload, len(payload), limits)
 
     def _apply(self, entry: Entry, limit: int) -> None:
         """Send one frame with the updates from an entry on, up to `limit` or the next operation to execute."""

@@ -10,7 +10,7 @@ import msgspec
 
 from agreement.pbft.messages import AgreementState
 from agreement.pbft.state import Accepted, Delivery
-from replica_manager.byzantine.messages import Body
+from replica_manager.byzantine.messages import Body, Manifest
 
 _decode_body = msgspec.msgpack.Decoder(Body).decode
 _sequence_of = attrgetter("sequence")
@@ -60,6 +60,19 @@ class Journal:
         self.base = self.end = Position(state.slot, state.sequence, state.time_us)
         self._entries: list[Entry] = []
 
+    def resume(self, manifest: Manifest) -> None:
+        """Take the `extra` of a verified manifest, if the journal needs it to continue."""
+
+    @property
+    def extra(self) -> bytes | None:
+        """`Manifest.extra` at the end of the journal; None if this server cannot give a snapshot there."""
+        return b""
+
+    @property
+    def awaited(self) -> set[bytes]:
+        """The digests of the requests whose results will come from later slots."""
+        return set()
+
     def append(self, delivery: Delivery) -> Entry:
         """Add the next slot."""
         requests = [one for one in delivery.accepted if one.summary.command is None and one.summary.operation_count]
@@ -96,6 +109,12 @@ class Journal:
         """Return the entry that covers a sequence number between the base and the end."""
         assert sequence > self.base.sequence, f"operation {sequence} has been dropped"
         return self._entries[bisect_left(self._entries, sequence, key=_sequence_of)]
+
+    def entry_with(self, sequence: int) -> Entry | None:
+        """Return the entry whose slot has delivered an operation, if the journal holds it."""
+        index = bisect_left(self._entries, sequence, key=attrgetter("delivery.sequence"))
+        entry = self._entries[index] if index < len(self._entries) else None
+        return entry if entry and entry.requests and entry.requests[0].sequence <= sequence else None
 
     def slot_through(self, sequence: int) -> int:
         """Return the last slot that has no sequence number above this one; at least the base."""

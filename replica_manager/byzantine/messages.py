@@ -11,9 +11,12 @@ from msgspec import Meta
 
 from agreement.pbft.membership import Digest, Number, Value, digest_of
 from agreement.pbft.messages import Command, Head, Message, Reconfigure
+from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.state_digest import PARTS_MAX
 
 DIGEST_BYTES = 32
+EXTRA_BYTES_MAX = 3 * 1024 * 1024
+"""Holds the largest backlog of best-effort determinism, and still leaves room in a frame for `PARTS_MAX` digests."""
 BODY_BYTES_MAX = 8 * 1024 * 1024
 """A passive server executes a slot itself if the slot's results are larger."""
 
@@ -71,7 +74,7 @@ class Manifest(Value, frozen=True, dict=True):
     content_digest: Digest
     parts: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES * PARTS_MAX)]
     """The `part_digest` of every part, concatenated."""
-    extra: Annotated[bytes, Meta(max_length=1024 * 1024)] = b""
+    extra: Annotated[bytes, Meta(max_length=EXTRA_BYTES_MAX)] = b""
     """What execution needs to continue after `slot`, besides the service's state."""
 
     @cached_property
@@ -116,5 +119,5 @@ class Stuck(Value, frozen=True, tag=125):
     """Whether the sender has skipped it."""
 
 
-PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck
+PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote
 """Everything that one server sends another."""

@@ -31,12 +31,18 @@ def body_digest(head: Head, body: bytes, folded: bytes = NOTHING_FOLDED) -> byte
     return digest.digest()
 
 
-def send_update(context: Context, entry: Entry, digest: bytes, body: bytes) -> None:
-    """Vouch for an executed slot. The active backups take turns to add the body, since the leader sends the batches."""
+def is_body_sender(context: Context, entry: Entry) -> bool:
+    """Return whether it is this server's turn. The active backups take turns, since the leader sends the batches."""
     head, leader = entry.delivery.head, context.agreement.leader
     backups = [one for one, weight in entry.delivery.membership.weights.items() if weight and one != leader]
     senders = [one for one in backups if one not in head.passive] or [leader]
-    has_body = senders[entry.slot % len(senders)] == context.own and 0 < len(body) <= BODY_BYTES_MAX
+    return senders[entry.slot % len(senders)] == context.own
+
+
+def send_update(context: Context, entry: Entry, digest: bytes, body: bytes) -> None:
+    """Vouch for an executed slot."""
+    head = entry.delivery.head
+    has_body = is_body_sender(context, entry) and 0 < len(body) <= BODY_BYTES_MAX
     update = Update(entry.slot, digest, head, body) if has_body else Update(entry.slot, digest)
     context.send([server for server in head.passive if server != context.own], update)
 

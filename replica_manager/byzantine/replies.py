@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import takewhile
 
 from agreement.pbft.messages import Summary
 from agreement.pbft.state import Delivery
@@ -76,10 +77,11 @@ class Replies:
             record.marks = marks
             self._grow(record, len(marks) + RESULT_OVERHEAD_BYTES, is_complete=True)
 
-    def drop_through(self, slot: int) -> None:
-        """Forget the requests up to a slot that still lack results, because this server will never have them."""
-        while self._open and (record := next(iter(self._open.values()))).slot <= slot:
-            self._size -= self._open.pop(record.summary.digest).size
+    def drop_through(self, slot: int, awaited: Container[bytes] = ()) -> None:
+        """Forget the requests up to a slot that lack results and are not `awaited`: these results will never come."""
+        for record in list(takewhile(lambda record: record.slot <= slot, self._open.values())):
+            if record.summary.digest not in awaited:
+                self._size -= self._open.pop(record.summary.digest).size
 
     def ask(self, summary: Summary, bodies: Container[int] | None) -> None:
         """Answer a client that asks again; with whole replies for `bodies`, or as at first if that is None."""

@@ -5,7 +5,10 @@ from dataclasses import dataclass, field
 import msgspec
 
 from agreement.pbft.context import Settings as AgreementSettings
-from agreement.pbft.membership import Membership, Value
+from agreement.pbft.membership import OPERATOR, Membership, Value
+from exec_wrapper.adapters.operator_requests import PREFIX
+from replica_manager.intake.http_head import HeadLimits
+from replica_manager.intake.http_payloads import is_one_request
 
 
 class Application(Value, frozen=True):
@@ -26,6 +29,15 @@ class Application(Value, frozen=True):
     def encode(self) -> bytes:
         """Return the value for `Rules.application`."""
         return msgspec.msgpack.encode(self)
+
+    def is_well_formed(self, client: str, payload: bytes) -> bool:
+        """Return whether a client may send this to the service: one HTTP request, or anything but an operator's."""
+        if client == OPERATOR:
+            return True
+        if not self.is_http:
+            return not payload.startswith(PREFIX)
+        limits = HeadLimits(self.head_bytes_max, self.header_lines_max, self.target_bytes_max)
+        return is_one_request(payload, len(payload), limits)
 
     @classmethod
     def of(cls, membership: Membership) -> "Application":

@@ -116,6 +116,7 @@ class Transfer:
             self.failure = f"its image cannot read the state format {manifest.state_format}"
             return
         self.manifest, self._moved_ms = manifest, self._context.now_ms
+        self._context.journal.resume(manifest)
         point, digests = manifest.sequence + 1, manifest.part_digests
         self.filling = Filling(
             feed.domain, point, manifest.state_format, digests, lambda _: [domain_id(self._sources[0], 0)]

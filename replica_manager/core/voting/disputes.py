@@ -7,12 +7,10 @@ returning wrong results dissents more often than the others.
 See docs/best-effort.md.
 """
 
-import re
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from exec_wrapper.adapters.operator_requests import PREFIX
 from replica_manager.core.cell.entries import Dissented, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
@@ -21,6 +19,7 @@ from replica_manager.core.voting.split_votes import VOID, is_disputed, update_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult
 from replica_manager.protocol.reasons import DISSENT
+from replica_manager.protocol.request_line import request_line
 
 CASES = ("reply_dissent", "update_dissent", "reply_disputed", "void")
 REPORT_WAIT_MS = 500
@@ -28,12 +27,7 @@ REPORT_WAIT_MS = 500
 PROPOSE_AGAIN_MS = 2_000
 EXCERPT_BYTES = 8
 """Bytes shown of each value, from the first difference on: enough to recognise a date, too few to leak a token."""
-REQUEST_LINE_BYTES_MAX = 200
 _BLOCK_BYTES = 4096
-_HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+) ([!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
-_OPERATOR_LINE = re.compile(re.escape(PREFIX) + rb"([ -~]+)\r\n")
-_TOKEN = re.compile(r"(?=.*\d).{16,}")
-_QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,21 +178,6 @@ def _compared_votes(record: RequestRecord) -> list[tuple[DomainId, bytes]]:
     others = [other for other in votes if other[1] != votes[0][1]]
     others.sort(key=lambda other: update_of(other[1]) == update_of(votes[0][1]))
     return [votes[0], others[0]] if others else []
-
-
-def request_line(payload: bytes) -> str:
-    """Return the method and target of a request, without query values and path segments that may be tokens."""
-    head = bytes(payload[:REQUEST_LINE_BYTES_MAX])
-    operator = _OPERATOR_LINE.match(head)
-    if operator is not None:
-        return operator[1].decode()
-    found = _HTTP_REQUEST_LINE.match(head)
-    if found is None:
-        return f"{len(payload)} bytes"
-    path, mark, query = found[2].decode().partition("?")
-    segments = ["*" if _TOKEN.fullmatch(segment) else segment for segment in path.split("/")]
-    keys = [_QUERY_KEY.match(pair) for pair in query.split("&") if pair]
-    return f"{found[1].decode()} {'/'.join(segments)}{mark}" + "&".join(f"{key[0]}*" if key else "*" for key in keys)
 
 
 def describe_difference(values: dict[DomainId, tuple[bytes, bytes]]) -> dict[str, Any]:

@@ -1,0 +1,136 @@
+"""What a faulty server can and cannot achieve with a settlement."""
+
+import itertools
+from hashlib import sha256
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.membership import NAME_LENGTH_MAX, SERVERS_MAX
+from agreement.pbft.messages import AgreementState, Batch, Command, Request
+from agreement.pbft.state import Ledger
+from replica_manager.byzantine import settlement
+from replica_manager.byzantine.messages import EXTRA_BYTES_MAX
+from replica_manager.byzantine.settlement import (
+    EMPTY,
+    Backlog,
+    Operation,
+    ResultVote,
+    Settle,
+    Snapshot,
+    Verdict,
+    decide,
+    update_bytes_max,
+    verdicts_max,
+)
+from replica_manager.protocol.requests import Outcome
+from tests.agreement.pbft.fake_signer import RULES, FakeSigner, key_of, membership_of
+
+MEMBERS = membership_of((1, 1, 1, 1), 1)
+SIGNATURES = Signatures(FakeSigner(*map(key_of, range(SERVERS_MAX))))
+encode = msgspec.msgpack.encode
+
+
+def digest(text):
+    return sha256(text.encode()).digest()
+
+
+def vote(server, *results, first=1, membership=MEMBERS):
+    """Sign results such as `xr`: the update, and then the reply. `-` abstains."""
+    verdicts = tuple(None if one == "-" else Verdict(digest(one[0]), digest(one[1])) for one in results)
+    unsigned = ResultVote(membership.epoch, first, verdicts)
+    return server, replace(unsigned, signature=SIGNATURES.sign(key_of(server), unsigned.statement(membership)))
+
+
+def command(votes, *updates, first=1, count=2):
+    return Request("s3", 1, 0, 0, (encode(votes), *updates), Command(encode(Settle(first, count))))
+
+
+def deliver(*commands):
+    """Deliver two operations and then the commands. Return the outcomes and updates."""
+    ledger, backlog, decided = Ledger(AgreementState(MEMBERS)), Backlog(Snapshot(), SIGNATURES, lambda *_: True), []
+    for number, request in enumerate((Request("alice", 0, 0, 0, (b"a", b"b")), *commands)):
+        batch = Batch(1, b"", (), (replace(request, number=number),))
+        decided += backlog.deliver(ledger.deliver(batch.head, batch, None)).decided
+    return [(decision.outcome, update) for _, decision, update in decided]
+
+
+AGREEING = [vote(0, "xr"), vote(1, "xr")]
+
+
+def test_the_first_valid_settlement_wins():
+    other = command([vote(2, "yr"), vote(3, "yr")], b"y")
+    assert deliver(command(AGREEING, b"x"), other) == [(Outcome.ANSWERED, b"x")]
+    assert deliver(command(AGREEING), other) == [(Outcome.ANSWERED, b"y")]
+
+
+@pytest.mark.parametrize(
+    "invalid",
+    [
+        pytest.param(command(AGREEING, b"y"), id="another update"),
+        pytest.param(command([vote(3, "xr")], b"x"), id="one vote"),
+        pytest.param(command([vote(3, "xr")] * 3, b"x"), id="one vote three times"),
+        pytest.param(command([vote(3, "xr"), (1, vote(3, "xr")[1])], b"x"), id="another server's signature"),
+        pytest.param(command([vote(3, "xr"), vote(4, "xr")], b"x"), id="not a member"),
+        pytest.param(command([vote(3, "xr"), vote(1, "xr", first=2)], b"x"), id="a vote on another history"),
+        pytest.param(command([vote(one, "xr", first=2) for one in (1, 3)], b"x", first=2), id="not the oldest"),
+        pytest.param(
+            command([vote(3, "xr"), vote(1, "xr", membership=replace(MEMBERS, epoch=1, origin=MEMBERS.cell_id))], b"x"),
+            id="another epoch",
+        ),
+        pytest.param(command([vote(0, "xr"), vote(3, "yr")]), id="a split without a quorum"),
+        pytest.param(replace(command([]), operations=()), id="no attachments"),
+        pytest.param(replace(command([]), operations=(b"\xc1",)), id="undecodable votes"),
+        pytest.param(replace(command(AGREEING, b"x"), command=Command(b"\x91")), id="undecodable command"),
+    ],
+)
+def test_an_invalid_settlement_has_no_effect(invalid):
+    assert deliver(invalid) == []
+
+
+def test_a_vote_counts_only_while_its_earlier_updates_are_the_settled_ones():
+    votes = [vote(0, "xr", "yr"), vote(1, "xr"), vote(2, "wr", "zr"), vote(3, "xr", "zr")]
+    assert deliver(command(votes, b"x", b"z")) == [(Outcome.ANSWERED, b"x")]
+
+
+def test_a_settlement_cannot_reach_beyond_the_delivered_operations():
+    assert len(deliver(command([vote(one, "xr", "xr", "xr") for one in (0, 1)], b"x", count=3))) == 2
+
+
+def outcomes_for(membership, votes):
+    """Return what any choice of these votes and of the updates decides."""
+    subsets = (dict(some) for size in range(len(votes) + 1) for some in itertools.combinations(votes, size))
+    knowns = ({EMPTY}, {EMPTY, digest("x"), digest("y")})
+    return {one[:3] for some in subsets for known in knowns for one in decide(membership, some, known)}
+
+
+@pytest.mark.parametrize("weights", [(1, 1, 1, 1), (2, 2, 1, 1, 1)])
+@pytest.mark.parametrize("lie", ["-", "xs", "yr"])
+def test_a_faulty_server_cannot_change_what_all_correct_ones_agree_on(weights, lie):
+    membership, correct = membership_of(weights, 1), range(1, len(weights))
+    agreed = [vote(0, lie), *(vote(one, "xr") for one in correct)]
+    assert outcomes_for(membership, agreed) == {(Outcome.ANSWERED, digest("x"), digest("r"))}
+    equal_updates = [vote(0, lie), *(vote(one, f"x{one}") for one in correct)]
+    assert outcomes_for(membership, equal_updates) == {(Outcome.DISPUTED, digest("x"), EMPTY)}
+
+
+def test_some_correct_server_can_settle_whatever_the_faulty_one_sends_it():
+    results = ["-", "xr", "xs", "yr", "zr"]
+    for correct in itertools.combinations_with_replacement(results, 3):
+        votes = dict(itertools.starmap(vote, enumerate(correct)))
+        views = [votes, *(votes | dict([vote(3, lie)]) for lie in results)]
+        assert any(all(list(decide(MEMBERS, view, {EMPTY, digest(own[0])})) for view in views) for own in correct)
+
+
+@pytest.mark.parametrize("request_bytes_max", [4096, 7 * 2**20])
+def test_the_largest_settlement_fits_into_a_request(request_bytes_max):
+    membership = membership_of([1] * SERVERS_MAX, 5, rules=replace(RULES, request_bytes_max=request_bytes_max))
+    largest = ResultVote(2**62, 2**62, (Verdict(EMPTY, EMPTY),) * verdicts_max(membership), bytes(64))
+    assert len(encode([(255, largest)] * SERVERS_MAX)) + update_bytes_max(membership) <= request_bytes_max
+
+
+def test_the_largest_backlog_fits_into_a_manifest():
+    largest = Operation(2**62, "c" * NAME_LENGTH_MAX, EMPTY, 255, 2**23)
+    assert len(encode(Snapshot(2**62, 2**62, 2**62, (largest,) * settlement.BACKLOG_MAX))) <= EXTRA_BYTES_MAX
