@@ -124,9 +124,9 @@ class Donor:
         if limit is None or not feed.has_state or feed.sent < limit:
             return False
         snapshot = self._waiting[0]
-        # Clients wait while the feed pauses, so it does not wait long for another snapshot to end.
+        # If the service could execute during another snapshot, the feed does not wait long for that one to end.
         is_late = self._taking is not None and context.now_ms - self._taking[0].began_ms > context.election_ms
-        if feed.sent > limit or is_late:
+        if feed.sent > limit or (is_late and feed.hello is not None and feed.hello.is_snapshot_concurrent):
             self._drop(snapshot)
             return True
         # A death during a snapshot is blamed on no operation, so all earlier ones must have been answered.

@@ -117,6 +117,8 @@ class Stuck(Value, frozen=True, tag=125):
     sequence: Number
     is_skipped: bool = False
     """Whether the sender has skipped it."""
+    is_unanswered: bool = False
+    """Whether the sender knows that it has never had a result for it. After a restart, it cannot know."""
 
 
 PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote

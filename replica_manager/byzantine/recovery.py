@@ -112,7 +112,15 @@ class Recovery:
         """Begin, retry or abandon a replacement."""
         context, feed, need = self._context, self._domains.serving, self._need()
         turns, earlier = self._due_turns(), self._turns
-        self._turns = turns
+        self._turns, agreement, end = turns, context.agreement, context.journal.end
+        if context.own not in agreement.membership.weights:
+            self._end_attempt()
+            self._job = None
+            return
+        # After a restart, a domain may be ahead of the log by the slots that were in flight, but not for good.
+        window = 2 * agreement.membership.rules.checkpoint_slots
+        if feed.sent > end.sequence and context.restart_slot + window < agreement.stable_slot <= end.slot:
+            feed.suspicion = "it claims a position that the cell has not reached"
         if self._job is None and need:
             self.begin(need)
         elif self._job is None and feed.suspicion and context.now_ms >= self._dissent_ms:

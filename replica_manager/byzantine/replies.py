@@ -47,7 +47,7 @@ class Replies:
         self._context = context
         self._open: dict[bytes, _Record] = {}
         self._complete: dict[bytes, _Record] = {}
-        self._evictable: deque[bytes] = deque()
+        self._evictable: deque[_Record] = deque()
         self._size = 0
         self._unlogged: deque[tuple[int, bytes, int, Sequence[Result]]] = deque()
         self._asked: list[tuple[Summary, Container[int] | None]] = []
@@ -61,6 +61,8 @@ class Replies:
         for summary, request, _, _, refusal in delivery.accepted:
             is_replier = request is not None and own == (stand_in if request.replier in passive else request.replier)
             count = summary.operation_count if summary.command is None else 1
+            if summary.digest in self._open:  # A new key begins new sessions, so its owner can repeat a digest.
+                self._size -= self._open.pop(summary.digest).size
             if count:
                 self._open[summary.digest] = _Record(summary, delivery.slot, is_replier, [None] * count)
             if summary.command is not None:
@@ -112,9 +114,12 @@ class Replies:
         record.size, self._size = record.size + size, self._size + size
         if is_complete and self._open.pop(record.summary.digest, None) is not None:
             self._complete[record.summary.digest] = record
-            self._evictable.append(record.summary.digest)
+            self._evictable.append(record)
         while self._size > self._context.settings.reply_bytes_max and self._evictable:
-            self._size -= self._complete.pop(self._evictable.popleft()).size
+            oldest = self._evictable.popleft()
+            self._size -= oldest.size
+            if self._complete.get(oldest.summary.digest) is oldest:
+                del self._complete[oldest.summary.digest]
 
     def _answer(self, summary: Summary, bodies: Container[int] | None) -> int:
         """Send what is known about a delivered request, and return the cost."""

@@ -7,6 +7,9 @@ skipped it. A server without state counts as stuck once `f + 1` others are.
 Faulty servers alone can therefore skip nothing, and neither can a skip reach only some of the servers of a
 deterministic service. If the operation stops only some correct domains, the others differ from then on, and are
 replaced as after any other nondeterministic request.
+
+A replay can stop every domain too, for example on full disks after a power cut, and its operations may have been
+answered. A skip therefore needs the operator's consent, unless `f + 1` servers know that they never had a result.
 """
 
 from agreement.storage import DeleteRange, Put
@@ -63,11 +66,10 @@ class Skipping:
             self.held_ms = context.now_ms
             context.report("request_held", sequence=sequence, domains=[feed.domain])
         entry = journal.entry_of(sequence)
-        # An operation that may have been answered is given up only on the operator's word.
-        is_unanswered = sequence > executed and entry.slot > context.agreement.stable_slot
-        if entry.updates is None and sequence != self._skipping and (is_unanswered or sequence == self._allowed):
-            context.send(context.agreement.peers, Stuck(sequence))
-            if self._may_skip(sequence):
+        is_unanswered = sequence > executed and entry.slot > max(context.agreement.stable_slot, context.restart_slot)
+        if entry.updates is None and sequence != self._skipping:
+            context.send(context.agreement.peers, own := Stuck(sequence, is_unanswered=is_unanswered))
+            if self._may_skip(own):
                 self._skipping = sequence
                 context.write(Put(PREFIX + sequence.to_bytes(8), b""), lambda: self._skip(feed, sequence))
                 return
@@ -90,11 +92,14 @@ class Skipping:
             if stuck.sequence == sequence and context.now_ms - heard_ms <= context.election_ms
         }
 
-    def _may_skip(self, sequence: int) -> bool:
-        context, membership, claims = self._context, self._context.agreement.membership, self._claims_on(sequence)
-        is_allowed = context.settings.skips_automatically or sequence == self._allowed
-        is_quorum_stuck = is_allowed and membership.is_quorum({context.own, *claims})
-        return is_quorum_stuck or membership.is_weak_certificate([one for one in claims if claims[one].is_skipped])
+    def _may_skip(self, own: Stuck) -> bool:
+        context, membership = self._context, self._context.agreement.membership
+        claims = self._claims_on(own.sequence) | {context.own: own}
+        if membership.is_weak_certificate([server for server, one in claims.items() if one.is_skipped]):
+            return True
+        is_unanswered = membership.is_weak_certificate([server for server, one in claims.items() if one.is_unanswered])
+        is_allowed = own.sequence == self._allowed or (context.settings.skips_automatically and is_unanswered)
+        return is_allowed and membership.is_quorum(claims)
 
     def _skip(self, feed: Feed, sequence: int) -> None:
         self._skipped.add(sequence)

@@ -72,9 +72,10 @@ class Transfer:
     @property
     def is_hopeless(self) -> bool:
         """Whether every peer has offered a snapshot of the same slot, and too few of these are equal."""
-        slots = [offer.slot for server, offer in self.offers.items() if server != self._context.own]
-        is_complete = len(slots) == len(self._context.agreement.peers) and len(set(slots)) == 1
-        return self._chosen is None and is_complete and self._first_slot <= slots[0] <= self._context.journal.end.slot
+        agreement, offers = self._context.agreement, list(self.offers.values())
+        is_complete = self.offers.keys() >= set(agreement.peers) and len({offer.slot for offer in offers}) == 1
+        is_split = max(map(offers.count, offers), default=0) < agreement.membership.weak_count
+        return is_complete and is_split and offers[0].slot >= self._first_slot
 
     def _fetch(self) -> None:
         context, chosen = self._context, self._chosen
@@ -105,7 +106,7 @@ class Transfer:
             elif filling.moved != moved:
                 self._moved_ms = context.now_ms
                 self._fetch()
-        elif filling is None:
+        elif filling is None and answer.manifest is not None:
             context.blame(sender, f"its manifest of slot {self.slot} does not match the offer")
             self._drop_source(sender)
 

@@ -19,7 +19,8 @@ ROLL_OUT_KINDS = frozenset(
 """Record kinds for image roll-outs."""
 AGREED_KINDS = ROLL_OUT_KINDS | {"role_changed", "membership_changed", "domain_suspected", "cell_restarted"}
 """Changes that every server records identically, with their position in the agreed log."""
-NOTED_KINDS = AGREED_KINDS | {"request_resolved", "vote_contradicts", "drill_began", "drill_ended"}
+_BYZANTINE = {"server_equivocated", "results_contradicted", "epoch_began", "domain_replaced"}
+NOTED_KINDS = AGREED_KINDS | _BYZANTINE | {"request_resolved", "vote_contradicts", "drill_began", "drill_ended"}
 """All events that are audited. The additional kinds have no log position, so they are not compared."""
 LOG_OPENED = "log_opened"
 """A server opened its log. The data has its member state (`standing`) and whether the operator accepted a log loss."""

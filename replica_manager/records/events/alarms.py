@@ -22,10 +22,6 @@ class AlarmRule(NamedTuple):
     """Returns whether an event with this data raises the alarm."""
 
 
-def _is_departure(data: Data) -> bool:
-    return data.get("left_server") is not None
-
-
 def _is_proven_faulty(data: Data) -> bool:
     return str(data.get("reason", "")).startswith(PROVEN_FAULTY_PREFIX)
 
@@ -49,6 +45,8 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("state_vote_exceeded", "state_vote_exceeded"),
     AlarmRule("request_held", "request_held"),
     AlarmRule("request_disputed", "request_disputed"),
+    AlarmRule("request_disputed", "results_contradicted"),
+    AlarmRule("vote_exceeded", "results_diverged"),
     AlarmRule("request_skipped", "request_skipped"),
     AlarmRule("request_skipped", "read_skipped"),
     AlarmRule("cell_reboots", "cell_reboots"),
@@ -57,13 +55,16 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("recovery_needed", "recovery_needed"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
-    AlarmRule("server_left", "membership_changed", _is_departure),
+    AlarmRule("server_left", "membership_changed", lambda data: data.get("left_server") is not None),
     AlarmRule("server_rejoins", "rejoining"),
     AlarmRule("server_lags", "server_lags"),
     AlarmRule("memory_lost", "memory_lost"),
     AlarmRule("domain_convicted", "role_changed", _is_proven_faulty),
     AlarmRule("repair_failing", "repair_retried", _is_repeated),
     AlarmRule("repair_failing", "domain_gone", _is_failed_boot),
+    AlarmRule("repair_failing", "replacement_retried", _is_repeated),
+    AlarmRule("recovery_incomplete", "replacement_failed"),
+    AlarmRule("server_equivocated", "server_equivocated"),
     AlarmRule("recovery_incomplete", "recovery_incomplete"),
     AlarmRule("roll_out_halted", "roll_out_halted"),
     AlarmRule("roll_out_incomplete", "roll_out_incomplete"),

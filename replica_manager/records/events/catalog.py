@@ -98,6 +98,19 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("export_retried state_exported export_failed", "An export is retried, finished, or failed."),
         Entry("state_imported", "A domain of a new cell has loaded the state file.", "digest"),
     ),
+    "Execution with pbft and rebft": (
+        Entry("view_began epoch_began", "Another server leads, or another membership applies."),
+        Entry("passive_set_changed", "Batches name other passive servers, or none.", "passive"),
+        Entry("server_misbehaved", "A server sent what no correct server sends.", "server reason"),
+        Entry("server_equivocated", "A server signed two conflicting votes.", "server votes"),
+        Entry("results_contradicted results_diverged", "`f+1` servers agree on other results, or on none.", "slot"),
+        Entry("slots_skipped", "No server supplies the slots that this one lacks; it needs a state transfer."),
+        Entry(
+            "replacement_began replacement_retried replacement_failed domain_replaced",
+            "The replacement of a server's domain started, is retried, was abandoned, or finished.",
+            "reason",
+        ),
+    ),
     "Images": (
         Entry("roll_out_began roll_out_refused", "A roll-out started, or was refused."),
         Entry(

@@ -24,13 +24,14 @@ _WARNINGS = frozenset(
     learner_gave_up witness_used fencing_began fenced peer_down peer_unreachable queue_overflowed repair_retried
     export_retried state_part_lost rolled_back proxy_untrusted control_garbage control_full events_suppressed
     host_warning host_overloaded loop_warning leftover_destroyed disk_left recording_full management_unavailable
+    server_misbehaved slots_skipped replacement_retried
     """.split()  # noqa: SIM905
 )
 _ERROR_ALARMS = frozenset(
     """
     vote_exceeded state_vote_exceeded request_held cell_reboots below_threshold not_serving recovery_needed
     domain_convicted memory_lost repair_failing fencing_failed storage_failed audit_failed internal_error
-    program_too_old member_keeps_ending member_start_failed
+    program_too_old member_keeps_ending member_start_failed server_equivocated
     """.split()  # noqa: SIM905
 )
 """Every other alarm is a warning."""

@@ -5,7 +5,8 @@ from hashlib import sha256
 
 import pytest
 
-from agreement.pbft.membership import OPERATOR
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.membership import OPERATOR, Client
 from agreement.pbft.messages import Commit, Prepare, PrePrepare
 from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Executed, Pong, Synced
@@ -13,6 +14,7 @@ from replica_manager.byzantine import replies
 from replica_manager.byzantine.client_messages import Recall, Reply, Submit, Superseded
 from replica_manager.byzantine.settings import Application
 from replica_manager.protocol.requests import Outcome
+from tests.agreement.pbft.fake_signer import FakeSigner, key_of
 from tests.replica_manager.byzantine.lockstep import SETTINGS, START_US, Cell
 
 SHORT_HISTORY = replace(SETTINGS.agreement, history_slots=8)
@@ -235,3 +237,23 @@ def test_explain_describes_an_operation():
     assert (found.slot, found.client, found.payload, found.outcome) == (1, "bob", b"get a", "answered")
     assert (found.time_us, found.reply_digest) == (START_US + 1, sha256(b"1").digest())
     assert cell[0].core.explain(0) is cell[0].core.explain(3) is None
+
+
+def test_a_domain_that_claims_a_cursor_beyond_the_log_is_replaced():
+    cell = Cell()
+    cell[3].disks["s3.g1"].cursor = 10**9
+    cell[3].start()
+    cell.write(12)
+    cell.run_until(lambda: cell[3].seen("domain_replaced"))
+    assert cell.has_equal_states()
+
+
+def test_a_client_with_a_new_key_may_repeat_a_request_digest():
+    cell = Cell(reply_bytes_max=900)
+    request = cell.call(b"append a x")
+    cell.reconfigure(clients=(Client("alice", key_of("alice", 1)), cell.first.clients[1]))
+    membership = cell[0].core.context.agreement.membership
+    ask(cell, 0, Submit(Signatures(FakeSigner(key_of("alice", 1))).signed_request(membership, request)))
+    for _ in range(6):
+        last = cell.call(b"get a", client="bob")
+    assert cell.results(last)[0].reply == b"xx"

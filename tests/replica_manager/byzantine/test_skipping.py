@@ -113,3 +113,26 @@ def test_an_operation_that_was_answered_is_not_skipped_when_it_is_replayed():
     assert all(server.seen("request_held") and not server.seen("request_skipped") for server in cell.servers)
     cell.domain_type = Domain
     assert cell.results(cell.call(b"get a"))[0].reply == b"1"
+
+
+def test_after_a_restart_of_the_cell_only_the_operator_can_give_up_an_operation():
+    cell = Cell()
+    cell.call(b"set a 1")
+    cell.domain_type = dying_on(b"set a 1", 0, 1, 2, 3)
+    for server in cell.servers:
+        server.cut_power()
+        server.start()
+    cell.run(1000)
+    assert all(server.seen("request_held") and not server.seen("request_skipped") for server in cell.servers)
+    assert [server.core.resolve(1, skip=True) for server in cell.servers] == [""] * 4
+    assert cell.results(cell.call(b"get a"))[0].reply == b""
+
+
+def test_a_server_without_state_completes_the_quorum_for_a_skip():
+    cell = Cell()
+    cell[1].is_up = False
+    cell[3].disks.clear()
+    cell[3].kill_domain("s3.g1")
+    cell.call(b"die", b"set a 1")
+    cell.run_until(lambda: cell[3].seen("domain_replaced"))
+    assert cell.states(0, 2, 3) == [{b"a": b"1"}] * 3

@@ -10,6 +10,7 @@ from tests.simulation.byzantine.cell import Cell
 from tests.simulation.byzantine.faults import Faults
 from tests.simulation.byzantine.operator import is_live
 from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
+from tests.simulation.byzantine.order import LETHAL
 from tests.simulation.byzantine.server import SimulatedServer
 from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.rules import require
@@ -43,6 +44,7 @@ class Run:
         world.run_until(self._options.faults_ms * 1000, lambda: False)
         cell.log("the faults end")
         self._faults.end()
+        self._resolve()
         try:
             if is_live(cell, cell.first):
                 self._await(self._unfinished)
@@ -73,6 +75,16 @@ class Run:
     @property
     def _members(self) -> list[SimulatedServer]:
         return [server for server in self.cell.correct if server.id in self._faults.operator.wanted.weights]
+
+    def _resolve(self) -> None:
+        """Consent to a skip, as the operator must if a server has restarted since the operation was delivered."""
+        cores = [server.core for server in self.cell.correct if server.is_up]
+        for sequence in filter(None, {core.status().stuck_sequence for core in cores}):
+            found = [(core.explain(sequence), core.context.restart_slot) for core in cores]
+            if any(one and one.slot <= slot and (one.payload or b"").startswith(LETHAL) for one, slot in found):
+                for core in cores:
+                    core.resolve(sequence, skip=True)
+        self._world.after(1_000_000, self._resolve)
 
     def _await(self, unfinished: Callable[[], str]) -> None:
         is_done = self._world.run_until(self._world.now_us + CALM_US, lambda: not unfinished())
