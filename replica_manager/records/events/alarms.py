@@ -22,16 +22,12 @@ class AlarmRule(NamedTuple):
     """Returns whether an event with this data raises the alarm."""
 
 
-def _is_proven_faulty(data: Data) -> bool:
-    return str(data.get("reason", "")).startswith(PROVEN_FAULTY_PREFIX)
+def _reason_begins(prefix: str) -> Callable[[Data], bool]:
+    return lambda data: str(data.get("reason", "")).startswith(prefix)
 
 
 def _is_repeated(data: Data) -> bool:
     return int(data.get("attempt") or 0) >= 2
-
-
-def _is_failed_boot(data: Data) -> bool:
-    return str(data.get("reason", "")).startswith(BOOT_FAILED_PREFIX)
 
 
 def _is_expired(data: Data) -> bool:
@@ -59,9 +55,9 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("server_rejoins", "rejoining"),
     AlarmRule("server_lags", "server_lags"),
     AlarmRule("memory_lost", "memory_lost"),
-    AlarmRule("domain_convicted", "role_changed", _is_proven_faulty),
+    AlarmRule("domain_convicted", "role_changed", _reason_begins(PROVEN_FAULTY_PREFIX)),
     AlarmRule("repair_failing", "repair_retried", _is_repeated),
-    AlarmRule("repair_failing", "domain_gone", _is_failed_boot),
+    AlarmRule("repair_failing", "domain_gone", _reason_begins(BOOT_FAILED_PREFIX)),
     AlarmRule("repair_failing", "replacement_retried", _is_repeated),
     AlarmRule("recovery_incomplete", "replacement_failed"),
     AlarmRule("server_equivocated", "server_equivocated"),
@@ -90,10 +86,7 @@ RULES: Sequence[AlarmRule] = (
 )
 
 ALARM_KINDS = frozenset(rule.kind for rule in RULES)
-
-_BY_EVENT: dict[str, list[AlarmRule]] = {}
-for _rule in RULES:
-    _BY_EVENT.setdefault(_rule.event, []).append(_rule)
+_BY_EVENT = {rule.event: [one for one in RULES if one.event == rule.event] for rule in RULES}
 
 
 def alarm_of(event: str, data: Data) -> str | None:
