@@ -19,6 +19,7 @@ from typing import NamedTuple
 import pytest
 
 from replica_manager.config.paths import CellPaths
+from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
 from tests.replica_manager.server.test_server_failure import make_config
 from tests.upgrade.python_names import PACKAGES
 
@@ -72,7 +73,15 @@ _SERVER = (
     *(f"images.{name}" for name in ("catalog", "container_root")),
     *_of_manager("core", "hypervisor", "intake", "records", "server"),
 )
-_NEVER_IN_A_SERVER = _of_manager("server.control.fault_commands", "server.control.drills", "server.witness")
+_BYZANTINE = ("agreement.pbft", *_of_manager("byzantine", "server.byzantine"))
+_BYZANTINE += _of_manager("config.byzantine_rules", "config.signing_files")
+_NEVER_IN_ANY_SERVER = _of_manager("server.control.fault_commands", "server.control.drills", "server.witness")
+_NEVER_IN_A_SERVER = (*_NEVER_IN_ANY_SERVER, *_BYZANTINE)
+_BELIEVING_ONE_SERVER = (
+    "agreement.paxos",
+    *_of_manager(*(f"core.{name}" for name in ("admission", "cell", "faults", "manager", "voting"))),
+    *_of_manager("core.transfer.state_vote", "protocol.peer_messages", "server.ordering", "server.main"),
+)
 _QEMU = _of_manager("hypervisor.qemu")
 _CONTAINERS = _of_manager("hypervisor.lxc.containers", "hypervisor.lxc.container_daemon")
 """The other drivers share the modules of `lxc` that read cgroups and create overlay disks."""
@@ -85,18 +94,29 @@ _WITNESS = (
     *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "log_files", "member_status"))),
 )
 MEMBERS = {
-    "witness": Allowed(_WITNESS, ("agreement.paxos.node",), 14_500),
+    "witness": Allowed(_WITNESS, ("agreement.paxos.node", *_BYZANTINE), 14_500),
     "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 46_000),
     "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 48_000),
     "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN), 48_000),
+    "rebft": Allowed(
+        (*_SERVER, *_BYZANTINE),
+        (*_NEVER_IN_ANY_SERVER, *_BELIEVING_ONE_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT),
+        27_000,
+    ),
 }
-"""A witness, and a server for each driver. Raise a limit only together with the figure in docs/threat-model.md."""
+"""A witness, a server for each driver, and a server with `rebft` and child processes.
+
+Raise a limit only together with the figure in docs/threat-model.md.
+"""
 
 
 def loaded_lines(member: str) -> dict[str, int]:
     """Return the line count of each of our modules that a member of this kind loads."""
     with tempfile.TemporaryDirectory(prefix="spare-") as name:
-        config = make_config(Path(name), "exec_wrapper.examples.key_value")
+        if member == "rebft":
+            config = keyed_config(Path(name), mode=member)
+        else:
+            config = make_config(Path(name), "exec_wrapper.examples.key_value")
         paths, listing = CellPaths.of(config), Path(name) / "modules.json"
 
         def command(program: str, *words: str) -> list[str]:
@@ -105,8 +125,9 @@ def loaded_lines(member: str) -> dict[str, int]:
         run = ("run", "--id", "0", "--bootstrap", "--config", str(config.path))
         if member == "witness":
             _run_until(command(_RUN_COMMAND, "witness", *run), paths.witness_event_file(0), "witness_started")
-        elif member == "subprocess":
-            _run_until(command(_RUN_COMMAND, "server", *run), paths.event_file(0), "intake_open")
+        elif member in ("subprocess", "rebft"):
+            kind = "domain_booted" if member == "rebft" else "intake_open"
+            _run_until(command(_RUN_COMMAND, "server", *run), paths.event_file(0), kind)
         else:
             subprocess.run(command(_PREPARE_DRIVER, str(config.path), member), check=True, timeout=TIMEOUT_S)
         files = json.loads(listing.read_text())
@@ -135,7 +156,7 @@ def _is_below(module: str, names: Iterable[str]) -> bool:
 def test_a_member_loads_only_its_trusted_base(member: str) -> None:
     """No lab, operator tool, benchmark, other command, fault injection, image builder or unused driver."""
     lines, allowed = loaded_lines(member), MEMBERS[member]
-    assert f"replica_manager.server.{'witness' if member == 'witness' else 'main'}" in lines
+    assert "replica_manager.server." + {"witness": "witness", "rebft": "byzantine.main"}.get(member, "main") in lines
     packages = {module for module in lines if any(name.startswith(f"{module}.") for name in allowed.names)}
     assert sorted(module for module in lines.keys() - packages if not _is_below(module, allowed.names)) == []
     assert sorted(module for module in lines if _is_below(module, allowed.excepted)) == []
@@ -149,7 +170,7 @@ def main() -> None:
         for module, count in lines.items():
             depth = None if "-v" in sys.argv else 2 if module.startswith("replica_manager") else 1
             parts[".".join(module.split(".")[:depth])] += count
-        title = member if member == "witness" else f"server, driver {member}"
+        title = member if member in ("witness", "rebft") else f"server, driver {member}"
         sys.stdout.write(f"{title}: {parts.total():,} lines in {len(lines)} modules\n")
         sys.stdout.writelines(f"{count:8,}  {part}\n" for part, count in sorted(parts.items()))
 

@@ -56,8 +56,9 @@ class ServerLog:
             marks.set_log_aside(label_for(self.loss))
         elif self.loss:
             marks.put_aside(self.loss)
-        is_replaced = isinstance(found, str) or self.loss
-        self.storage = SqliteStableStorage(directory / LOG, durability) if is_replaced else found
+        self.storage = (
+            SqliteStableStorage(directory / LOG, durability) if isinstance(found, str) or self.loss else found
+        )
         self.is_new = _is_empty(self.storage)
         marks.end_import()
         marks.begin()

@@ -24,9 +24,9 @@ from replica_manager.server.domains.disks import make_directories
 from tests.operations.live_cell import LiveCell
 
 
-def keyed_config(directory: Path, cell: str = "") -> Config:
+def keyed_config(directory: Path, cell: str = "", mode: str = "pbft") -> Config:
     """Return a cell of four servers and the clients `proxy` and `other`. `cell` has more lines of `[cell]`."""
-    config = LiveCell(directory, cell, mode="pbft", byzantine={"clients": ["proxy", "other"]}).config
+    config = LiveCell(directory, cell, mode=mode, byzantine={"clients": ["proxy", "other"]}).config
     ensure_keys(config, CellPaths.of(config).keys)
     ensure_membership(config, CellPaths.of(config).keys)
     make_directories(config, 0)
