@@ -22,12 +22,15 @@ from replica_manager.server.byzantine.link import HANDSHAKE_TIMEOUT_S, Link
 from replica_manager.server.peers.connection import PeerConnection
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.interface import PeerCounters
-from replica_manager.server.peers.transport import FRAME_BYTES_MAX, HANDSHAKES_MAX, QUEUE_BYTES_MAX
 
 TURN_S = 0.005
 """In one iteration of the event loop, each server gets this much time, and all other links get as much together."""
-CLIENT_QUEUE_BYTES_MAX = 16 * 1024 * 1024
-"""While this much waits for a client, further replies are dropped."""
+FRAME_BYTES_MAX = 16 * 1024 * 1024
+"""Between servers. The limits on batches, `NewView` and `Update` follow from it."""
+QUEUE_BYTES_MAX, CLIENT_QUEUE_BYTES_MAX = 4 * FRAME_BYTES_MAX, 16 * 1024 * 1024
+"""While this much waits for a server, or for a client, further messages to it are dropped."""
+HANDSHAKES_MAX = 64
+"""Connections per port that have sent no proof yet. One more displaces the oldest."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 60.0
 """The pause after a violation doubles with each. It is reset after `PAUSE_S_MAX` without one."""
 

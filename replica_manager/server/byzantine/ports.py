@@ -20,7 +20,8 @@ from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.errors import TransportError
 from replica_manager.server.peers.send_queue import Backoff
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
-from replica_manager.server.peers.transport import DIAL_TIMEOUT_S
+
+DIAL_TIMEOUT_S = 3.0
 
 LOOK_S = 1.0
 """The interval at which the file is checked for added and moved servers. No server's word on an address is believed."""
