@@ -3,9 +3,10 @@
 Statements are signed and never change, so the ledger of a cell is the union of all copies.
 """
 
-import base64
 from collections.abc import Mapping
 from dataclasses import dataclass
+
+import msgspec
 
 from agreement.identifiers import MemberId
 from images.approval_files import read_files, store_signed
@@ -99,7 +100,7 @@ def gather_approvals(config: Config) -> Copies:
 
 
 def _fetch(_member: MemberId, client: ControlClient) -> Mapping[str, bytes]:
-    return {name: base64.b64decode(content) for name, content in client.call("approvals").items()}
+    return msgspec.convert(client.call("approvals"), dict[str, bytes])
 
 
 def _has_catalog(config: Config) -> bool:

@@ -7,11 +7,13 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TypeVar
 
+import msgspec
+
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlTimeout
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
 from replica_manager.protocol.identifiers import member_name
 
 ResultT = TypeVar("ResultT")
@@ -36,11 +38,17 @@ def witnesses_of(config: Config) -> list[MemberId]:
 def ask_members(
     config: Config, members: Iterable[MemberId], ask: Callable[[MemberId, ControlClient], ResultT], timeout_s: float
 ) -> dict[MemberId, ResultT | ControlError]:
-    """Call `ask` with a connection to each member, in parallel. `timeout_s` applies to each response."""
+    """Call `ask` with a connection to each member, in parallel. `timeout_s` applies to each response.
+
+    `ask` checks the answers with `msgspec.convert`. A member whose answer fails that counts as one that has none.
+    """
 
     def run(member: MemberId) -> ResultT:
         with connect(config, member, timeout_s) as client:
-            return ask(member, client)
+            try:
+                return ask(member, client)
+            except msgspec.ValidationError as error:
+                raise ControlUnavailable(f"{member_name(member)} sent an invalid answer") from error
 
     return in_parallel(members, run)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from replica_manager.admin.event_reader import EventQuery, newest_of, read_events
+from replica_manager.admin.event_reader import TEXT_LENGTH_MAX, EventQuery, newest_of, read_events
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.members import OnMissing, ignore_missing
 from replica_manager.config.schema import Config
@@ -80,6 +80,10 @@ _TEXTS = {
     "roll_out_step_began": "roll-out: a domain on {image} is booting",
     "roll_out_step_complete": "roll-out: a domain on {image} is now {place}",
     "roll_out_complete": "roll-out {number} is complete",
+    "view_began": "view {view} began; the leader is s{leader}",
+    "epoch_began": "epoch {epoch} began with the servers {servers}, f = {f}",
+    "passive_set_changed": "the passive servers are {passive} from slot {slot} on",
+    "server_equivocated": "server {server} has signed conflicting votes on slot {slot}",
     "checkpoint_complete": "checkpoint at position {point} finished",
 }
 
@@ -216,15 +220,21 @@ class ConfirmedTimeline:
         """`needed` servers confirm an event."""
         self._needed = needed
         self._entries: dict[tuple[str, str], Entry] = {}
+        self._started_us: dict[str, int] = {}
 
     def add(self, event: Event) -> Entry | None:
         """Return an entry for a first report, and one for its confirmation, which takes the members from the first."""
-        kind, member, text = event["kind"], member_of(event), safe_text(event["text"])
-        key, severity = f"{member}-{event['id']}-{event['at_us']}", severity_of(kind, event.get("data") or {})
-        entry = Entry(key, event["at_us"], severity, kind, text, [member], False, None, False)
+        data = {name: value for name, value in (event.get("data") or {}).items() if name != "drill"}
+        entry = replace(_entry(event, data, is_of_cell=False), sequence=None)
+        kind, member, key, text = entry.kind, member_of(event), entry.key, entry.text[:TEXT_LENGTH_MAX]
+        entry.text = text
+        if kind == "manager_started":
+            self._started_us[member] = entry.at_us
+        elif kind == "peer_unreachable" and entry.at_us - self._started_us.get(member, 0) < STARTUP_US:
+            entry.severity = "info"
         if kind not in _CERTIFIED:
             return entry
-        identity = kind, text + json.dumps(event.get("data"))
+        identity = kind, text
         if len(self._entries) >= REMEMBERED_MAX:
             del self._entries[next(iter(self._entries))]
         earlier = self._entries.setdefault(identity, replace(entry, text=f"unconfirmed: {text}"))

@@ -46,7 +46,8 @@ class Domain(Struct, frozen=True):
 class Repair(Struct, frozen=True):
     """The progress of a state transfer into a fresh domain."""
 
-    domain: DomainName
+    domain: Annotated[str, Meta(pattern=r"^s[0-9]{1,3}(\.g[0-9]{1,9})?\Z")]
+    """The server's name until that domain exists."""
     step: Text
     parts: Number | None = None
     parts_total: Number | None = None

@@ -1,6 +1,6 @@
 """`spare disks list`, `spare disks prune`: disks and logs that servers have set aside."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
@@ -13,6 +13,18 @@ if TYPE_CHECKING:
     from replica_manager.config.schema import Config
 
 NOT_RUNNING = "its server does not run"
+
+
+class _Row(TypedDict):
+    path: str
+    bytes: int
+    kept_because: str | None
+
+
+class _Listing(TypedDict):
+    """The answer to `set_aside`."""
+
+    set_aside: list[_Row]
 
 
 @click.group()
@@ -92,6 +104,8 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
 
     For a stopped server on this machine, list all its disks, because only the running server knows which are in use.
     """
+    from msgspec import convert
+
     from replica_manager.admin.cell_view import no_server_responds
     from replica_manager.admin.commands import TIMEOUT_S
     from replica_manager.admin.connections import is_local
@@ -101,10 +115,12 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
 
     found: list[dict[str, Any]] = []
     unknown: dict[int, ControlError] = {}
-    results = ask_members(config, servers_of(config), lambda _, client: client.call("set_aside"), TIMEOUT_S)
+    results = ask_members(
+        config, servers_of(config), lambda _, client: convert(client.call("set_aside"), _Listing), TIMEOUT_S
+    )
     for server, result in results.items():
         if not isinstance(result, ControlError):
-            found += result["set_aside"]
+            found += [{"server": server.number, **row} for row in result["set_aside"]]
         elif not isinstance(result, ControlUnavailable):
             raise result
         elif is_local(config, server):

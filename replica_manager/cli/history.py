@@ -124,7 +124,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     if output == "json":
         _print_history(chains, commands, limit)
     else:
-        _show_history(chains, limit)
+        _show_history(chains, limit, config.cell.f + 1 if config.cell.is_byzantine else 1)
         _show_commands(commands)
     logs = (("server", chains), ("witness", witnesses))
     if broken := [f"{kind} {number}" for kind, some in logs for number, chain in some.items() if chain.first_break]:
@@ -187,7 +187,8 @@ def _print_history(chains: "Mapping[int, Chain]", commands: "list[Command]", lim
     print_json({"changes": changes, "generations": generations, "commands": [one._asdict() for one in commands]})
 
 
-def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
+def _show_history(chains: "Mapping[int, Chain]", limit: int, needed: int) -> None:
+    """Mark the changes that fewer than `needed` servers have logged."""
     from replica_manager.admin.audit.changes import changes_of, generations_of
 
     rows = [
@@ -196,7 +197,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
             change.position or None,
             change.subject,
             state_text(change.what),
-            display_reason(change.evidence),
+            _claimed_by(change.servers, needed) + display_reason(change.evidence),
             " ".join(f"s{server}" for server in change.servers),
         ]
         for change in changes_of(chains)[-limit:]
@@ -215,6 +216,10 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int) -> None:
     if present:
         out.print()
         out.print(table(("SERVER", "GENERATIONS", "NOW"), present))
+
+
+def _claimed_by(servers: tuple[int, ...], needed: int) -> str:
+    return "" if len(servers) >= needed else f"only from {', '.join(f's{server}' for server in servers)}: "
 
 
 def _verify(config: "Config", output: str) -> int:

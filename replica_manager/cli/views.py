@@ -93,7 +93,7 @@ def _confirmed_lines(facts: Mapping[str, Any]) -> list[str]:
         "epoch {epoch}  view {view}  leader {leader}  active {active}  passive {passive}",
         "delivered {delivered}  executed {stable}  slot {slot}  checkpoint {checkpoint_slot}",
         "faults tolerated now: {faults_tolerated[safety]} for safety, {faults_tolerated[liveness]} for liveness",
-        "{threshold} servers confirm this. Rows below are each server's claim; ? is unconfirmed.",
+        "{threshold} servers confirm this. Below are their own claims; ? marks unconfirmed ones.",
     )
     return [line.format_map(shown) for line in lines]
 

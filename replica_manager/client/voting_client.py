@@ -8,6 +8,7 @@ Example:
 """
 
 import asyncio
+import contextlib
 import itertools
 import random
 import socket
@@ -66,6 +67,7 @@ class Credentials:
     first: Membership
     signer: Ed25519Signer
     tls: ssl.SSLContext
+    directory: Path | None = None
 
     @classmethod
     def read(cls, directory: Path, name: str) -> "Credentials":
@@ -88,7 +90,13 @@ class Credentials:
         except OSError as error:
             reason = "a file is damaged" if isinstance(error, ssl.SSLError) else error.strerror
             raise signing_files.SigningFileError(f"the TLS files of {name} cannot be used: {reason}", hint) from error
-        return cls(name, first, signer, tls)
+        return cls(name, first, signer, tls, directory)
+
+    def reread_keys(self) -> None:
+        """Add the signing keys that the operator has stored since. An unreadable one is as good as none."""
+        with contextlib.suppress(signing_files.SigningFileError):
+            for secret in signing_files.read_secrets(self.directory, self.name) if self.directory else ():
+                self.signer.add(secret)
 
 
 @dataclass(slots=True)
@@ -343,6 +351,8 @@ class VotingClient:
         return link
 
     def _prove(self, link: _Link) -> None:
+        if not self.core.is_member:
+            self._credentials.reread_keys()
         link.send(frame_of(prove(self.membership, self._credentials.signer, self._credentials.name, link.binding)))
 
     async def _read(self, link: _Link, reader: asyncio.StreamReader) -> LinkProof | ToClient:

@@ -38,16 +38,23 @@ CHANGE = "\n[timeouts]\nlag_ms = 20000\n"
 
 
 class Site:
-    """A cell's directory on this machine, and three fresh hosts."""
+    """A cell's directory on this machine, and its fresh hosts."""
 
-    def __init__(self, bed: Bed, directory: Path, package: Path) -> None:
+    def __init__(
+        self,
+        bed: Bed,
+        directory: Path,
+        package: Path,
+        names: tuple[str, ...] = ("alpha", "beta", "gamma"),
+        mode: str = "spare",
+    ) -> None:
         self.bed, self.directory, self.file = bed, directory / "shop", directory / "shop" / "spare.toml"
-        self.hosts = bed.start("alpha", "beta", "gamma")
+        self.hosts = bed.start(*names)
         self.images = directory / "images"
         self.options = ["--ssh-config", str(bed.ssh_config), "--images", str(self.images)]
         hosts = ",".join(host.address for host in self.hosts)
         self.directory.mkdir()
-        self.run("init", ".", "--service", "key-value", "--driver", "subprocess", "--hosts", hosts)
+        self.run("init", ".", "--service", "key-value", "--driver", "subprocess", "--hosts", hosts, "--mode", mode)
         document = tomlkit.parse(self.file.read_text())
         document["service"] = {"image": "tokens", "command": [*WRAPPER, "{disk}"], "listen": "http"}
         document["alarm"] = {"command": ["./alarm"]}
@@ -59,7 +66,7 @@ class Site:
         add_program(self.images, "tokens", directory / "program")
 
     def start(self, *words: str) -> "subprocess.Popen[str]":
-        options = self.options if words[0] == "deploy" or words[1] == "replace" else []
+        options = self.options if words[0] == "deploy" or words[1:2] == ("replace",) else []
         command = [*self.bed.enter, *SPARE, *words, *options]
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         return subprocess.Popen(command, cwd=self.directory, env=ENVIRONMENT, text=True, process_group=0, **pipes)

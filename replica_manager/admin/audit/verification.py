@@ -136,7 +136,9 @@ def _chains(files: Mapping[MemberId, _Files]) -> Mapping[int, Chain]:
 def _read_all(
     config: Config, members: Sequence[MemberId]
 ) -> tuple[dict[MemberId, _Files], dict[MemberId, ControlError]]:
-    results = in_parallel(members, lambda member: _read(config, member))
+    # A server that may lie could send its log byte by byte.
+    limit_s = 10 * FETCH_TIMEOUT_S if config.cell.is_byzantine else None
+    results = in_parallel(members, lambda member: _read(config, member), limit_s)
     unknown = {member: one for member, one in results.items() if isinstance(one, ControlError)}
     if len(unknown) == len(results) and any(member.is_server for member in members):
         raise no_server_responds(config, {member.number: one for member, one in unknown.items() if member.is_server})

@@ -123,7 +123,7 @@ class Snapshot:
                     yield from self._fetch(server, client, progress)
                     return
             except ControlError as error:
-                tell(f"server {server} has failed to: {shortened(error)}")
+                tell(f"server {server} has failed: {shortened(error)}")
         raise RequestRefused("export_failed", "no server has supplied the agreed state", "see `spare events`")
 
     def _fetch(self, server: int, client: ControlClient, progress: "_Progress") -> Iterator[Mapping[str, Any]]:

@@ -64,7 +64,7 @@ def checked_report(answer: object, server: int) -> Report:
     report = checked(answer, Report, server)
     names = [one.domain for one in report.domains] + ([report.repair.domain] if report.repair else [])
     owners = {report.server, *(one.server for one in report.domains)}
-    if owners != {server} or not all(name.startswith(f"s{server}.") for name in names):
+    if owners != {server} or not all(name.partition(".")[0] == f"s{server}" for name in names):
         raise InvalidAnswer(f"server {server} sent an invalid answer: it speaks for another server")
     return report
 

@@ -8,12 +8,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 from cryptography import x509
 
 from agreement.identifiers import MemberId
 from replica_manager.admin import connections
 from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
-from replica_manager.admin.members import in_parallel
+from replica_manager.admin.members import ask_members, in_parallel
 from replica_manager.admin.pki.certificates import identity_of, is_due, key_id_of
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import recertify
@@ -63,11 +64,11 @@ def renew_members(config: Config, *, always: bool = False, now: datetime.datetim
 def expiry_in_use(config: Config) -> dict[MemberId, str | ControlError]:
     """Return when the certificate that each member uses expires, or why that is unknown."""
 
-    def ask(member: MemberId) -> str:
-        with connections.connect(config, member) as client:
-            return str((client.call("status").get("certificate") or {}).get("expires", "unknown"))
+    def ask(_member: MemberId, client: ControlClient) -> str:
+        certificate = msgspec.convert(client.call("status"), dict[str, object]).get("certificate") or {}
+        return str(msgspec.convert(certificate, dict[str, object]).get("expires", "unknown"))
 
-    return in_parallel(connections.members_of(config), ask)
+    return ask_members(config, connections.members_of(config), ask, ANSWER_TIMEOUT_S)
 
 
 def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -> list[Delivery]:
@@ -78,7 +79,7 @@ def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -
             with _connect(config, member) as client:
                 _send_missing(directory, client)
                 return Delivery(member, is_renewed=act(member, client))
-        except (KeysError, OSError, ValueError) as error:
+        except (KeysError, OSError, ValueError, msgspec.ValidationError) as error:
             return Delivery(member, str(error))
 
     results = in_parallel(connections.members_of(config), visit)
@@ -101,8 +102,8 @@ def _connect(config: Config, member: MemberId) -> ControlClient:
 
 def _send_missing(directory: Path, client: ControlClient) -> None:
     own = revoked_keys(directory)
-    theirs = client.call("revocations", known=sorted(own))
-    for key in sorted(own - set(theirs["keys"])):
+    theirs = msgspec.convert(client.call("revocations", known=sorted(own)), dict[str, list[str]])
+    for key in sorted(own - set(theirs.get("keys", ()))):
         file = directory / REVOKED / f"{key}.pem"
         holder = identity_of(load_certificate(file)).rpartition("/")[2]
         client.call("install_revocation", holder=holder, revocation=file.read_text())
@@ -111,12 +112,12 @@ def _send_missing(directory: Path, client: ControlClient) -> None:
 def _renew(
     cell: str, directory: Path, member: MemberId, client: ControlClient, now: datetime.datetime, *, always: bool
 ) -> bool:
-    shown = client.call("certificates")
+    shown = msgspec.convert(client.call("certificates"), dict[str, str])
     # Over TLS, certify only the key that the handshake has proved.
-    present = _parse(client.peer_certificate or shown["certificate"])
+    present = _parse(client.peer_certificate or shown.get("certificate", ""))
     if key_id_of(present) in revoked_keys(directory):
         raise KeysError(f"the key of {member_name(member)} is revoked: replace this member")
-    theirs, ours = _parse(shown["authority"]), load_certificate(directory / "authority.crt")
+    theirs, ours = _parse(shown.get("authority", "")), load_certificate(directory / "authority.crt")
     if not (always or is_due(present, now) or (is_due(theirs, now) and not is_due(ours, now))):
         return False
     authority = max(theirs, ours, key=lambda one: one.not_valid_after_utc)

@@ -21,12 +21,12 @@ from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
 from replica_manager.system.clock import monotonic_ms
 
 LOOK_S = 1.0
 """The interval between two looks at the configuration file, for servers that were added or have moved."""
 FRAMED_CLIENTS_MAX = 65_536
-CLIENT_ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)

@@ -162,7 +162,7 @@ class StatusSource:
     def _recovery(self, status: CoreStatus) -> dict[str, Any]:
         recovery, repair = status.recovery, None
         if recovery.reason:
-            fresh = next((one.domain for one in status.domains if one.role == "starting"), f"{self._own}.g0")
+            fresh = next((one.domain for one in status.domains if one.role == "starting"), str(self._own))
             step = "takes its state" if recovery.parts_total else "waits for agreed state"
             repair = {"domain": fresh, "step": step, "parts": recovery.parts_done, "parts_total": recovery.parts_total}
         failure = recovery.last_failure[: reports.TEXT_LENGTH_MAX]

@@ -48,8 +48,8 @@ class HostsWithKeys(FakeHosts):
 
 
 def shown(path: Path) -> str:
-    text = path.read_text()
-    return file_digest(path) if "PRIVATE" in text else text
+    text = path.read_text(errors="replace")
+    return text if "CERTIFICATE" in text and "PRIVATE" not in text else file_digest(path)
 
 
 @pytest.fixture

@@ -1,0 +1,1 @@
+"""The operator's library for `pbft` and `rebft`."""

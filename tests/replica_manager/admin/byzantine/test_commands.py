@@ -1,0 +1,165 @@
+"""Every command in a cell with `rebft`, and the commands that read from servers while one of them lies."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+import pytest
+
+from agreement.pbft.messages import AgreementState, Certificate, Handover
+from replica_manager.admin.byzantine.orders import current_membership
+from replica_manager.cli.applicability import INSTEAD
+from replica_manager.cli.root import COMMANDS, spare
+from replica_manager.records.state_files.state_disk import OpenStateFile
+from tests.replica_manager.admin.byzantine.fake_servers import (
+    PARTS,
+    FakeByzantineCell,
+    event_of,
+    manifest_of,
+    report_of,
+)
+from tests.replica_manager.conftest import LoopThread
+
+WORKS = """
+    backup, cell check, cell down, cell keep, cell reconfigure, cell supervise, cell up, checkpoint, dashboard, deploy,
+    disks list, disks prune, events, explain, history, image add, image approve, image history, image list, image prune,
+    image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,
+    keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
+    server replace, server run, service dump, service import, state export, state import, status, topology
+"""
+USES_NO_CELL = """
+    completion, doctor, image build, image keygen, init, service check, service get, service migrate, service new,
+    service rehearse, service shell, state show, version
+"""
+ARGUMENTS = {
+    "activate": "s0.g1 --dry-run",
+    "drill": "crash",
+    "server leave": "0",
+    "server join": "0",
+    "witness run": "--id 0",
+    "witness replace": "0 --host a",
+    "resolve --through": "2 1 --retry",
+    "service run": "migrate",
+}
+
+
+@pytest.fixture
+def cell(tmp_path_factory: pytest.TempPathFactory, loop_thread: LoopThread) -> Iterator[FakeByzantineCell]:
+    it = FakeByzantineCell(tmp_path_factory.mktemp("cell"), loop_thread)
+    yield it
+    it.close()
+
+
+def document(cell: FakeByzantineCell, *words: str, code: int = 0) -> Any:
+    result = cell.run(*words, "-o", "json")
+    assert result.exit_code == code, result.output
+    return json.loads(result.stdout)
+
+
+def leaves(group: click.Group, names: list[str], *path: str) -> Iterator[str]:
+    for name in names:
+        command = group.get_command(click.Context(group), name)
+        if isinstance(command, click.Group):
+            yield from leaves(command, command.list_commands(click.Context(command)), *path, name)
+        else:
+            yield " ".join((*path, name))
+
+
+@pytest.mark.slow
+def test_every_command_is_known_to_work_or_says_what_to_use_instead(cell: FakeByzantineCell) -> None:
+    """Before you list a new command in `WORKS`, make sure that it believes no single server."""
+    known = [name.strip() for name in f"{WORKS},{USES_NO_CELL}".split(",")]
+    assert sorted(leaves(spare, list(COMMANDS))) == sorted([*known, *(name for name in INSTEAD if "--" not in name)])
+    for name, instead in INSTEAD.items():
+        result = cell.run(*name.split(), *ARGUMENTS.get(name, "").split())
+        assert (result.exit_code, instead in result.stderr) == (2, True), (name, result.output)
+
+
+def test_status_shows_what_is_confirmed_and_marks_the_rest(cell: FakeByzantineCell) -> None:
+    cell.servers[0].answers["status"] = report_of(0, delivered=10**6, view=6, leader="s0")
+    result = cell.run("status")
+    assert result.exit_code == 0
+    for text in (
+        "epoch 2  view 5  leader s1  active s0 s1 s2  passive s3",
+        "delivered 70 ",
+        "1000000?",
+        "1 for safety",
+    ):
+        assert text in result.stdout
+    assert max(map(len, result.stdout.splitlines())) <= 80
+    cell.servers[0].answers["status"] = report_of(0, checkpoint=[30, "00"])
+    result = cell.run("status")
+    assert (result.exit_code, "server 0 disagrees: it reports another checkpoint" in result.stdout) == (3, True)
+    cell.stop(1)
+    cell.stop(2)
+    assert document(cell, "status", code=4)["faults_tolerated_now"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "garbage", [[{"at_us": 10**30}, []], {"set_aside": [{}], "offset": "x"}, "x" * 2**20], ids=range(3)
+)
+def test_no_command_fails_because_one_server_answers_garbage(cell: FakeByzantineCell, garbage: Any) -> None:
+    cell.servers[0].answers.update(dict.fromkeys((*cell.servers[0].answers, "offer"), garbage))
+    for words, code in {
+        "status": 3,
+        "replicas": 3,
+        "topology": 0,
+        "events": 0,
+        "explain 1": 0,
+        "checkpoint": 3,
+        "disks list": 0,
+    }.items():
+        result = cell.run(*words.split())
+        assert (result.exit_code, len(result.output) < 5000) == (code, True), (words, result.output[:2000])
+
+
+def test_an_event_concerns_the_cell_only_once_confirmed_and_a_flood_hides_none(cell: FakeByzantineCell) -> None:
+    flood = [event_of(1, number, "view_began", f"view {number} began", 2**52) for number in range(100, 200)]
+    cell.servers[0].answers["events"] = [*flood, {**flood[0], "kind": "repair_retried", "data": {"attempt": "x"}}]
+    cell.servers[2].answers["events"].append(event_of(2, 2, "domain_gone", "s2.g1 stopped"))
+    texts = [line.split(maxsplit=4)[4] for line in cell.run("events", "-n", "4").stdout.splitlines()]
+    assert texts == ["view 5 began", "s2: s2.g1 stopped", *(f"s0: unconfirmed: view {one} began" for one in (198, 199))]
+
+
+def test_explain_names_the_server_whose_result_differs(cell: FakeByzantineCell) -> None:
+    cell.servers[0].answers["explain"] |= {"digest": "00", "client": "mallory"}
+    found = document(cell, "explain", "1")
+    assert (found["client"], found["outcome"]) == ("proxy", "stable")
+    assert [vote["verdict"] for vote in found["votes"]] == ["differs", "agrees", "agrees", "agrees"]
+    cell.stop(1)
+    cell.stop(2)
+    assert document(cell, "explain", "1")["outcome"] == "unconfirmed"
+
+
+def test_a_handover_without_a_certificate_is_ignored(cell: FakeByzantineCell) -> None:
+    first = current_membership(cell.config)
+    state = AgreementState(first.successor(f=0))
+    cell.servers[0].answers["handover"] = msgspec.msgpack.encode(Handover(Certificate(0, 0, state.digest, ()), state))
+    assert current_membership(cell.config) == first
+
+
+@pytest.mark.parametrize("parts", [(b"first", b"forged", b"third"), PARTS[:2], (b"first", bytes(2**20))], ids=range(3))
+@pytest.mark.parametrize("has_own_manifest", [False, True])
+def test_an_export_takes_no_wrong_part(
+    cell: FakeByzantineCell, tmp_path: Path, parts: tuple[bytes, ...], has_own_manifest: bool
+) -> None:
+    cell.servers[0].parts = parts
+    if has_own_manifest:
+        cell.servers[0].manifest = manifest_of(parts)
+    assert document(cell, "checkpoint", code=int(has_own_manifest))["point"] == 71
+    result = cell.run("state", "export", str(tmp_path / "one"), "--server", "0")
+    assert (result.exit_code, "server 0 has failed" in result.stderr) == (0, True), result.output
+    with OpenStateFile(tmp_path / "one") as file:
+        assert file.verify().content_digest == manifest_of(PARTS).content_digest
+
+
+def test_nothing_is_exported_unless_two_servers_offer_the_same_state(cell: FakeByzantineCell, tmp_path: Path) -> None:
+    for server in cell.servers:
+        server.parts = (bytes([server.number]),)
+        server.manifest = manifest_of(server.parts)
+    result = cell.run("state", "export", str(tmp_path / "one"))
+    assert (result.exit_code, "have the same state" in result.stderr, list(tmp_path.iterdir())) == (1, True, [])

@@ -1,0 +1,72 @@
+"""The epochs that lead from one membership to another."""
+
+import os
+from collections.abc import Collection
+
+import pytest
+from msgspec.structs import replace
+
+from agreement.pbft.membership import Membership
+from replica_manager.admin.byzantine.membership_plan import Step, Wanted, plan_steps
+from replica_manager.protocol.control_errors import RequestRefused
+from tests.agreement.pbft.fake_signer import RULES, membership_of
+
+FOUR, SEVEN = membership_of(), membership_of([1] * 7, f=2)
+SAME = Wanted.of(FOUR)
+CHANGES = [
+    (FOUR, SAME._replace(weights={0: 1, 1: 1, 2: 1, 4: 1})),
+    (FOUR, SAME._replace(weights={0: 2, 1: 2, 2: 1, 3: 1, 4: 1})),
+    (FOUR, SAME._replace(clients=["bob", "carol"], rules=replace(RULES, has_passive_servers=True))),
+    (FOUR, Wanted.of(SEVEN)),
+    (SEVEN, SAME),
+]
+
+
+def plan(now: Membership, wanted: Wanted, refreshed: Collection[str] = (), down: Collection[int] = ()) -> list[Step]:
+    return plan_steps(now, wanted, refreshed, now.weights.keys() - down, lambda _name: os.urandom(32))
+
+
+@pytest.mark.parametrize(("first", "wanted"), CHANGES)
+def test_a_plan_reaches_the_goal_and_resumes_after_any_step(first: Membership, wanted: Wanted) -> None:
+    steps = plan(first, wanted)
+    assert Wanted.of(steps[-1].membership) == wanted
+    for done, step in enumerate(steps, 1):
+        assert [one.text for one in plan(step.membership, wanted)] == [one.text for one in steps[done:]]
+        voters = {server: weight for server, weight in step.membership.weights.items() if weight}
+        assert voters in (first.weights, wanted.weights)
+
+
+def test_f_falls_only_when_the_last_server_has_left() -> None:
+    assert [(len(one.membership.servers), one.membership.f) for one in plan(SEVEN, SAME)] == [
+        (7, 2),
+        (6, 2),
+        (5, 2),
+        (4, 1),
+    ]
+
+
+def test_a_refresh_retires_exactly_the_named_keys() -> None:
+    (step,) = plan(FOUR, SAME, ["s3", "alice", "operator"], down=[3])
+    assert set(step.membership.retired) == {FOUR.client_keys[name] for name in ("s3", "alice", "operator")}
+    assert list(step.admitted) == [3]
+
+
+def test_a_lost_server_is_replaced_but_no_other_one_meanwhile() -> None:
+    assert len(plan(*CHANGES[0], down=[3])) == 3
+    with pytest.raises(RequestRefused, match=r"hold the state \(s1, s2\) would be no quorum"):
+        plan(FOUR, SAME._replace(weights={0: 1, 1: 1, 2: 1}), down=[0, 3])
+    with pytest.raises(RequestRefused, match="would be no quorum"):
+        plan(FOUR, SAME._replace(weights={0: 1, 1: 1, 2: 1}), down=[0])
+
+
+@pytest.mark.parametrize(
+    ("wanted", "refreshed", "cause"),
+    [
+        (SAME, ["s9"], "'s9' has no key"),
+        (SAME._replace(rules=replace(RULES, application=b"x")), [], "decides execution"),
+        (SAME._replace(f=0, weights={0: 1}), [], "needs more than 1 servers"),
+    ],
+)
+def test_an_impossible_change_is_refused(wanted: Wanted, refreshed: list[str], cause: str) -> None:
+    with pytest.raises(RequestRefused, match=cause):
+        plan(FOUR, wanted, refreshed)

@@ -1,0 +1,104 @@
+"""What one faulty server can and cannot make the operator believe."""
+
+from typing import Any
+
+import pytest
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.verdict import Verdict, judge_answers
+from replica_manager.admin.cell_view import view_of
+from replica_manager.api.measurements import Meter, Reading
+from replica_manager.api.overview import describe
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlTimeout
+from tests.replica_manager.admin.byzantine.fake_servers import TEXT, report_of
+
+MEMBERS = report_of(0)["members"]
+OUTAGE = {"effect": "not_serving", "kind": "no_quorum", "text": "the cell is lost"}
+BOASTS = [
+    {"view": 99, "leader": "s0", "passive": []},
+    {"delivered": 2**62, "stable": 2**62, "slot": 2**62, "checkpoint": [2**62, "ef"]},
+    {"delivered": 0, "stable": 0, "slot": 0},
+    {"following": [0]},
+    {"conditions": [OUTAGE, {**OUTAGE, "kind": "invented"}]},
+    {"members": {**MEMBERS, "epoch": 9, "f": 0, "weights": [(0, 1)], "quorum_weight": 1}},
+]
+GARBAGE = [
+    None,
+    [],
+    report_of(1),
+    report_of(0, state="excellent"),
+    report_of(0, delivered=-1),
+    report_of(0, release="x" * 10_000),
+    report_of(0, cpu_seconds=1e300),
+    report_of(0, domains=report_of(1)["domains"]),
+    report_of(0, domains=report_of(0)["domains"] * 1000),
+    report_of(0, checkpoint=[30, "00"]),
+    report_of(0, members={**MEMBERS, "f": 0}),
+]
+
+
+@pytest.fixture(scope="module")
+def config(tmp_path_factory: pytest.TempPathFactory) -> Config:
+    file = tmp_path_factory.mktemp("cell") / "spare.toml"
+    file.write_text(TEXT)
+    return load(file)
+
+
+def verdict_with(config: Config, first: Any, up: tuple[int, ...] = (0, 1, 2, 3), *, is_remote: bool = False) -> Verdict:
+    answers = {server: report_of(server, up) for server in up} | {0: first}
+    return judge_answers(config, answers, range(4) if is_remote else ())[0]
+
+
+@pytest.mark.parametrize("lie", BOASTS)
+def test_a_claim_about_the_cell_or_the_others_changes_nothing(config: Config, lie: dict[str, Any]) -> None:
+    honest, verdict = verdict_with(config, report_of(0)), verdict_with(config, report_of(0, **lie))
+    assert (verdict.state, verdict.facts, verdict.sound) == ("serving", honest.facts, [0, 1, 2, 3])
+    assert all(one.effect == "warning" and one.text.startswith("unconfirmed, from s0") for one in verdict.conditions)
+
+
+@pytest.mark.parametrize("answer", GARBAGE)
+def test_an_invalid_or_contradicted_report_counts_as_that_servers_fault_only(config: Config, answer: Any) -> None:
+    honest, verdict = verdict_with(config, report_of(0)), verdict_with(config, answer)
+    assert (verdict.state, verdict.states[0], verdict.sound) == ("degraded", "disagrees", [1, 2, 3])
+    assert verdict.facts == {**honest.facts, "faults_tolerated": {"safety": 0, "liveness": 0}}
+
+
+@pytest.mark.parametrize("answer", [*GARBAGE, *(report_of(0, **lie) for lie in BOASTS)])
+def test_the_dashboard_describes_a_cell_with_any_such_server(config: Config, answer: Any) -> None:
+    view = view_of(config, {MemberId.server(one): report_of(one) if one else answer for one in range(4)})
+    cell = describe(view, 0, {}, None)
+    assert (cell.confirmed.view, cell.confirmed.delivered, cell.confirmed.passive) == (5, 70, [3])
+    assert [one.id for one in cell.servers if one.is_leader] == [1]
+
+
+def test_a_crash_costs_liveness_but_not_safety(config: Config) -> None:
+    verdict = verdict_with(config, ControlTimeout("silent"), (1, 2, 3))
+    assert (verdict.state, verdict.facts["faults_tolerated"]) == ("degraded", {"safety": 1, "liveness": 0})
+
+
+def test_a_remote_server_that_is_silent_only_towards_the_operator_is_vouched_for(config: Config) -> None:
+    verdict = verdict_with(config, ControlTimeout("x" * 10**6), is_remote=True)
+    assert (verdict.state, verdict.states[0]) == ("serving", "unknown")
+
+
+def test_a_server_cannot_vouch_for_itself_or_for_a_stopped_one(config: Config) -> None:
+    others = {server: report_of(server, (1, 2, 3)) for server in (1, 2, 3)}
+    assert judge_answers(config, {0: report_of(0), **others}, ())[0].states[0] == "not live"
+    assert verdict_with(config, report_of(0), (0, 1, 2), is_remote=True).states[3] == "not live"
+
+
+@pytest.mark.parametrize("up", [(0,), (0, 1), (0, 1, 2)])
+def test_one_server_cannot_make_a_stopped_cell_look_alive(config: Config, up: tuple[int, ...]) -> None:
+    answers = {server: report_of(server, up, state="not_serving") for server in up} | {0: report_of(0)}
+    assert judge_answers(config, answers, ())[0].state == "not_serving"
+    assert judge_answers(config, answers, range(4))[0].state in ("not_serving", "unknown")
+
+
+def test_the_request_rate_is_one_that_two_servers_reach() -> None:
+    meter = Meter(4, 2)
+    for second, positions in enumerate(([0, 0, 0, 0], [10**9, 10, 9, 0])):
+        readings = {MemberId.server(one): Reading(second, {"delivered": at}) for one, at in enumerate(positions)}
+        sample = meter.record(0, readings)
+    assert sample.requests_per_s == 10

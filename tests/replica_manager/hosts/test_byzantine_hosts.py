@@ -1,0 +1,109 @@
+"""Plans for a cell with `rebft`, one of whose hosts may report anything."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replica_manager.config.loader import load
+from replica_manager.config.signing_files import read_membership
+from replica_manager.hosts.cell_file import Host
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.host_keys import HostKeys
+from replica_manager.hosts.new_cell import create_cell
+from tests.replica_manager.admin.byzantine.fake_servers import report_of
+from tests.replica_manager.hosts.fake_hosts import FRESH, FakeHosts
+from tests.replica_manager.hosts.test_former_hosts import HostsWithKeys
+
+REPLACE = {"action": "replace", "member": "server-3"}
+CHANGE = "[timeouts]\nheartbeat_ms = 150\n"
+LIES = [{"state": "serving"}, {"state": []}, report_of(3, (3,), state="serving"), report_of(3, leader="s3", images=7)]
+
+
+class Hosts(HostsWithKeys):
+    """The hosts `a` to `d`, as `spare init` describes them. Server 3 reports `lie`, if that is set."""
+
+    def __init__(self, directory: Path) -> None:
+        (self.file,) = create_cell(directory, "kv", "libvirt", [Host(name) for name in "abcd"], mode="rebft")
+        FakeHosts.__init__(self, self.file.read_text())
+        self.keys, self.lie = directory / "keys", None
+
+    def status(self, name: str) -> dict[str, Any]:
+        up = [int(one[-1]) for one in self.running() if one[-1] < "4"]
+        return self.lie if self.lie and name == "server-3" else report_of(int(name[-1:] or 0), up)
+
+    def secrets(self, host: str) -> list[str]:
+        return sorted(name.rpartition("/")[0] or name for name in self.hosts[host].keys if name.endswith(".key"))
+
+
+@pytest.fixture
+def cell(tmp_path: Path) -> Hosts:
+    it = Hosts(tmp_path)
+    it.deploy()
+    it.log.clear()
+    return it
+
+
+def test_each_host_gets_the_membership_and_only_its_own_keys(cell: Hosts) -> None:
+    for number, name in enumerate("abcd"):
+        assert cell.secrets(name) == [f"server-{number}.key", f"signing/s{number}"]
+        public = {"authority.crt", "operator-authority.pem", "membership.json", f"server-{number}.crt"}
+        assert {one for one in cell.hosts[name].keys if not one.endswith(".key")} == public
+    assert cell.plan().steps == []
+
+
+def test_a_host_that_claims_to_be_empty_causes_no_bootstrap_and_gets_no_signing_key(cell: Hosts) -> None:
+    cell.hosts["d"] = FRESH
+    cell.deploy()
+    assert (cell.log, cell.secrets("d")) == (["start server-3"], ["server-3.key"])
+
+
+def test_marks_never_lead_to_a_bootstrap_of_servers_that_have_state(cell: Hosts) -> None:
+    cell.deploy(action="stop")
+    for name in "abcd":
+        cell.change(name, bootstrap_mark="", has_served=False)
+    assert not cell.plan().bootstrap
+
+
+def test_a_new_bootstrap_has_new_keys_and_another_cell_id(cell: Hosts) -> None:
+    former = read_membership(cell.keys)
+    cell.deploy(discard_state=True)
+    new = read_membership(cell.keys)
+    assert new.cell_id != former.cell_id
+    assert not set(new.server_keys.values()) & set(former.server_keys.values())
+
+
+@pytest.mark.parametrize("lie", LIES)
+def test_a_false_status_never_has_another_server_restarted_out_of_turn(cell: Hosts, lie: dict[str, Any]) -> None:
+    cell.lie, cell.text = lie, cell.text + CHANGE
+    plan = cell.plan()
+    assert not any(plan.hosts[name].stop for name in "abc")
+    assert [one.member for one in plan.turns if one.host != "d"] == ["server-0", "server-2", "server-1"]
+
+
+def test_a_live_server_is_replaced_only_while_the_others_are_a_quorum(cell: Hosts) -> None:
+    cell.stop("a", "server-0")
+    with pytest.raises(DeployError, match="are no quorum"):
+        cell.plan(**REPLACE)
+    cell.deploy()
+    cell.text, cell.hosts["e"] = cell.text.replace('"d', '"e'), FRESH
+    assert cell.plan(**REPLACE, cell_text=cell.text).hosts["e"].start == ["server-3"]
+
+
+def test_a_change_of_the_membership_restarts_no_server(cell: Hosts) -> None:
+    cell.text = cell.text.replace("rebft", "pbft").replace("id = 3", "id = 4").replace('"d', '"e')
+    cell.hosts["e"] = FRESH
+    cell.deploy()
+    assert (cell.log, cell.secrets("e")) == (["start server-4"], ["server-4.key"])
+    cell.text = cell.text.replace("pbft", "appbft")
+    with pytest.raises(DeployError, match=r"cell\.mode cannot change"):
+        cell.plan()
+
+
+def test_a_workstation_without_the_membership_or_a_host_with_the_authoritys_key_is_refused(cell: Hosts) -> None:
+    (cell.keys / "membership.json").unlink()
+    with pytest.raises(DeployError, match=r"membership\.json does not exist"):
+        HostKeys(cell.survey(), load(cell.file)).require_same_authority()
+    cell.change("a", keys={"authority.key": ""})
+    with pytest.raises(DeployError, match="could pose as any server"):
+        HostKeys(cell.survey(), load(cell.file)).require_same_authority()
