@@ -11,9 +11,9 @@ from tests.simulation.byzantine.faults import Faults
 from tests.simulation.byzantine.operator import is_live
 from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
 from tests.simulation.byzantine.order import LETHAL
-from tests.simulation.byzantine.server import SimulatedServer
+from tests.simulation.byzantine.server import TICK_US, SimulatedServer
 from tests.simulation.cell.nondeterminism import CHOICES
-from tests.simulation.cell.rules import require
+from tests.simulation.cell.rules import RuleBroken, require
 
 CALM_US = 60_000_000
 """How long each step after the faults may take. The view timeout may have doubled several times."""
@@ -87,10 +87,13 @@ class Run:
         self._world.after(1_000_000, self._resolve)
 
     def _await(self, unfinished: Callable[[], str]) -> None:
-        is_done = self._world.run_until(self._world.now_us + CALM_US, lambda: not unfinished())
-        for server in () if is_done else self.cell.correct:
+        for _ in range(CALM_US // TICK_US):
+            self._world.run_until(self._world.now_us + TICK_US, lambda: False)
+            if not unfinished():
+                return
+        for server in self.cell.correct:
             self.cell.log(f"{server.address} ends with {server.core.status()}")
-        require(is_done, "liveness", unfinished())
+        raise RuleBroken(f"liveness: {unfinished()}")
 
     def _unfinished(self) -> str:
         """Return what still has to happen, or an empty string."""
