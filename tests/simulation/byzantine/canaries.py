@@ -44,5 +44,8 @@ CANARIES = {
     "unchecked_update": Canary(_STATE, _LIAR | {"is_rebft": True, "attacks": ("updates",)}),
     "unchecked_part": Canary(_STATE, _LIAR | {"attacks": ("states",), "faults": ("recovery",) * 2}),
     "no_decided": Canary("liveness", _LIAR | {"attacks": ("omission",), "faults": ("partition",)}),
-    "no_state_at_limit": Canary("liveness", _LIAR | {"attacks": ("checkpoints",), "faults": ("isolation",), "checkpoint_slots": 2, "history_slots": 1}),
+    "no_state_at_limit": Canary(
+        "liveness",
+        _LIAR | {"attacks": ("checkpoints",), "faults": ("isolation",), "checkpoint_slots": 2, "history_slots": 1},
+    ),
 }

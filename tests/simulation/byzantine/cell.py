@@ -15,6 +15,7 @@ from tests.simulation.byzantine.clients import SimulatedClient
 from tests.simulation.byzantine.options import CLIENTS, Options
 from tests.simulation.byzantine.order import Order
 from tests.simulation.byzantine.server import SimulatedServer
+from tests.simulation.byzantine.settled_order import SettledOrder
 from tests.simulation.cell.network import Network, NetworkFaults
 from tests.simulation.cell.world import World
 
@@ -37,7 +38,7 @@ class Cell:
         self.options, self.world, self.first = options, World(seed), options.membership()
         faults = NetworkFaults(options.loss, options.duplication, options.latency_ms * 1000, options.spike)
         self.network: Any = Network(self.world, faults)
-        self.order = Order(self.first)
+        self.order = (SettledOrder if options.is_best_effort else Order)(self.first)
         self.votes = checkers.Votes(self)
         self.situations: Counter[str] = Counter()
         self.faulty_keys: set[bytes] = set()

@@ -15,6 +15,7 @@ from agreement.pbft.messages import Checkpoint, Commit, NewView, Prepare, PrePre
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.operation import Operation
 from replica_manager.byzantine.output import Output
+from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.byzantine.clients import Call
 from tests.simulation.byzantine.server import SimulatedServer
@@ -29,6 +30,7 @@ _ACCUSATIONS = ("server_equivocated", "server_misbehaved", "state_part_damaged")
 _CONFESSIONS = ("results_contradicted", "domain_misbehaved")
 FIXED_LIMIT_MAX = 64
 """The largest constant that limits a collection of claims in the core, `outcomes.KEPT_MAX`."""
+_LOSES_REPLIES = ("restart", "wiped server", "domain reboot", "skipped slots", "state transfer")
 UNKNOWN = (None, Outcome.UNDECIDED)
 
 
@@ -51,9 +53,15 @@ class Votes:
         self._chosen: dict[tuple[int, int], bytes] = {}
         self.prepares: dict[tuple[int, int, int, bytes], dict[int, bytes]] = {}
         """The signatures by epoch, view, slot and digest. The adversary reads them, since it controls the network."""
+        self.results: dict[int, ResultVote] = {}
+        """The last one of each correct server, likewise."""
 
     def observe(self, server: SimulatedServer, message: Any) -> None:
         """Check a message against the earlier ones."""
+        if isinstance(message, ResultVote) and server.is_correct:
+            self.results[server.id] = message
+            abstained = [message.first + index for index, one in enumerate(message.verdicts) if one is None]
+            self._cell.order.abstentions.update(abstained)
         if not isinstance(message, _SIGNED) or (isinstance(message, NewView) and not _is_leader(server, message)):
             return
         kind = Prepare if isinstance(message, PrePrepare) else type(message)
@@ -110,11 +118,14 @@ def check_calls(cell: "Cell", calls: list[Call]) -> None:
     for call in calls:
         effect = effects.get(call.payload)
         if call.outcome is Outcome.REPLY_LOST:
-            is_right = call.payload in ordered
-            cell.note("lost reply")
+            is_right = call.payload in ordered and (effect is None or effect.outcome is not Outcome.VOID)
         else:
             is_right = call.outcome in UNKNOWN or (effect is not None and effect[:2] == (call.outcome, call.reply))
         require(is_right, "clients see the results of the order", f"{call}, but the order says {effect}")
+        if call.outcome in (Outcome.REPLY_LOST, Outcome.UNDECIDED):
+            cell.note("lost reply")
+            has_cause = cell.options.has_small_buffers or any(cell.situations[one] for one in _LOSES_REPLIES)
+            require(has_cause, "a reply is lost only with a process, a domain or a full cache", call)
         if effect is not None and call.outcome is Outcome.ANSWERED:
             reply = call.reply.removesuffix(effect.suffix)
             history.append(Operation(call.client, effect.payload, call.invoked_us, call.replied_us, reply))

@@ -13,7 +13,7 @@ from replica_manager.byzantine.messages import StateWanted
 from replica_manager.client.voting_core import Decided, Noted, Send, VotingCore, VotingSettings
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
-from tests.simulation.byzantine.options import FAULTY_CLIENT, REQUEST_BYTES_MAX
+from tests.simulation.byzantine.options import FAULTY_CLIENT
 from tests.simulation.byzantine.order import FORGED
 from tests.simulation.byzantine.server import START_US
 from tests.simulation.cell.rules import require
@@ -21,8 +21,8 @@ from tests.simulation.cell.rules import require
 if TYPE_CHECKING:
     from tests.simulation.byzantine.cell import Cell
 
-DEADLINE_MS = 600_000
-"""Longer than a run, so that a client which gives up cannot hide a cell that stands still."""
+DEADLINE_MS = 20_000
+"""A client gives up on a reply that no server has. The operation must get a result in the order all the same."""
 
 
 @dataclass(slots=True)
@@ -162,7 +162,7 @@ class FaultyClient:
 
     def _invalid_fields(self) -> list[dict[str, Any]]:
         return [
-            {"operations": (b"set z " + FORGED + bytes(REQUEST_BYTES_MAX),)},
+            {"operations": (b"set z " + FORGED + bytes(self._cell.options.request_bytes_max),)},
             {"operations": (FORGED,), "command": StateWanted().command},
             {"operations": (FORGED,), "command": Reconfigure(self._cell.first.successor(f=0))},
             {"operations": (), "replier": 255},

@@ -1,6 +1,7 @@
 """What goes wrong in the first phase of a run, apart from the mutator's lies."""
 
 from collections.abc import Callable
+from functools import partial
 from itertools import product
 from typing import Any
 
@@ -17,7 +18,7 @@ from tests.simulation.cell.misbehaviour import KINDS
 from tests.simulation.cell.network import NetworkFaults
 
 _OF_A_VIEW = (PrePrepare, Prepare, Commit, ViewChange, NewView)
-LIES = (*KINDS["votes"], *(kind for kinds in KINDS.values() for kind in kinds))
+LIES = (*KINDS["votes"] * 4, *(kind for kinds in KINDS.values() for kind in kinds))
 
 
 class ViewPartitions:
@@ -107,7 +108,7 @@ class Faults:
                 twin = cell.add_machine(server.id, key, is_founder=True)
                 twin.is_correct = twin.is_honest = False
             elif adversary == "domain":
-                self._sometimes(2, lambda server=server: self._lie(server))
+                self._after(0.1 + draw.random() / 3, partial(self._lie, server))
             elif adversary == "silence":
                 self._after(draw.random(), server.retire)
         if adversary == "twins" and servers:
@@ -165,6 +166,7 @@ class Faults:
         def crash() -> None:
             for server in () if self._is_over else servers:
                 self._cell.log(f"{server.address} loses power")
+                self._cell.note("restart")
                 server.stop()
                 self._after(self._draw.random() * self._draw.choice((0.01, 0.1, 0.4)), server.start)
 

@@ -38,6 +38,7 @@ from replica_manager.byzantine.client_messages import Recall, Reply, Result, Sub
 from replica_manager.byzantine.messages import Body, FetchState, StateFetched, StateOffer, StateWanted, Stuck, Update
 from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.passive import body_digest
+from replica_manager.byzantine.settlement import ResultVote, Settle, Verdict
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.state_digest import part_digest
 from tests.agreement.pbft.fake_signer import FakeSigner
@@ -79,6 +80,7 @@ class Mutator:
             ("updates", Update, self._update),
             ("states", StateOffer | StateFetched, self._state),
             ("decisions", Decided | Fetched, self._decision),
+            ("results", ResultVote, lambda _, vote: [self._result_vote(vote)]),
             ("omission", self._omitted, lambda peer, message: [] if peer in self._victims else [message]),
         ]
 
@@ -280,14 +282,36 @@ class Mutator:
         return replace(reply, view=reply.view + 1, results=tuple(results))
 
     def _claims(self) -> list[Any]:
-        """Claim that the newest operation stops the domain, and that it was skipped."""
-        return [Stuck(len(self._cell.order.operations), self._draw.random() < 0.5)]
+        """Claim that the newest operation stops the domain, or settle one with a choice of votes and a wrong update."""
+        order, draw = self._cell.order, self._draw
+        if not self._cell.options.is_best_effort:
+            return [Stuck(len(order.operations), draw.random() < 0.5)]
+        first, votes = len(order.states), self._cell.votes.results
+        chosen = {server: vote for server, vote in votes.items() if vote.first == first and draw.random() < 0.7}
+        if not chosen:
+            return []
+        chosen[self._server.id] = self._result_vote(draw.choice(list(chosen.values())))
+        command = Command(msgspec.msgpack.encode(Settle(first, draw.randint(1, 3))))
+        request = self._request(command, (msgspec.msgpack.encode(list(chosen.items())), WRONG_PART))
+        return [Forward(self._membership.epoch, request)]
+
+    def _result_vote(self, vote: ResultVote) -> ResultVote:
+        """Abstain, vote for a wrong update or reply, or repeat the verdicts of another server."""
+        wrong_replies = tuple(one and replace(one, reply=WRONG) for one in vote.verdicts)
+        wrong_update = (Verdict(sha256(WRONG_PART).digest(), WRONG), *vote.verdicts[1:])
+        copies = [one.verdicts for one in self._cell.votes.results.values() if one.first == vote.first]
+        verdicts = self._draw.choice(((None,) * len(vote.verdicts), wrong_replies, wrong_update, *copies))
+        vote = ResultVote(self._membership.epoch, vote.first, verdicts)
+        return replace(vote, signature=self._signer.sign(self._server.key, vote.statement(self._membership)))
 
     def _command(self) -> Request:
         """Ask for the state without end, or order a command that means nothing."""
         commands = (StateWanted().command, StateWanted(7, keeps_parts=False).command, Command(b"\x92\x79\xc1"))
+        return self._request(self._draw.choice(commands))
+
+    def _request(self, command: Command, attachments: tuple[bytes, ...] = ()) -> Request:
         name, number = client_name_of(self._server.id), self._server.wall_us()
-        request = Request(name, self._draw.randrange(4), number, 0, (), self._draw.choice(commands))
+        request = Request(name, self._draw.randrange(4), number, 0, attachments, command)
         return Signatures(self._signer).signed_request(self._membership, request)
 
     # -- floods ----------------------------------------------------------------------------------------------------
@@ -320,6 +344,7 @@ class Mutator:
         yield StateOffer(slot + count, digest)
         yield FetchState(digest, count)
         yield Stuck(count)
+        yield ResultVote(epoch, count, (None,))
 
 
 def _decodable(messages: list[Any]) -> list[Any]:

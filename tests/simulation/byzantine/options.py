@@ -11,7 +11,6 @@ from tests.agreement.pbft.fake_signer import membership_of
 
 HEARTBEAT_MS = 160
 SKEW_MS = 400
-REQUEST_BYTES_MAX = 8192
 CLIENTS = ("alice", "bob")
 FAULTY_CLIENT = "mallory"
 
@@ -72,9 +71,13 @@ class Options:
     is_rebft: bool
     is_best_effort: bool
     checkpoint_slots: int
+    request_bytes_max: int
+    """Under best-effort determinism, it also decides how many operations one vote covers."""
     history_slots: int
     calm_slots: int
     refresh_updates: int
+    has_small_buffers: bool
+    """Whether the reply cache and the update buffer hold only a few items."""
     recovery_interval_ms: int
     is_blocking: bool
     """Whether a domain executes nothing while it supplies its state."""
@@ -99,7 +102,7 @@ class Options:
     def membership(self) -> Membership:
         """Return the membership of epoch 0."""
         application = Application(is_best_effort=self.is_best_effort).encode()
-        rules = Rules(self.checkpoint_slots, REQUEST_BYTES_MAX, SKEW_MS, self.is_rebft, application)
+        rules = Rules(self.checkpoint_slots, self.request_bytes_max, SKEW_MS, self.is_rebft, application)
         return membership_of(self.weights, self.f, (*CLIENTS, FAULTY_CLIENT), rules)
 
     def settings(self, *, is_founder: bool) -> Settings:
@@ -111,6 +114,8 @@ class Options:
             agreement,
             is_founder,
             refresh_updates_max=self.refresh_updates,
+            buffer_bytes_max=20 if self.has_small_buffers else 2**20,
+            reply_bytes_max=1500 if self.has_small_buffers else 2**20,
             execution_limit_ms=2000,
             state_ms=2000,
             recovery_interval_ms=self.recovery_interval_ms,
@@ -125,11 +130,13 @@ def draw_options(seed: int, **steered: Any) -> Options:
         weights=weights,
         f=f,
         is_rebft=draw.random() < 0.55,
-        is_best_effort=draw.random() < 0.0,
+        is_best_effort=draw.random() < 0.25,
         checkpoint_slots=draw.randint(2, 5),
+        request_bytes_max=draw.choice((4096, 16384, 65536)),
         history_slots=draw.choice((1, 2, 4, 1000)),
         calm_slots=draw.choice((1, 2, 4)),
         refresh_updates=draw.choice((1, 3, 100)),
+        has_small_buffers=draw.random() < 0.25,
         recovery_interval_ms=draw.choice((0,) * 19 + (5000,)),
         is_blocking=draw.random() < 0.3,
         is_encoded=draw.random() < 0.1,

@@ -35,10 +35,10 @@ class Effect(NamedTuple):
 
 def execute(rows: Rows, payload: bytes, time_us: int) -> tuple[bytes, Rows]:
     """Return the reply to a deterministic operation, and the row that it writes, if any."""
-    command, key, value = payload.split(b" ", 2)
+    command, key, *rest = payload.split(b" ", 2)
     if command == b"get":
         return rows.get(key, b""), {}
-    new = value if command == b"set" else rows.get(key, b"") + value
+    new = rest[0] if command == b"set" else rows.get(key, b"") + rest[0]
     return b"%d:" % time_us + new, {key: new}
 
 

@@ -100,6 +100,8 @@ class Run:
         for name, client in self.cell.clients.items():
             if client.core.open_count:
                 return f"{name} waits for {next(call for call in client.calls if call.outcome is None)}"
+            if unordered := [one for one in client.calls if one.payload and one.payload not in self.cell.order.effects]:
+                return f"the order has no result for {unordered[0]}"
         if self.cell.order.memberships[-1] != self._faults.operator.wanted:
             return "the last reconfiguration is not ordered"
         lags = (f"{one.address}: {lag}" for one in self._members if (lag := checkers.lag_of(self.cell, one)))

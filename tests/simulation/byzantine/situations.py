@@ -21,6 +21,8 @@ _OF_EVENTS = {
     "server_equivocated": "proof of equivocation",
     "server_misbehaved": "rejected message",
     "state_part_damaged": "rejected part",
+    "domain_rewound": "rewind",
+    "request_disputed": "disputed operation",
 }
 SITUATIONS = (
     *_OF_EVENTS.values(),
@@ -31,6 +33,7 @@ SITUATIONS = (
     "suspended domain",
     "state transfer",
     "state transfer at the limit",
+    "restart",
     "crash before sync",
     "power cut of all",
     "lost reply",
