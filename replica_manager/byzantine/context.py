@@ -12,6 +12,7 @@ from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import NamedEvent, Output
 from replica_manager.byzantine.settings import Application, Settings
 
+DELAYED_BYTES_MAX = 1024 * 1024
 Scan = Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]]
 """`StableStorage.scan`."""
 
@@ -29,6 +30,8 @@ class Context:
         self.now_ms = now_ms
         self.output = Output()
         self.to_self: list[PeerMessage] = []
+        self._delayed: list[tuple[int, PeerMessage]] = []
+        self._delayed_bytes = self._delayed_ms = 0
 
     @property
     def clock_offset_us(self) -> int:
@@ -58,6 +61,21 @@ class Context:
                 self.to_self.append(message)
             else:
                 self.output.sends.append((server, message))
+
+    def send_later(self, servers: Iterable[int], message: PeerMessage, size: int, *, is_last: bool) -> None:
+        """Send a message for which no client waits, together with others. `is_last` ends the wait."""
+        if not self._delayed:
+            # A passive server that waits for `stall_ms` fetches the batch instead.
+            self._delayed_ms = self.now_ms + min(self.settings.update_delay_ms, self.settings.agreement.stall_ms // 4)
+        self._delayed += [(server, message) for server in servers if server != self.own]
+        self._delayed_bytes += size
+        self.send_delayed(is_forced=is_last or self._delayed_bytes >= DELAYED_BYTES_MAX)
+
+    def send_delayed(self, *, is_forced: bool = False) -> None:
+        """Send the messages of `send_later`, if they are due."""
+        if is_forced or self.now_ms >= self._delayed_ms:
+            self.output.sends += self._delayed
+            self._delayed, self._delayed_bytes = [], 0
 
     def write(self, write: Write, then: Callable[[], None] | None = None) -> None:
         """Store a record, in order with the agreement log. `then` is called once it is durable."""

@@ -173,6 +173,7 @@ class ByzantineCore:
         # If this process was paused, the domain is not to blame for the delay.
         passed_ms, self._tick_ms, context.now_ms = min(now_ms - self._tick_ms, 2 * context.heartbeat_ms), now_ms, now_ms
         self._advance()
+        context.send_delayed()
         self.replica.on_timer(now_ms)
         self._domains.on_timer(passed_ms)
         if now_ms >= self._heartbeat_ms:

@@ -44,7 +44,7 @@ def send_update(context: Context, entry: Entry, digest: bytes, body: bytes) -> N
     head = entry.delivery.head
     has_body = is_body_sender(context, entry) and 0 < len(body) <= BODY_BYTES_MAX
     update = Update(entry.slot, digest, head, body) if has_body else Update(entry.slot, digest)
-    context.send([server for server in head.passive if server != context.own], update)
+    context.send_later(head.passive, update, len(update.body), is_last=entry.delivery.is_checkpoint)
 
 
 def _size_of(update: Update) -> int:

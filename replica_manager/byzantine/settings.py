@@ -69,5 +69,7 @@ class Settings:
     recovery_interval_ms: int = 0
     recovery_updates: int = 0
     """Each server replaces its domain once per interval, and once per this many updates. 0 disables a trigger."""
+    update_delay_ms: int = 50
+    """For how long updates are collected, so that a passive server wakes and writes once for many slots."""
     dissent_interval_ms: int = 600_000
     """The least time between two replacements of a domain that is suspected. A client may be able to cause them."""

@@ -30,6 +30,7 @@ TICK_MS = 50
 SETTINGS = Settings(
     AgreementSettings(heartbeat_ms=50, election_ms=400, stall_ms=100, calm_slots=8, history_slots=64),
     refresh_updates_max=5,
+    update_delay_ms=0,
     execution_limit_ms=1000,
     state_ms=2000,
 )

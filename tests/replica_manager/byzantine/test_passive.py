@@ -31,6 +31,15 @@ def test_the_backups_take_turns_to_send_the_body():
     assert [sender for sender, update in updates if update.body] == [2, 1, 2, 1]
 
 
+def test_updates_travel_together_after_a_delay_or_at_a_checkpoint():
+    cell = Cell("rebft", update_delay_ms=1000)
+    cell.write(6)
+    assert cell[3].core.status().executed_slot == 4
+    cell.run(50)
+    assert cell[3].core.status().executed_slot == 6
+    assert not cell[3].domain.executed
+
+
 def test_a_passive_server_answers_a_repetition_with_digests_and_another_server_is_the_replier():
     cell = Cell("rebft")
     request = cell.call(b"set a 1", b"get a", replier=3)
