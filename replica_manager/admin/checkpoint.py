@@ -48,6 +48,6 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
 def _count_offers(config: Config, timeout_s: float) -> Checkpoint:
     from replica_manager.admin.byzantine.snapshots import Snapshot
 
-    snapshot = Snapshot(config, timeout_s, keeps_parts=False)
+    snapshot = Snapshot.compared(config, timeout_s)
     digests = {one.domain: one.digest for one in snapshot.offers.values()}
     return Checkpoint(snapshot.point, digests, {server: str(error) for server, error in snapshot.errors.items()})

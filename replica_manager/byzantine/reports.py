@@ -130,3 +130,4 @@ class Offer(Struct, frozen=True):
     digest: Hex
     """Of the state's content."""
     manifest: Hex
+    state_format: Annotated[int, Meta(ge=0, lt=2**32)]

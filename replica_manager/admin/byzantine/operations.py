@@ -63,7 +63,9 @@ def roll(config: Config, images: Mapping[int, str], tell: Reporter, limit_s: flo
             replace_domain(config, server, tell, limit_s, image)
             if server in _outvoted(config, limit_s):
                 replace_domain(config, server, tell, limit_s, former.get(server, ""))
-                raise RequestRefused("failed", "its state on the new image differs, so it has gone back")
+                raise RequestRefused(
+                    "failed", "its state on the new image is not the confirmed one, so it has gone back"
+                )
         except ControlError as error:
             halted = f"server {server}: {shortened(error)}"
             break
@@ -111,7 +113,7 @@ def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
 
 def _outvoted(config: Config, limit_s: float) -> list[int]:
     """Compare the states, and return the servers that have not shown the confirmed one."""
-    snapshot = Snapshot(config, limit_s, keeps_parts=False)
+    snapshot = Snapshot.compared(config, limit_s)
     agreeing = [server for server, offer in snapshot.offers.items() if offer.manifest == snapshot.agreed]
     return [one.id for one in config.server if one.id not in agreeing]
 

@@ -31,14 +31,14 @@ GRACE_S, GRACE_FACTOR = 20.0, 4
 class Snapshot:
     """One snapshot of all servers. Creating it gives the command, and waits for the offers."""
 
-    def __init__(self, config: Config, limit_s: float, *, keeps_parts: bool) -> None:
+    def __init__(self, config: Config, limit_s: float, *, keeps_parts: bool, state_format: int = 0) -> None:
         """With `keeps_parts`, wait only until `f + 1` offers agree; otherwise also for the other servers.
 
         Raises:
             ControlError: the command was not accepted, or fewer than `f + 1` servers have offered a snapshot in time.
         """
         self._config, self._membership = config, current_membership(config)
-        self._number = give_command(config, self._membership, StateWanted(keeps_parts=keeps_parts).command)
+        self._number = give_command(config, self._membership, StateWanted(state_format, keeps_parts).command)
         self.offers: dict[int, Offer] = {}
         self.errors: dict[int, ControlError] = {}
         """Why each of the other members has no offer."""
@@ -58,6 +58,17 @@ class Snapshot:
             raise RequestRefused(
                 "export_failed", f"too few servers have taken a snapshot: {reasons}", "see `spare status`"
             )
+
+    @classmethod
+    def compared(cls, config: Config, limit_s: float) -> "Snapshot":
+        """Return a snapshot without parts. During a roll-out, it is in the older format, so that digests can be equal.
+
+        That format needs `f + 1` servers: one that a service does not support would stop its domain.
+        """
+        first = cls(config, limit_s, keeps_parts=False)
+        formats = [one.state_format for one in first.offers.values()]
+        older = [one for one in formats if one < max(formats) and formats.count(one) >= first._membership.weak_count]
+        return cls(config, limit_s, keeps_parts=False, state_format=min(older)) if older else first
 
     @property
     def agreed(self) -> str | None:

@@ -119,8 +119,8 @@ class Methods:
         if (manifest := self._manifest(parameters)) is None:
             return None
         domain = min(status.domains, key=lambda one: one.role == "starting").domain
-        digests = (manifest.content_digest.hex(), manifest.digest.hex())
-        return reports.Offer(domain, self._server.service[: reports.TEXT_LENGTH_MAX], manifest.sequence + 1, *digests)
+        facts = (manifest.content_digest.hex(), manifest.digest.hex(), manifest.state_format)
+        return reports.Offer(domain, self._server.service[: reports.TEXT_LENGTH_MAX], manifest.sequence + 1, *facts)
 
     async def part(self, parameters: Parameters) -> AsyncIterator[bytes]:
         """Yield the part `index` of that snapshot in pieces; without an index, its encoded manifest."""

@@ -76,7 +76,9 @@ class FakeServer:
 
     def _offer(self, _parameters: dict[str, Any]) -> Any:
         digests = {"digest": self.manifest.content_digest.hex(), "manifest": self.manifest.digest.hex()}
-        return self.answers.get("offer", {"domain": f"s{self.number}.g1", "service": "kv", "point": 71, **digests})
+        return self.answers.get(
+            "offer", {"domain": f"s{self.number}.g1", "service": "kv", "point": 71, "state_format": 1, **digests}
+        )
 
     async def _part(self, parameters: dict[str, Any]) -> AsyncIterator[bytes]:
         index = parameters["index"]
