@@ -137,7 +137,7 @@ class Settler:
             self._send(vote)
 
     def _verdicts(self, answers: Sequence[Answer | None]) -> tuple[Verdict | None, ...]:
-        verdicts, limit = [], update_bytes_max(self._context.membership)
+        verdicts, limit = list[Verdict | None](), update_bytes_max(self._context.membership)
         for answer in answers:
             if answer is None or (answer.update and len(answer.update) > limit):
                 return (*verdicts, None)

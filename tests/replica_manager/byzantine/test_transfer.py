@@ -45,6 +45,7 @@ def test_a_server_that_the_logs_have_passed_takes_the_state(mode):
     assert cell.has_equal_states()
 
 
+@pytest.mark.slow
 def test_a_server_that_is_left_behind_cuts_its_log_and_takes_the_state():
     cell = Cell(agreement=SHORT_HISTORY, execution_limit_ms=100_000)
     cell[3].domain.is_hanging = True
