@@ -130,6 +130,11 @@ def _change(record: AuditRecord) -> Change:
             what = record.kind.replace("_", " ")
             result = data.get("outcome") or f"an operator makes it {data.get('fault')}"
             evidence = ": ".join(filter(None, (f"drill {data.get('drill')}", str(result), evidence)))
+        case "domain_replaced":
+            what, evidence = "in service", f"replaces {data.get('replaced')} after slot {data.get('slot')}"
+        case "epoch_began":
+            subject, what = "cell", f"epoch {data.get('epoch')}"
+            evidence = f"servers {data.get('servers')}, f = {data.get('f')}"
         case kind if kind in ROLL_OUT_KINDS:
             subject, what, evidence = _image_change(kind, data)
         case _:

@@ -37,7 +37,8 @@ class StatusSource:
         self._server, self._context = server, server.core.replica.context
         self._own = MemberId.server(server.id)
         self._watch = StateWatch(server.events.record)
-        self._stable_slots: deque[int] = deque([0], LOOKS_KEPT)
+        self._positions: deque[tuple[int, int]] = deque([(0, 0)], LOOKS_KEPT)
+        """The epoch and the stable slot at each recent look."""
         self._awaited: deque[int | None] = deque(maxlen=LOOKS_KEPT)
         """At each recent look, the executed slot if requests were waiting."""
         self.backups = BackupMark(server.config, server.id)
@@ -46,7 +47,7 @@ class StatusSource:
         """Note the progress, and log changes of health. Call this every `LOOK_S`."""
         status = self._server.core.status()
         is_waiting = self._server.core.replica.pending or status.executed_slot < status.delivered_slot
-        self._stable_slots.append(status.stable_slot)
+        self._positions.append((status.epoch, status.stable_slot))
         self._awaited.append(status.executed_slot if is_waiting else None)
         self._watch.note(self)
 
@@ -96,13 +97,13 @@ class StatusSource:
         return key is not None and not self._server.keys.signer.can_sign(key)
 
     def _following(self) -> list[int]:
-        context = self._context
+        context, (epoch, stable_slot) = self._context, self._positions[0]
         oldest_ms = context.now_ms - max(SILENCE_MS, 4 * context.settings.heartbeat_ms)
         peers = [
             server
             for server, claim in context.statuses.items()
             if self._server.links.is_up(server) and context.heard_ms[server] >= oldest_ms
-            if claim.epoch >= context.epoch and claim.executed_slot >= self._stable_slots[0]
+            if claim.epoch >= epoch and claim.executed_slot >= stable_slot
         ]
         return sorted(context.membership.weights.keys() & {self._server.id, *peers})
 
