@@ -92,8 +92,8 @@ class _Operation:
     lost: set[int] = field(default_factory=set)
     """The servers that say that they no longer have the result."""
     agreed: tuple[Outcome, bytes] | None = None
-    body: tuple[bytes, bytes] | None = None
-    """The replier's reply and its digest, while `agreed` is unknown."""
+    body: tuple[int, bytes, bytes] | None = None
+    """One candidate for the reply, preferably the replier's: its sender, its bytes and its digest."""
     is_fetched: bool = False
 
 
@@ -102,7 +102,7 @@ class _Flight:
     """A request with operations that have no outcome yet."""
 
     request: Request | None
-    """None once it is delivered. Until then it occupies its session."""
+    """None once it is delivered, or can no longer be. Until then it occupies its session."""
     summary: Summary
     replier: int
     operations: dict[int, _Operation]
@@ -294,7 +294,7 @@ class VotingCore:
             self._output.append(Noted("silent", flight.replier, f"server {self._replier} now sends the replies"))
 
     def _expire(self, flight: _Flight, now_ms: float) -> None:
-        is_executed = flight.request is None and self._settings.is_delivery_final
+        is_executed = len(flight.confirmed) > self.membership.f and self._settings.is_delivery_final
         for index, operation in list(flight.operations.items()):
             if operation.deadline_ms > now_ms:
                 continue
@@ -313,7 +313,7 @@ class VotingCore:
     def receive(self, server: int, message: ToClient, now_ms: float) -> None:
         """Handle a message. A `Handover` proves itself; anything else counts only after `on_connected`."""
         if isinstance(message, Handover):
-            self._on_handover(server, message)
+            self._on_handover(server, message, now_ms)
         elif server not in self.connected:
             return
         elif isinstance(message, Reply):
@@ -346,22 +346,25 @@ class VotingCore:
             return True
         held = self.unverified_bytes[server]
         has_room = not held or held + len(result.reply) <= self._settings.unverified_bytes_max
-        is_awaited = operation.agreed is None and operation.body is None and server == flight.replier and has_room
+        # Another server stands in for a replier that is passive.
+        is_awaited = operation.agreed is None and has_room and (operation.body is None or server == flight.replier)
         if is_awaited or vote == operation.agreed:
             if sha256(result.reply).digest() != result.digest:
                 return False
-            self._set_body(flight, operation, (result.reply, result.digest))
+            self._set_body(operation, (server, result.reply, result.digest))
         return True
 
-    def _set_body(self, flight: _Flight, operation: _Operation, body: tuple[bytes, bytes] | None) -> None:
-        former, operation.body = operation.body, body
-        self.unverified_bytes[flight.replier] += (len(body[0]) if body else 0) - (len(former[0]) if former else 0)
+    def _set_body(self, operation: _Operation, body: tuple[int, bytes, bytes] | None) -> None:
+        for kept, sign in ((operation.body, -1), (body, 1)):
+            if kept is not None:
+                self.unverified_bytes[kept[0]] += sign * len(kept[1])
+        operation.body = body
 
     def _conclude(self, flight: _Flight, index: int, now_ms: float) -> None:
         """Decide an operation if possible. Otherwise plan to fetch its body, or shorten a hopeless wait."""
         operation, settings, agreed = flight.operations[index], self._settings, flight.operations[index].agreed
         if agreed is not None:
-            body, digest = operation.body or (b"", _EMPTY_DIGEST)
+            _, body, digest = operation.body or (0, b"", _EMPTY_DIGEST)
             if agreed[1] in (digest, _EMPTY_DIGEST):
                 self._finish(flight, index, agreed[0], body if agreed[1] == digest else b"")
                 return
@@ -374,8 +377,11 @@ class VotingCore:
             return
         is_split = agreed is None and self.membership.is_quorum(operation.votes.keys() | operation.lost)
         if is_split or len(operation.lost) > self.membership.f:
-            operation.deadline_ms = min(operation.deadline_ms, now_ms + settings.last_chance_ms)
-            flight.deadline_ms = min(flight.deadline_ms, operation.deadline_ms)
+            self._give_last_chance(flight, operation, now_ms)
+
+    def _give_last_chance(self, flight: _Flight, operation: _Operation, now_ms: float) -> None:
+        operation.deadline_ms = min(operation.deadline_ms, now_ms + self._settings.last_chance_ms)
+        flight.deadline_ms = min(flight.deadline_ms, operation.deadline_ms)
 
     def _on_superseded(self, server: int, flight: _Flight, message: Superseded, now_ms: float) -> None:
         """Continue above the session's number. This request may have been executed before it was superseded."""
@@ -385,8 +391,8 @@ class VotingCore:
             operation.lost.add(server)
             self._conclude(flight, index, now_ms)
 
-    def _on_handover(self, server: int, handover: Handover) -> None:
-        former = self.membership.server_keys
+    def _on_handover(self, server: int, handover: Handover, now_ms: float) -> None:
+        former, own_key = self.membership.server_keys, self.membership.client_keys.get(self.name)
         if not self.epochs.is_next(handover):
             return
         if not self.epochs.accept(handover):
@@ -394,6 +400,12 @@ class VotingCore:
             return
         self._output.append(handover)
         self._views.clear()
+        # A new key begins with empty sessions, so a request that was signed anew could be executed a second time.
+        if self.membership.client_keys.get(self.name) != own_key:
+            for flight in [one for one in self._flights.values() if one.request is not None]:
+                self._release_session(flight)
+                for operation in flight.operations.values():
+                    self._give_last_chance(flight, operation, now_ms)
         # The new membership's `f` does not cover the keys that it has retired, so forget what they have said.
         for retired in [one for one, key in former.items() if self.membership.server_keys.get(one) != key]:
             self.connected.discard(retired)
@@ -413,7 +425,7 @@ class VotingCore:
 
     def _finish(self, flight: _Flight, index: int, outcome: Outcome, reply: bytes = b"") -> None:
         operation = flight.operations.pop(index)
-        self._set_body(flight, operation, None)
+        self._set_body(operation, None)
         for server, vote in operation.votes.items():
             if operation.agreed not in (None, vote):
                 self._output.append(Noted("outvoted", server, "its reply differs from that of f + 1 servers"))

@@ -289,3 +289,20 @@ def test_a_client_waits_for_the_handover_that_admits_it() -> None:
     carol = replace(FIRST.clients[0], name="carol", key=key_of("carol"))
     client.core.receive(0, handover_to(FIRST.successor(clients=(carol,))), 0)
     assert client.submit().client == "carol"
+
+
+def test_a_request_under_a_replaced_key_of_the_client_is_never_sent_again() -> None:
+    client = Driver()
+    client.submit(b"a")
+    client.core.receive(0, handover_to(FIRST.successor(clients=(replace(FIRST.clients[0], key=bytes(32)),))), 0)
+    client.wait(2000)
+    assert client.outcomes() == [Outcome.UNDECIDED]
+    assert not [send for send in client.take(Send) if isinstance(send.message, Submit)]
+
+
+def test_the_body_of_a_server_that_stands_in_for_the_replier_is_used() -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([1], request, whole(b"A"))
+    client.answer([2], request, digest(b"A"))
+    assert client.take(Decided) == [Decided(0, Outcome.ANSWERED, b"A")]
