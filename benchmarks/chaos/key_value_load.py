@@ -144,6 +144,8 @@ class _Client:
                 load.ledger.acknowledged(token)
             return True
         load.tally.failed(outcome.name.lower(), time.monotonic())
+        if outcome is Outcome.REPLY_LOST and token:
+            load.ledger.acknowledged(token)  # this outcome promises that the write was executed
         if outcome in _NOT_EXECUTED:
             load.history.refused(recorded, time.monotonic_ns())
             if token:

@@ -1,6 +1,7 @@
 """`spare chaos`: injects faults on a schedule under load, and checks the outcome."""
 
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -18,6 +19,8 @@ from replica_manager.cli.output import print_json, progress
 @click.option("--check", "is_check", is_flag=True, help="Only check the schedule.")
 @click.option("--plot/--no-plot", default=None, help="Draw throughput.png; by default if matplotlib is installed.")
 @click.option("--skip-passed", is_flag=True, help="Show the last report instead if it passed with the same code.")
+@click.option("--mode", type=click.Choice(["pbft", "rebft"]), help="The mode of the cell; required with `byzantine`.")
+@click.option("--fault", "faults", multiple=True, metavar="NAME", help="With `byzantine`: only this fault. Repeatable.")
 def chaos(
     file: str,
     directory: Path,
@@ -27,6 +30,8 @@ def chaos(
     plot: bool | None,
     skip_passed: bool,
     output: str,
+    mode: str | None = None,
+    faults: tuple[str, ...] = (),
 ) -> None:
     """Inject faults on a schedule under load; check the outcome.
 
@@ -37,7 +42,18 @@ def chaos(
     The command creates a cell on this machine and removes it at the end, also after Ctrl-C. It succeeds only if no
     request failed, no acknowledged write was lost or applied twice, no correct domain was declared faulty, all states
     are equal, and every fault was noticed. Writes report.json and events.jsonl. Needs root.
+
+    `spare chaos byzantine --mode pbft|rebft` instead makes whole servers misbehave, one fault at a time, in under three
+    minutes: wrong-replies, wrong-updates, wrong-state-parts, flood, killed-server, equivocating-leader,
+    censoring-leader, frozen-leader, wiped-server and power-cut. Only the power cut needs root.
     """
+    if file == "byzantine" and (mode or not Path(file).is_file()):
+        if is_check or plot or skip_passed:
+            raise click.UsageError("--check, --plot and --skip-passed apply only to schedules")
+        _show(_run_byzantine(mode, faults, directory.absolute(), seed), directory, output)
+        return
+    if mode or faults:
+        raise click.UsageError("--mode and --fault apply only to `spare chaos byzantine`")
     import msgspec
 
     from benchmarks.chaos.run import ChaosSettings, run_chaos
@@ -52,6 +68,22 @@ def chaos(
     document = run_chaos(
         ChaosSettings(schedule, directory.absolute(), images.absolute(), plot, skip_passed), progress()
     )
+    _show(document, directory, output)
+
+
+def _run_byzantine(mode: str | None, faults: tuple[str, ...], directory: Path, seed: int | None) -> dict[str, Any]:
+    from benchmarks.chaos.byzantine.faults import FAULTS
+    from benchmarks.chaos.byzantine.run import ByzantineChaosSettings, run_byzantine_chaos
+
+    if mode is None:
+        raise click.UsageError("`spare chaos byzantine` needs --mode pbft or --mode rebft")
+    if unknown := [name for name in faults if name not in FAULTS]:
+        raise click.BadParameter(f"{unknown[0][:40]!r} is not one of {', '.join(FAULTS)}", param_hint="--fault")
+    settings = ByzantineChaosSettings(mode, directory, faults or tuple(FAULTS), 1 if seed is None else seed)
+    return run_byzantine_chaos(settings, progress())
+
+
+def _show(document: dict[str, Any], directory: Path, output: str) -> None:
     if output == "json":
         print_json(document)
     else:

@@ -1,0 +1,202 @@
+"""Starts the cell and the load, injects the faults in turn, checks the outcome, and writes the report."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from benchmarks.chaos.byzantine.cell import BYSTANDER, LyingCell, cell_text
+from benchmarks.chaos.byzantine.faults import FAULTS, POWER_CUT, Scene
+from benchmarks.chaos.byzantine.verdict import Findings, Step, report_of, summary_lines
+from benchmarks.chaos.event_tail import EventTail
+from benchmarks.chaos.key_value_load import JOURNAL, KeyValueLoad, KeyValueSettings, tokens_in
+from benchmarks.chaos.run import INTERRUPTED_S, STOP_S, ChaosFailed
+from benchmarks.harness.environment import environment
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.load.thread import LoadThread, Phases
+from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.run_directory import alone_in, replace_cell
+from benchmarks.linearizability.checker import check
+from benchmarks.linearizability.model import KeyValueModel
+from benchmarks.linearizability.recorded import read_history
+from exec_wrapper.examples.key_value_commands import SCAN_ENTRIES_MAX, decode_reply, encode_echo, encode_scan
+from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.client.voting_client import VotingClient
+from replica_manager.config.schema import Config
+from replica_manager.lab.cell import NotInTime, ignore, wait_until
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.requests import Outcome
+
+CLIENTS, PAUSE_S = 8, 0.03
+REPLIES_UNDER_FAULT = 200
+"""A fault lasts until it has shown, and the clients have had this many further replies."""
+LIMIT_S = 90.0
+"""For each wait. A correct cell needs a few seconds."""
+ACCUSATIONS = ("server_misbehaved", "server_equivocated", "state_part_damaged")
+
+
+@dataclass(frozen=True, slots=True)
+class ByzantineChaosSettings:
+    """The settings of one run."""
+
+    mode: str
+    directory: Path
+    faults: Sequence[str] = tuple(FAULTS)
+    seed: int = 1
+
+
+def run_byzantine_chaos(settings: ByzantineChaosSettings, report: Report) -> dict[str, Any]:
+    """Inject the faults; write and return the report.
+
+    Raises:
+        ChaosFailed: the cell failed a check, or a fault did not take effect.
+        DirectoryInUse: another run is using this directory.
+        ControlError: the cell cannot be started; nothing is left behind.
+    """
+    directory, path = settings.directory, settings.directory / "report.json"
+    directory.mkdir(parents=True, exist_ok=True)
+    with alone_in(directory):
+        if path.exists():
+            path.replace(path.with_suffix(".former.json"))
+        head, began_s = environment(), time.monotonic()
+        text = cell_text(settings.mode, directory, has_disks=POWER_CUT in settings.faults)
+        report(f"starting four servers with mode = {settings.mode}")
+        with LyingCell(replace_cell(directory, text, report)).running(ignore) as cell:
+            document = head | _Run(settings, cell, report).execute()
+        document |= {"mode": settings.mode, "seed": settings.seed, "duration_s": round(time.monotonic() - began_s, 1)}
+        document["summary"] = "\n".join(summary_lines(document)) + "\n"
+        write_report(directory, document)
+    if document["problems"]:
+        raise ChaosFailed(f"{document['summary']}\nreport: {path}\nthe run failed: {'; '.join(document['problems'])}")
+    return document
+
+
+class _Bystander:
+    """A second client with its own key. It keeps a censoring leader busy, and reads the store at the end."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.thread = LoadThread(self._work)
+
+    async def _work(self, phases: Phases) -> None:
+        async with VotingClient.of(self._config, BYSTANDER) as self._client:
+            while not phases.stopping.is_set():
+                outcome, reply = await self._client.request(encode_echo(sent := b"%d" % time.monotonic_ns()))
+                if outcome is Outcome.ANSWERED and decode_reply(reply).fields != [sent]:
+                    raise LoadFailed(f"the second client got the wrong reply {reply!r}")
+                await asyncio.sleep(4 * PAUSE_S)
+            phases.is_quiet.set()
+            await phases.ending.wait()
+
+    async def read_tokens(self) -> Counter[str]:
+        """Return how often the store holds each token."""
+        tokens, start = Counter[str](), JOURNAL
+        while True:
+            outcome, reply = await self._client.request(encode_scan(start, SCAN_ENTRIES_MAX))
+            if outcome is not Outcome.ANSWERED:
+                raise LoadFailed(f"the store cannot be read: {outcome.name.lower()}")
+            if not (fields := decode_reply(reply).fields):
+                return tokens
+            tokens.update(tokens_in(list(zip(fields[::2], fields[1::2], strict=True))))
+            start = fields[-2] + b"\0"
+
+
+class _Run:
+    """One run on a cell that is already serving."""
+
+    def __init__(self, settings: ByzantineChaosSettings, cell: LyingCell, report: Report) -> None:
+        self._settings, self._cell, self._report = settings, cell, report
+        self._history = settings.directory / "history.jsonl"
+        load = KeyValueSettings(cell.client_addresses, "", CLIENTS, PAUSE_S, settings.seed, self._history)
+        self._load, self._bystander = KeyValueLoad(load, lambda _note: None), _Bystander(cell.config)
+        self._tail = EventTail(cell.paths, cell.servers, settings.directory / "runner-events.jsonl")
+        self._findings = Findings(len(cell.servers))
+
+    def execute(self) -> dict[str, Any]:
+        """Run all faults and return the report."""
+        findings, timeout_s, place = self._findings, INTERRUPTED_S, "at the start"
+        try:
+            self._load.start()
+            self._bystander.thread.start()
+            for name in self._settings.faults:
+                place = name
+                self._take_step(name)
+            place = "at the end"
+            self._settle()
+            timeout_s = STOP_S
+        except (NotInTime, ControlError, LoadFailed, OSError, LookupError) as error:
+            findings.errors.append(f"{place}: {error}")
+        finally:
+            self._load.stop(timeout_s)
+            self._bystander.thread.stop(timeout_s)
+            self._keep_logs()
+        self._report("checking that the recorded history is linearizable")
+        operations = read_history(self._history)
+        return report_of(findings, self._load.tally, operations, check(operations, KeyValueModel()))
+
+    def _keep_logs(self) -> None:
+        self._tail.read()
+        self._tail.write(self._settings.directory / "events.jsonl")
+        self._tail.close()
+        for record in self._cell.records():
+            (self._settings.directory / record.log_path.name).write_bytes(record.log_path.read_bytes())
+
+    def _wait(self, condition: Callable[[], object], what: str) -> None:
+        def holds() -> object:
+            self._load.require_running()
+            self._bystander.thread.require_running()
+            return condition()
+
+        wait_until(holds, what, LIMIT_S)
+
+    def _take_step(self, name: str) -> None:
+        fault, tally = FAULTS[name], self._load.tally
+        self._wait(self._is_calm, "all servers serve, in rebft with one of them passive")
+        scene, failures = Scene(self._cell, self._tail, is_on_leader=fault.is_on_leader), tally.failures.copy()
+        step = Step(name, "all" if name == POWER_CUT else f"s{scene.target}", time.monotonic_ns())
+        self._findings.steps.append(step)
+        self._report(f"{name} ({step.target})")
+        for evidence in fault.inject(scene):
+            try:
+                self._wait(lambda: all(evidence().values()), "the fault shows")  # noqa: B023
+                goal = tally.replies + REPLIES_UNDER_FAULT
+                self._wait(lambda: tally.replies >= goal, "the cell serves despite the fault")  # noqa: B023
+            finally:
+                step.evidence = dict(evidence())
+        self._catch_up()
+        step.ended_ns, step.failures = time.monotonic_ns(), tally.failures - failures
+        step.has_changed_view = bool(scene.events("view_began"))
+        step.has_switched = bool(scene.events("passive_set_changed", passive=[]))
+        accused = {event["server"] for kind in ACCUSATIONS for event in scene.events(kind)}
+        step.wrongly_accused = sorted(f"s{one}" for one in accused if one != scene.target or not fault.is_lie)
+        step.wrongly_accused += sorted({str(event["domain"]) for event in scene.events("results_contradicted")})
+
+    def _statuses(self) -> list[dict[str, Any]]:
+        """Return the servers' reports if all of them serve and none replaces its domain, and otherwise nothing."""
+        if ended := [record.name for record in self._cell.records() if not record.is_alive]:
+            raise LoadFailed(f"{ended[0]} exited unexpectedly; see its log in {self._settings.directory}")
+        time.sleep(0.1)
+        statuses = [self._cell.ask(server) for server in self._cell.servers]
+        return statuses if all(one.get("state") == "serving" and not one["repair"] for one in statuses) else []
+
+    def _is_calm(self) -> bool:
+        statuses = self._statuses()
+        is_agreed = len({(one["leader"], tuple(one["passive"])) for one in statuses}) == 1
+        return is_agreed and bool(statuses[0]["passive"]) == (self._settings.mode == "rebft")
+
+    def _catch_up(self) -> None:
+        """Wait until every server has executed all that any server has delivered by now."""
+        goal = max(self._cell.ask(server).get("delivered", 0) for server in self._cell.servers)
+        self._wait(lambda: min([one["stable"] for one in self._statuses()], default=-1) >= goal, "all servers catch up")
+
+    def _settle(self) -> None:
+        """The servers' states are equal, so the writes that the cell agrees on are those of every server."""
+        self._report("comparing the servers' states, and counting the writes")
+        self._load.become_quiet()
+        self._bystander.thread.become_quiet(LIMIT_S)
+        tokens = self._bystander.thread.call(self._bystander.read_tokens())
+        self._findings.accounts = self._load.ledger.settle({"cell": tokens})
+        self._findings.digests = take_checkpoint(self._cell.config, LIMIT_S).digests
