@@ -14,7 +14,7 @@ import msgspec
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
-from replica_manager.byzantine.client_messages import ToServer
+from replica_manager.byzantine.client_messages import ToClient, ToServer
 from replica_manager.byzantine.link_proof import UNPROVEN_FRAME_BYTES_MAX, LinkProof, prove
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.signing import Ed25519Signer
@@ -107,6 +107,11 @@ class Links:
             self._post(link, message)
         else:
             (self.counters if name in _SERVER_IDS else self.client_counters).dropped_frame_count += 1
+
+    def reply(self, client: str, message: ToClient) -> None:
+        """Like `send`. Servers submit requests too, but read the results from their logs, and would refuse a reply."""
+        if client not in _SERVER_IDS:
+            self.send(client, message)
 
     def _post(self, link: Link, message: object) -> None:
         if self._encoded[0] is not message:

@@ -186,7 +186,7 @@ class ByzantineServer:
             mark_served(CellPaths.of(self.config).state_dir)
             self._has_answered = True
         for client, reply in output.replies:
-            links.send(client, reply)
+            links.reply(client, reply)
         links.flush()
 
     def _run_domains(self, output: Output) -> None:

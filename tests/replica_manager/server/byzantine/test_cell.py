@@ -176,6 +176,8 @@ def test_a_wiped_server_votes_only_with_a_new_key_and_its_former_key_is_not_hear
     kill(cell, 2)
     assert cell.is_silent(5.0)
     cell.start_member("server", 2)
+    journal.write()
+    cell.wait("a quorum", lambda: cell.spare_status()["state"] == "degraded")
     cell.ok("keys", "refresh", "s3", "--yes")
     require_equal_states(cell)
     assert not set(former) & set(read_secrets(cell.paths.keys, "s3"))

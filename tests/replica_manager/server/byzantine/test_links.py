@@ -16,7 +16,7 @@ from agreement.pbft.certificates import Signatures, statement
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import Membership, Server
 from agreement.pbft.messages import AgreementState, Certificate, Fetch, Handover, Kind, Request
-from replica_manager.byzantine.client_messages import Submit
+from replica_manager.byzantine.client_messages import Reply, Submit
 from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, frame_of, prove
 from replica_manager.byzantine.messages import StateFetched
 from replica_manager.byzantine.signing import Ed25519Signer
@@ -237,6 +237,16 @@ async def test_replies_to_a_client_that_does_not_read_are_dropped(bench: Bench) 
         bench.flush()
     assert bench.links.client_counters.dropped_frame_count > 0
     assert max(link.unsent_bytes for link in bench.links.connections) < CLIENT_QUEUE_BYTES_MAX + (2 << 20)
+
+
+@on_bench
+async def test_a_server_gets_no_reply_to_its_own_request(bench: Bench) -> None:
+    end = await bench.join("s1")
+    await until(lambda: bench.links.is_up(1))
+    bench.links.reply("s1", Reply(0, bytes(32), 0, ()))
+    bench.links.send("s1", Fetch(1))
+    bench.flush()
+    assert await end.receive() == Fetch(1)
 
 
 @on_bench
