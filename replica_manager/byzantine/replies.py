@@ -81,8 +81,9 @@ class Replies:
 
     def drop_through(self, slot: int, awaited: Container[bytes] = ()) -> None:
         """Forget the requests up to a slot that lack results and are not `awaited`: these results will never come."""
+        unlogged = {request for _, request, _, _ in self._unlogged}
         for record in list(takewhile(lambda record: record.slot <= slot, self._open.values())):
-            if record.summary.digest not in awaited:
+            if record.summary.digest not in awaited and record.summary.digest not in unlogged:
                 self._size -= self._open.pop(record.summary.digest).size
 
     def ask(self, summary: Summary, bodies: Container[int] | None) -> None:

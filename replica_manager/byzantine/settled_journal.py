@@ -126,4 +126,5 @@ class SettledJournal(Journal):
     @property
     def awaited(self) -> set[bytes]:
         """See `Journal`."""
-        return set() if self.backlog is None else {operation.request for operation in self.backlog.unsettled}
+        untaken = {operation.request for _, effects in self.effects for operation, _, _ in effects.decided}
+        return untaken | {operation.request for operation in (self.backlog.unsettled if self.backlog else ())}
