@@ -9,6 +9,7 @@ from agreement.pbft.membership import OPERATOR, Membership, Value
 from exec_wrapper.adapters.operator_requests import PREFIX
 from replica_manager.intake.http_head import HeadLimits
 from replica_manager.intake.http_payloads import is_one_request
+from replica_manager.protocol.control_errors import ControlError
 
 
 class Application(Value, frozen=True):
@@ -41,9 +42,13 @@ class Application(Value, frozen=True):
 
     @classmethod
     def of(cls, membership: Membership) -> "Application":
-        """Return the settings in a membership; the defaults if it has none."""
+        """Return the settings in a membership; the defaults if it has none. Raises `ControlError` if damaged."""
         data = membership.rules.application
-        return msgspec.msgpack.decode(data, type=cls) if data else cls()
+        try:
+            return msgspec.msgpack.decode(data, type=cls) if data else cls()
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            hint = "copy membership.json again from where the cell's keys were created"
+            raise ControlError(f"the settings in the cell's membership are damaged: {error}", hint) from error
 
 
 @dataclass(frozen=True, slots=True)
