@@ -7,7 +7,9 @@ import argparse
 import signal
 import sys
 from contextlib import ExitStack
+from fnmatch import fnmatch
 
+from tests.fuzz.byzantine_parsers import make_byzantine_parsers
 from tests.fuzz.in_process import Outcome, fuzz
 from tests.fuzz.live import fuzz_live
 from tests.fuzz.parsers import make_parsers
@@ -32,7 +34,9 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--mutations", type=int, default=1_000_000, help="per parser, in process")
     parser.add_argument("--live", type=int, default=10_000, help="per live port; 0: none")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", nargs="*", default=[], help="names of parsers; then no ports")
+    parser.add_argument(
+        "--only", nargs="*", default=[], help="names of parsers, or patterns such as 'bft-*'; then no ports"
+    )
     return parser.parse_args()
 
 
@@ -40,8 +44,8 @@ def fuzz_parsers(mutant_count: int, seed: int, only: list[str]) -> bool:
     """Give every parser its mutants; print what became of them; return whether all is well."""
     is_good = True
     with ExitStack() as stack:
-        for parser in make_parsers(stack):
-            if mutant_count and (not only or parser.name in only):
+        for parser in (*make_parsers(stack), *make_byzantine_parsers(stack)):
+            if mutant_count and (not only or any(fnmatch(parser.name, pattern) for pattern in only)):
                 outcome = fuzz(parser, mutant_count, seed, _show_progress)
                 is_good &= outcome.is_good
                 _show(outcome)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.fuzz.mutations import Mutator
 from tests.fuzz.parsers import Parser
 
 MEMORY_GROWTH_BYTES_MAX = 50 * 1024 * 1024
@@ -58,7 +57,7 @@ class Outcome:
 
 def fuzz(parser: Parser, mutant_count: int, seed: int, progress: Callable[[Outcome], None]) -> Outcome:
     """Give `parser` that many mutants, drawn by `seed`; `progress` hears of it now and then."""
-    mutator, outcome = Mutator(parser.corpus, seed), Outcome(parser.name, seed)
+    mutator, outcome = parser.mutator(parser.corpus, seed), Outcome(parser.name, seed)
     for sample in parser.corpus:
         _try(parser, sample, -1, outcome)
     outcome.taken = outcome.refused = 0

@@ -39,6 +39,7 @@ from replica_manager.server.peers.hello import DEFAULT_HELLO, GREETING_BYTES_MAX
 from replica_manager.server.peers.link import PeerLink, split_frames
 from tests.fuzz import corpus
 from tests.fuzz.corpus import EPOCH, FRAME_BYTES_MAX
+from tests.fuzz.mutations import Mutator
 from tests.replica_manager.records.state_files.memory_file import Bytes
 from tests.replica_manager.server.peers.peers import S0, S1, make_keys, tls_of
 
@@ -56,6 +57,7 @@ class Parser:
     parse: Parse
     """Raises one of `refusals`, or takes the bytes; anything else is a finding."""
     refusals: tuple[type[Exception], ...]
+    mutator: type[Mutator] = Mutator
 
 
 def parse_http(data: bytes) -> None:

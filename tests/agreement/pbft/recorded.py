@@ -17,7 +17,7 @@ def recorded_cell() -> Cell:
     cell.isolated = {0}
     cell.submit(b"in the next view")
     assert cell.delivers(b"in the next view")
-    cell.fill(2)
+    cell.fill(3)
     cell.isolated = set()
     cell.run(600)
     cell.send(1, [0], cell[1].context.history.decided(1))
