@@ -199,8 +199,10 @@ class VotingClient:
     async def __aexit__(self, *_: object) -> None:
         """Close all links. Waiting coroutines get `ClientClosed`; pending callbacks are never called."""
         self._is_closed = True
-        for cancellable in (*self._dialers.values(), *filter(None, [self._timer])):
-            cancellable.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        for dialer in self._dialers.values():
+            dialer.cancel()
         await asyncio.gather(*self._dialers.values(), return_exceptions=True)
         for future in self._waiting:
             if not future.done():

@@ -166,7 +166,7 @@ class LyingCore(ByzantineCore):
             digest, slot = os.urandom(32), agreement.delivered_slot
             yield replace(agreement.status, wanted_view=agreement.view + count)
             yield Fetch(max(1, slot - count))
-            yield Prepare(agreement.epoch, agreement.view + 2 + count, slot + count, digest, bytes(64))
+            yield Prepare(agreement.epoch, agreement.view, agreement.limit + FLOOD_ROUNDS + count, digest, bytes(64))
             yield Update(slot + count, digest)
             yield FetchState(digest, count)
             yield StateOffer(slot, digest)

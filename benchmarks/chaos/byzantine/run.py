@@ -170,8 +170,9 @@ class _Run:
         step.ended_ns, step.failures = time.monotonic_ns(), tally.failures - failures
         step.has_changed_view = bool(scene.events("view_began"))
         step.has_switched = bool(scene.events("passive_set_changed", passive=[]))
-        accused = {event["server"] for kind in ACCUSATIONS for event in scene.events(kind)}
-        step.wrongly_accused = sorted(f"s{one}" for one in accused if one != scene.target or not fault.is_lie)
+        accused = {f"s{event['server']}" for kind in ACCUSATIONS for event in scene.events(kind)}
+        accused |= {str(event["name"]) for event in scene.events("link_shut_out")}
+        step.wrongly_accused = sorted(accused - {step.target} if fault.is_lie else accused)
         step.wrongly_accused += sorted({str(event["domain"]) for event in scene.events("results_contradicted")})
 
     def _statuses(self) -> list[dict[str, Any]]:

@@ -30,7 +30,7 @@ def passed_faults(directory: Path, *words: str) -> dict[str, dict[str, Any]]:
     assert done.returncode == 0, done.stderr[-8000:]
     document = json.loads(done.stdout)
     assert (document["problems"], document["linearizable"], len(document["state_digests"])) == ([], True, 4)
-    assert not find_processes(str(directory))
+    assert not list(find_processes(lambda proc: str(directory).encode() in (proc / "cmdline").read_bytes()))
     return {fault["kind"]: fault for fault in document["faults"]}
 
 
