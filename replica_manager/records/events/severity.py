@@ -24,7 +24,7 @@ _WARNINGS = frozenset(
     learner_gave_up witness_used fencing_began fenced peer_down peer_unreachable queue_overflowed repair_retried
     export_retried state_part_lost rolled_back proxy_untrusted control_garbage control_full events_suppressed
     host_warning host_overloaded loop_warning leftover_destroyed disk_left recording_full management_unavailable
-    server_misbehaved slots_skipped replacement_retried
+    server_misbehaved slots_skipped replacement_retried link_shut_out link_unproven signing_key_left settings_differ
     """.split()  # noqa: SIM905
 )
 _ERROR_ALARMS = frozenset(
