@@ -18,7 +18,7 @@ from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.passive import is_body_sender
 from replica_manager.byzantine.replies import Replies
 from replica_manager.byzantine.settled_journal import SettledJournal
-from replica_manager.byzantine.settlement import Decision, Effects, Operation, ResultVote
+from replica_manager.byzantine.settlement import Decision, Effects, Operation, ResultVote, update_bytes_max
 from replica_manager.byzantine.settler import Answer, Settler
 from replica_manager.byzantine.tentative_feed import TentativeFeed
 from replica_manager.core.execution.power import Power
@@ -26,6 +26,7 @@ from replica_manager.protocol.request_line import request_line
 from replica_manager.protocol.requests import Outcome
 
 SESSION = 1
+_TOO_LARGE = "its update has {size} bytes, and [limits] request_bytes_max leaves room for {limit}"
 _CASES = {Outcome.VOID: "void", Outcome.DISPUTED: "reply_disputed"}
 
 
@@ -110,6 +111,9 @@ class BestEffort(Execution):
             is_dissent = decision.outcome is Outcome.ANSWERED
             self._outcomes.contradictions += is_dissent
             data = {"request": request_line(given.payload) if given else "", "dissenters": [feed.domain] * is_dissent}
+            limit = update_bytes_max(self._context.agreement.membership)
+            if answer is not None and len(answer.update) > limit:
+                data["cause"] = _TOO_LARGE.format(size=len(answer.update), limit=limit)
             self._context.report("request_disputed", sequence=operation.sequence, case=case, **data)
         return answer.reply if answer is not None and answer.verdict.reply == decision.reply else None
 

@@ -157,6 +157,12 @@ def test_disputes_are_reported_and_explained():
     }
 
 
+def test_the_report_of_an_oversized_update_names_the_limit():
+    cell = make_cell()
+    cell.call(b"big a")
+    assert "262146 bytes, and [limits] request_bytes_max" in cell[0].seen("request_disputed")[0]["cause"]
+
+
 @both_modes
 @pytest.mark.parametrize("silent", [0, 1])
 def test_operations_are_settled_despite_a_silent_server(mode, silent):
