@@ -48,6 +48,7 @@ def test_status_checkpoint_export_recovery_and_new_keys(make_cell: Callable[...,
 
     assert run(cell, "recover")["renewed"] == [0, 1, 2, 3]
     assert run(cell, "checkpoint")["digests"] == {f"s{server}.g2": digest for server in range(4)}
+    assert cell.events("link_shut_out") == []
 
     former = {name: read_secrets(cell.paths.keys, name) for name in ("s1", "proxy", "operator")}
     run(cell, "keys", "refresh", *former, "--yes")
