@@ -12,6 +12,8 @@ A replay can stop every domain too, for example on full disks after a power cut,
 answered. A skip therefore needs the operator's consent, unless `f + 1` servers know that they never had a result.
 """
 
+import math
+
 from agreement.storage import DeleteRange, Put
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.feed import Feed
@@ -59,8 +61,7 @@ class Skipping:
             context.write(DeleteRange(PREFIX, PREFIX + (max(obsolete) + 1).to_bytes(8)))
         if not feed.is_held or sequence <= journal.base.sequence:
             self.held_ms = None
-            if not feed.has_state:
-                self._second(executed)
+            self._second(math.inf if feed.has_state else executed)
             return
         if self.held_ms is None:
             self.held_ms = context.now_ms
@@ -77,11 +78,17 @@ class Skipping:
         if context.now_ms - self.held_ms >= pause_ms and sequence != self._skipping:
             feed.is_held, self.held_ms = False, None
 
-    def _second(self, executed: int) -> None:
-        """Join `f + 1` stuck servers. The quorum may need this server, which gets no state until they skip."""
+    def _second(self, executed: float) -> None:
+        """Join `f + 1` servers that are stuck above `executed`, or tell all that an operation was skipped here.
+
+        The quorum may need a server that gets no state until the others skip. That server must hear of every claim.
+        """
         agreement = self._context.agreement
-        for sequence in {stuck.sequence for stuck, _ in self.claims.values() if stuck.sequence > executed}:
-            if agreement.membership.is_weak_certificate(self._claims_on(sequence)):
+        for sequence in sorted({stuck.sequence for stuck, _ in self.claims.values() if not stuck.is_skipped}):
+            claims = self._claims_on(sequence)
+            if sequence in self._skipped and not all(one.is_skipped for one in claims.values()):
+                self._context.send(agreement.peers, Stuck(sequence, is_skipped=True))
+            elif sequence > executed and agreement.membership.is_weak_certificate(claims):
                 self._context.send(agreement.peers, Stuck(sequence))
 
     def _claims_on(self, sequence: int) -> dict[int, Stuck]:
@@ -97,8 +104,10 @@ class Skipping:
         claims = self._claims_on(own.sequence) | {context.own: own}
         if membership.is_weak_certificate([server for server, one in claims.items() if one.is_skipped]):
             return True
-        is_unanswered = membership.is_weak_certificate([server for server, one in claims.items() if one.is_unanswered])
-        is_allowed = own.sequence == self._allowed or (context.settings.skips_automatically and is_unanswered)
+        # A faulty server may have helped only one peer to skip. That peer must go on counting for the others.
+        sure = [server for server, one in claims.items() if one.is_unanswered or one.is_skipped]
+        is_automatic = context.settings.skips_automatically and membership.is_weak_certificate(sure)
+        is_allowed = is_automatic or own.sequence == self._allowed
         return is_allowed and membership.is_quorum(claims)
 
     def _skip(self, feed: Feed, sequence: int) -> None:
