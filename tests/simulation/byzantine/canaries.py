@@ -31,15 +31,14 @@ class Canary(NamedTuple):
 
 _FOUR = {"weights": (1, 1, 1, 1), "f": 1, "is_best_effort": False, "recovery_interval_ms": 0}
 _LIAR = _FOUR | {"adversary": "mutator"}
+_VIEW_STORM = {"faults": ("views",) * 4, "view_losses": ("Prepare", "Commit"), "faults_ms": 3000, "checkpoint_slots": 5}
 _STATE = "the state is the fold"
 
 CANARIES = {
     "quorum_less_one": Canary("one digest per slot", _FOUR | {"adversary": "twins"}),
     "weak_certificate_of_f": Canary(_STATE, _LIAR | {"is_rebft": True, "attacks": ("updates",)}),
     "vote_before_sync": Canary("no conflicting votes", _FOUR | {"faults": ("restart",) * 3, "sync_ms": 30}),
-    "lowest_certificate": Canary(
-        "one digest per slot", _LIAR | {"attacks": ("view changes",), "faults": ("views",), "faults_ms": 4000}
-    ),
+    "lowest_certificate": Canary("one digest per slot", _LIAR | _VIEW_STORM | {"attacks": ("view changes",)}),
     "empty_batch_for_prepared": Canary("one digest per slot", _FOUR | {"faults": ("views",)}),
     "unchecked_update": Canary(_STATE, _LIAR | {"is_rebft": True, "attacks": ("updates",)}),
     "unchecked_part": Canary(_STATE, _LIAR | {"attacks": ("states",), "faults": ("recovery",) * 2}),

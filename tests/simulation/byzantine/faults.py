@@ -18,6 +18,7 @@ from tests.simulation.cell.misbehaviour import KINDS
 from tests.simulation.cell.network import NetworkFaults
 
 _OF_A_VIEW = (PrePrepare, Prepare, Commit, ViewChange, NewView)
+_KINDS = {kind.__name__: kind for kind in _OF_A_VIEW}
 LIES = (*KINDS["votes"] * 4, *(kind for kinds in KINDS.values() for kind in kinds))
 
 
@@ -47,7 +48,7 @@ class ViewPartitions:
         twins = [address for address, server in servers.items() if not server.is_honest and "'" in address]
         others = [address for address, server in servers.items() if server.is_honest]
         side = {*twins, *draw.sample(others, draw.randint(0, len(others)) if twins else draw.choice((0, 0, 1)))}
-        kinds = draw.choice(((), (Commit,), (Commit,), (Prepare,), (PrePrepare, Commit), (ViewChange,), (NewView,)))
+        kinds = [_KINDS[name] for name in draw.choice(self._cell.options.view_losses).split()]
         deaf = {kind: set(draw.sample(list(servers), len(servers) - draw.randint(0, 1))) for kind in kinds}
         if PrePrepare in deaf:
             deaf[PrePrepare] = {draw.choice(others)}

@@ -45,7 +45,7 @@ from tests.agreement.pbft.fake_signer import FakeSigner
 from tests.simulation.byzantine.cell import Cell, through_codec
 from tests.simulation.byzantine.checkers import check_memory, memory_bound
 from tests.simulation.byzantine.options import CLIENTS, SKEW_MS
-from tests.simulation.byzantine.order import FORGED
+from tests.simulation.byzantine.order import FORGED, LETHAL
 from tests.simulation.byzantine.server import SimulatedServer
 
 WRONG = sha256(b"wrong").digest()
@@ -189,14 +189,15 @@ class Mutator:
         return [self._proposal(message.view, message.slot, replace(batch, **change))]
 
     def _view_change(self, change: ViewChange) -> ViewChange:
-        """Omit certificates, show the oldest that can be assembled, or forge one."""
-        slot = self._server.context.stable_slot + 1
+        """Show an outdated certificate if one can be assembled. Otherwise omit certificates, or forge one."""
+        slot, oldest = self._server.context.stable_slot + 1, tuple(self._oldest_certificates(change.view))
         choices: list[dict[str, Any]] = [
             {"prepared": ()},
             {"prepared": (), "checkpoint": None},
             {"prepared": (self._forged(Kind.PREPARE, change.view - 1, slot, WRONG),)},
-            *[{"prepared": tuple(self._oldest_certificates(change.view))}] * 3,
         ]
+        if {one.digest for one in oldest} - {one.digest for one in change.prepared} and change.view > 1:
+            choices = [{"prepared": oldest}]
         change = replace(change, **self._draw.choice(choices))
         return replace(change, signature=self._sign(Kind.VIEW_CHANGE, change.view, 0, change.digest))
 
@@ -282,10 +283,11 @@ class Mutator:
         return replace(reply, view=reply.view + 1, results=tuple(results))
 
     def _claims(self) -> list[Any]:
-        """Claim that the newest operation stops the domain, or settle one with a choice of votes and a wrong update."""
+        """Claim that an operation stops the domain, or settle one with a choice of votes and a wrong update."""
         order, draw = self._cell.order, self._draw
         if not self._cell.options.is_best_effort:
-            return [Stuck(len(order.operations), draw.random() < 0.5)]
+            lethal = [number for number, one in enumerate(order.operations, 1) if one.payload.startswith(LETHAL)]
+            return [Stuck(max(lethal, default=len(order.operations)), draw.random() < 0.5, is_unanswered=True)]
         first, votes = len(order.states), self._cell.votes.results
         chosen = {server: vote for server, vote in votes.items() if vote.first == first and draw.random() < 0.7}
         if not chosen:

@@ -60,6 +60,8 @@ ATTACKS = (
     "flood",
 )
 """What `mutator.Mutator` may do."""
+VIEW_LOSSES = ("", "Prepare", "Commit", "Commit", "PrePrepare Commit", "ViewChange", "NewView")
+"""The kinds of message that a view may lose."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,8 @@ class Options:
     """What controls the faulty servers; empty if there are none."""
     attacks: tuple[str, ...]
     faults: tuple[str, ...]
+    view_losses: tuple[str, ...]
+    """The choices for each view, with Twins or the fault `views`."""
 
     def membership(self) -> Membership:
         """Return the membership of epoch 0."""
@@ -151,5 +155,8 @@ def draw_options(seed: int, **steered: Any) -> Options:
         adversary=draw.choices(list(ADVERSARIES), list(ADVERSARIES.values()))[0],
         attacks=tuple(draw.sample(ATTACKS, draw.choice((1, 3, 5, 8)))),
         faults=tuple(name for name, chance in FAULTS.items() if draw.random() < chance),
+        view_losses=tuple(draw.sample(VIEW_LOSSES, draw.randint(2, len(VIEW_LOSSES)))),
     )
+    if options.adversary == "mutator" and "states" in options.attacks:
+        options = replace(options, faults=(*options.faults, "recovery"))
     return replace(options, **steered)

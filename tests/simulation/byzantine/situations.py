@@ -2,7 +2,7 @@
 
 import re
 import zlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.membership import client_name_of
 from replica_manager.byzantine.output import NamedEvent
@@ -24,6 +24,7 @@ _OF_EVENTS = {
     "domain_rewound": "rewind",
     "request_disputed": "disputed operation",
 }
+_CHANGES = ("added server", "removed server", "new key", "new weights", "new rules")
 SITUATIONS = (
     *_OF_EVENTS.values(),
     "bound slot",
@@ -40,11 +41,17 @@ SITUATIONS = (
     "outvoted reply",
     "flood",
     "wiped server",
-    "added server",
-    "new key",
-    "new weights",
-    "new rules",
+    *_CHANGES,
 )
+RARE: dict[str, dict[str, Any]] = {
+    "skipped operation": {"faults": ("lethal operation",)},
+    "contradicted domain": {"adversary": "domain", "faults": ()},
+    "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 2},
+    "state transfer at the limit": {"adversary": "silence", "faults": ("isolation", "wipe"), "checkpoint_slots": 2},
+    "lost reply": {"faults": ("power cut",), "has_small_buffers": True},
+    **{change: {"adversary": "", "faults": ("reconfiguration",) * 3} for change in _CHANGES},
+}
+"""The situations that a hundred seeds may miss, each with options that make it frequent."""
 
 
 def describe(message: object) -> str:
