@@ -91,8 +91,8 @@ class ProxyFront:
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self._on_signal)
         tasks = [self._loop.create_task(one) for one in (self._sweep(*sockets), self._watch_certificate(), *work)]
+        servers = []
         try:
-            servers = []
             for listener, listening in sockets.items():
                 drop_dead_clients(listening)
                 servers.append(await self._loop.create_server(listener.connection, sock=listening, backlog=BACKLOG))
@@ -103,6 +103,8 @@ class ProxyFront:
                 server.close()
             await self._drain()
         finally:
+            for server in servers:
+                server.close()  # uvloop never finishes closing a loop that still has one
             for task in tasks:
                 task.cancel()
             for listener in sockets:

@@ -8,28 +8,51 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
 
+from replica_manager.client.large_uploads import LargeUploads, OnDecided
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
-OnDecided = Callable[[Outcome, bytes], None]
+_ANY_CLIENT = ClientId(b"any")
 KEPT_REPLY_BYTES_MAX = 64 * 1024 * 1024
 
 
+class _WithoutIds:
+    """Presents a voting client as the `RequestSender` that `LargeUploads` wraps."""
+
+    def __init__(self, submit: Callable[[bytes, OnDecided], None]) -> None:
+        self._submit = submit
+
+    def open_client(self, on_opened: Callable[[ClientId | None], None]) -> None:
+        on_opened(_ANY_CLIENT)
+
+    def submit(self, client: ClientId, payload: bytes, on_decided: OnDecided) -> None:
+        self._submit(payload, on_decided)
+
+    def retire(self, client: ClientId) -> None:
+        pass
+
+
 class VotingPort:
-    """The `IntakePort` of the HTTP listener, which never repeats a request and therefore needs no client table."""
+    """The `IntakePort` of the HTTP listener, which never repeats a request and therefore needs no client table.
+
+    Large requests take turns. Together they would occupy all sessions, and could outlast the servers' view timers.
+    """
 
     def __init__(
-        self, submit: Callable[[bytes, OnDecided], None], call_soon: Callable[[Callable[[], None]], object]
+        self,
+        submit: Callable[[bytes, OnDecided], None],
+        call_soon: Callable[[Callable[[], None]], object],
+        queued_bytes_max: int,
     ) -> None:
         """`submit` is that of the voting client. `call_soon` schedules a callback in the same thread."""
-        self._submit, self.call_soon = submit, call_soon
+        self._sender, self._call_soon = LargeUploads(_WithoutIds(submit), queued_bytes_max, call_soon), call_soon
         self.counts = dict.fromkeys(Outcome, 0)
         """The number of finished requests, by outcome."""
         self.open_count = 0
 
     def open_client(self, sink: ReplySink, token: int) -> None:
         """See `IntakePort.open_client`."""
-        self.call_soon(lambda: sink.client_opened(token, ClientId(b"http")))
+        self._call_soon(lambda: sink.client_opened(token, _ANY_CLIENT))
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """See `IntakePort.submit`."""
@@ -45,7 +68,7 @@ class VotingPort:
             on_decided(outcome, reply if outcome is Outcome.ANSWERED else b"")
 
         self.open_count += 1
-        self._submit(payload, count)
+        self._sender.submit(_ANY_CLIENT, payload, count)
 
     def forget(self, sink: ReplySink) -> None:
         """See `IntakePort.forget`."""

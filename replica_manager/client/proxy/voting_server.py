@@ -57,7 +57,7 @@ class VotingProxy(ProxyFront):
         super().__init__(FrontDoor.of(config), tell)
         voting = settings_of(config, settings.deadline_ms, settings.requests_max)
         self._client = VotingClient.of(config, settings.client, voting, settings.state_dir, self._on_cell_note)
-        self.port = VotingPort(self._client.submit, self._loop.call_soon)
+        self.port = VotingPort(self._client.submit, self._loop.call_soon, self._door.spool_bytes_max)
 
     async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:
         """Serve on bound sockets until a signal arrives, then finish the pending requests and return."""

@@ -4,9 +4,11 @@ import itertools
 
 import pytest
 
+from replica_manager.client.large_uploads import OnDecided
 from replica_manager.client.proxy import voting_ports
-from replica_manager.client.proxy.voting_ports import FramedClients, OnDecided, VotingPort
+from replica_manager.client.proxy.voting_ports import FramedClients, VotingPort
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.requests import Outcome, Submission
 
 
@@ -18,7 +20,9 @@ class Connection:
         self.replies: list[tuple[Outcome, bytes]] = []
         self.ids: list[ClientId] = []
         numbers = itertools.count()
-        self.port = VotingPort(lambda _payload, on_decided: self.submitted.append(on_decided), lambda action: action())
+        self.port = VotingPort(
+            lambda _payload, on_decided: self.submitted.append(on_decided), lambda action: action(), 2**30
+        )
         self.clients = FramedClients(self.port, 2, lambda: b"%d" % next(numbers))
         for _ in range(2):
             self.clients.open_client(self, 0)
@@ -62,6 +66,15 @@ def test_old_numbers_changed_payloads_and_evicted_ids_are_refused() -> None:
     connection.send(1, 1)
     outcomes = [outcome for outcome, _ in connection.replies]
     assert (len(connection.submitted), outcomes) == (1, [*[Outcome.SUPERSEDED] * 2, Outcome.UNKNOWN_CLIENT])
+
+
+def test_large_requests_take_turns_and_small_ones_pass_them() -> None:
+    connection = Connection()
+    for payload in (bytes(LARGE_BYTES + 1), bytes(LARGE_BYTES + 1), b"a"):
+        connection.port.submit(connection, Submission(connection.ids[0], 1, payload))
+    assert len(connection.submitted) == 2
+    connection.submitted[0](Outcome.ANSWERED, b"")
+    assert len(connection.submitted) == 3
 
 
 def test_the_oldest_kept_reply_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
