@@ -149,9 +149,9 @@ def test_a_server_that_missed_a_large_state_gets_it_by_transfer(new_cell: NewCel
 
     def is_cut() -> bool:
         journal.write()
-        return not any(cell.ask(server, "explain", sequence=200) for server in (0, 1, 2))
+        return not any(cell.ask(server, "explain", sequence=100) for server in (0, 1, 2))
 
-    cell.wait("logs without the large values", is_cut)
+    cell.wait("logs without the first values", is_cut)
     cell.start_member("server", 3)
 
     def is_replaced() -> bool:
