@@ -43,14 +43,11 @@ def deploy(
         DeployError: the deployment was refused, or a step failed.
     """
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
-    try:
-        has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
-    finally:
-        if config.cell.is_byzantine and not dry_run:
-            erase_server_keys(config, key_directory(config))
+    has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
     if config.cell.is_byzantine and dry_run:
         report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")
     elif config.cell.is_byzantine:
+        erase_server_keys(config, key_directory(config))
         has_steps |= _admit(config, options, report)
     return has_steps
 

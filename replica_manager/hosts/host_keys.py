@@ -96,6 +96,10 @@ class HostKeys:
 
     def _require_membership(self, hint: str) -> None:
         hosts, file = self._survey.reachable, self._directory / MEMBERSHIP
+        if self._directory == CellPaths.of(self._survey.config).keys:
+            # The keys that a deployment creates and erases here would be those of a running server.
+            message = f"{self._directory} is a server's key directory, which must not hold the operator's key"
+            raise DeployError(message, "deploy from a machine that is none of the cell's hosts")
         if holders := [name for name, host in hosts.items() if AUTHORITY_KEY in host.keys]:
             message = f"{holders[0]} has the authority's key from another mode, and could pose as any server"
             raise DeployError(message, f"move {self._directory} and the hosts' key directories away, and deploy again")

@@ -127,6 +127,8 @@ def test_the_mode_and_f_change_and_a_backup_restores_the_cell(make_cell: Callabl
     cell.put_and_get(b"kept", b"value")
     cell.file.write_text(cell.file.read_text().replace('mode = "pbft"', 'mode = "rebft"\nf = 2'))
     assert len(run(cell, "cell", "reconfigure", "--yes")["steps"]) == 1
+    cell.ok("cell", "down")
+    cell.ok("cell", "up")
     cell.put_and_get()
     cell.wait("two passive servers", lambda: look(cell.config).newest["passive"] == [5, 6])
     assert run(cell, "status")["confirmed"]["faults_tolerated"] == {"safety": 2, "liveness": 2}

@@ -1,5 +1,6 @@
 """Plans for a cell with `rebft`, one of whose hosts may report anything."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -106,4 +107,10 @@ def test_a_workstation_without_the_membership_or_a_host_with_the_authoritys_key_
         HostKeys(cell.survey(), load(cell.file)).require_same_authority()
     cell.change("a", keys={"authority.key": ""})
     with pytest.raises(DeployError, match="could pose as any server"):
+        HostKeys(cell.survey(), load(cell.file)).require_same_authority()
+
+
+def test_a_servers_own_key_directory_is_not_used_for_a_deployment(cell: Hosts, tmp_path: Path) -> None:
+    cell.text = re.sub("state_dir = .*", f'state_dir = "{tmp_path}"', cell.text)
+    with pytest.raises(DeployError, match="is a server's key directory"):
         HostKeys(cell.survey(), load(cell.file)).require_same_authority()
