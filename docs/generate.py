@@ -51,13 +51,15 @@ disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 
 - `-c FILE` or `SPARE_CONFIG` names the configuration; the default is `spare.toml`.
 - `--debug` shows the traceback of an error.
-- `-o wide` adds minor columns to a table.
-- `-o json` prints one document, or one per line when following. Its `schema` number (absent with `events -f`) changes \
+- Commands with `[-o]` take `-o wide`, which adds minor columns, and `-o json`, which prints one document, or one per \
+line when following. Its `schema` number (absent with `events -f`) changes \
 when a key is removed or changes its meaning.
-- Destructive commands show a plan and ask. `-y` confirms it, and `--dry-run` only shows it.
-- `-d DIR` names the image catalog. Other shared options are described where they first appear."""
-COMMON_OPTIONS = {"-c": "", "-o": "[-o json]", "-y": "[-y]", "--dry-run": "[--dry-run]", "-d": "[-d DIR]"}
+- Commands with `[-y]` show a plan and ask. `-y` confirms it, and most have `--dry-run`, which only shows it.
+- `-d DIR` names the image catalog. Other shared options are described where they first appear. `[DEPLOY OPTIONS]` are \
+those of `spare deploy` from `--package` on."""
+COMMON_OPTIONS = {"-c": "", "-o": "[-o]", "-y": "[-y]", "--dry-run": "", "-d": "[-d DIR]"}
 """Options that the introduction explains, as a usage line shows them."""
+DEPLOY_OPTIONS = "[--package] [--images] [--ssh-user] [--ssh-config] [--ask-sudo-password] [--wait]"
 
 EVENTS = """\
 # Events
@@ -144,7 +146,7 @@ def _subcommands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
 
 
 def _command(path: str, command: click.Command, seen: set[str]) -> Iterator[str]:
-    """Yield usage, summary and options. Options of the benchmarks, and those in `seen`, are only named."""
+    """Yield usage, summary and options. Options in `seen` are only named; those of benchmarks are left to --help."""
     context = click.Context(command)
     is_benchmark = getattr(command.callback, "__module__", "").startswith("benchmarks.")
     usage, described = [path], []
@@ -154,12 +156,15 @@ def _command(path: str, command: click.Command, seen: set[str]) -> Iterator[str]
             usage += parameter.get_usage_pieces(context)
         elif first in COMMON_OPTIONS:
             usage.append(COMMON_OPTIONS[first])
-        elif is_benchmark or _option(parameter) in seen:
+        elif is_benchmark:
+            continue
+        elif _option(parameter) in seen:
             usage.append(f"[{first}]")
         elif not parameter.hidden:
             described.append(_option(parameter))
     seen.update(described)
-    yield f"**`{' '.join(filter(None, usage))}`** {_first_sentence(command.help)}"
+    line = " ".join(filter(None, usage + ["[OPTIONS]"] * is_benchmark)).replace(DEPLOY_OPTIONS, "[DEPLOY OPTIONS]")
+    yield f"**`{line}`** {_first_sentence(command.help)}"
     if described:
         yield "\n".join(described)
 
@@ -168,7 +173,7 @@ def _option(option: click.Option) -> str:
     names = ", ".join(option.opts + option.secondary_opts)
     value = "" if option.is_flag else " " + (option.metavar or _metavar(option.type))
     notes = ["required"] * option.required + ["repeatable"] * option.multiple
-    if type(option.default) in (int, float, str):
+    if type(option.default) in (int, float, str) and option.default != "":
         notes.append(f"default {option.default}")
     return f"- `{names}{value}`{_in_parentheses(notes)}: {_first_sentence(option.help)}"
 

@@ -7,5 +7,5 @@ Out:    an image: a root file system archive, kernel, initrd and disk, and a man
 Owns:   the catalog directory, and the init scripts of a domain (`guest/`).
 Never:  mounts anything on the host, leaves a process or a half-built image behind, trusts a file whose digest it has
         not checked, or hard-codes a mirror.
-Source: docs/images.md; docs/decisions.md, 0011.
+Source: docs/images.md; `build` gives the reasons for the format.
 """

@@ -3,6 +3,16 @@
 A build works in a hidden directory of the catalog and publishes the image with one rename, so an interrupted build
 leaves the catalog unchanged. The build removes the hidden directory; after a `kill -9`, the next build of that image
 does.
+
+An image is an immutable directory, named by its manifest's digest. It is built reproducibly by mmdebstrap, in
+namespaces that end with the builder; mkosi and similar tools need loop devices, or chroots that outlive a crash.
+genext2fs writes the disk, because `mke2fs -d` copies change times and is not reproducible. Bytecode is compiled without
+timestamps, since resetting file times would make it stale.
+
+The initrd holds only busybox and the needed drivers, uncompressed, because an emulated processor loads it. The disk has
+a journal, without which ext4 may not flush on `fdatasync`. A few database files are not reproducible, so the manifest
+has a digest of their rows. Process 1 is a shell script, because systemd boots slowly under emulation. Never pass
+`tsc=reliable`: an emulated processor can miscalibrate its clock, and the flag disables the kernel's correction.
 """
 
 import errno

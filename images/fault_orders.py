@@ -7,6 +7,8 @@ A read reaches only the active replicas. A write also reaches the passive replic
 to inject a fault into a passive replica.
 
 Source: docs/contributing.md.
+
+`FaultKind` documents each fault. Commands survive a domain's restart, but do not travel in snapshots.
 """
 
 import sys

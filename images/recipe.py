@@ -1,7 +1,7 @@
 """Recipes: the declarative definition of an image (`recipes/NAME.toml`).
 
 A recipe lists the Debian release and packages, the wheels, the project packages, additional files and build steps, and
-the command that the guest starts. A `[variant.NAME]` table extends it. docs/images.md documents every key.
+the command that the guest starts. A `[variant.NAME]` table extends it. The structs below document the keys.
 """
 
 import re

@@ -84,7 +84,7 @@ def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
         packages=tuple(sorted({*_BASE_PACKAGES, *web.packages, *database_packages, *service.packages})),
         kernel_package="linux-image-cloud-amd64",
         modules=("virtio_pci", "virtio_blk", "virtio_console", "virtio_rng", "ext4"),
-        # The hypervisor confines the guest; see docs/decisions.md, 0011.
+        # The hypervisor confines the guest. See also `images.build`.
         cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check",
         project_packages=("exec_wrapper",),
         requirements=service.requirements,

@@ -24,11 +24,12 @@ def test_every_alarm_has_an_entry_and_no_entry_is_for_none() -> None:
 
 
 def test_every_exit_code_has_an_entry() -> None:
-    """Scripts and their authors."""
-    assert set(entries("Exit codes")) == {str(int(code)) for code in ExitCode}
+    """A row says what the code means and what to do."""
+    rows = re.findall(r"(?m)^\| (\d+) \| [^|]+ \| [^|]+ \|$", DOCUMENT.split("\n## Exit codes\n")[1])
+    assert rows == [str(code) for code in sorted(int(code) for code in ExitCode)]
 
 
-@pytest.mark.parametrize("heading", ["Alarms", "Other Prometheus alerts", "Exit codes"])
+@pytest.mark.parametrize("heading", ["Alarms", "Other Prometheus alerts"])
 def test_every_entry_says_what_it_means_where_to_look_and_what_to_do(heading: str) -> None:
     """In this order."""
     for name, text in entries(heading).items():

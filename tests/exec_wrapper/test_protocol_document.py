@@ -19,7 +19,7 @@ from tests.exec_wrapper.message_strategies import from_wrapper, to_wrapper
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference" / "wrapper-protocol.md").read_text()
 ROW = re.compile(r"^\| (0x\w\w) \| `(\w+)` \| ?(.*?) ?\|$", re.MULTILINE)
-BLOCK = re.compile(r"^The (manager|wrapper):\n\n```frame\n(.*)\n((?:[0-9a-f ]+\n)+)```$", re.MULTILINE)
+BLOCK = re.compile(r"^(manager|wrapper): (.*)\n((?:[0-9a-f ]+\n)+)", re.MULTILINE)
 
 LAYOUTS = {name: (int(kind, 16), body) for kind, name, body in ROW.findall(DOCUMENT)}
 EXAMPLE = [

@@ -1,7 +1,6 @@
 """Scores what a cell's replicas share, and so how likely one defect or accident is to affect all of them.
 
-No I/O: the caller supplies the image manifests and the mapping from directories to disks. docs/operations.md explains
-the score.
+No I/O: the caller supplies the image manifests and the mapping from directories to disks.
 
 Source: SPARE §4.6.2 (heterogeneous replicas).
 
@@ -11,6 +10,14 @@ cell is as slow as its slower image.
 
 The second RUBiS image differs in Debian release, web server, application server and database. It uses lighttpd,
 because Apache cannot listen on a Unix socket.
+
+The score is the mean of four. Hosts and racks each score 100 if none holds more than `f` members, and storage if no
+disk holds domains of more than `f` servers; otherwise they score 0. Unknown counts as 0, and shared network storage is
+not detected.
+
+Software scores `100 * (1 - (same + other / 2) / all)`. `same` and `other` count the packages that every server has in
+the same or in different versions, and `all` those of the smallest image. Another version counts half, because versions
+often share a defect.
 """
 
 import re

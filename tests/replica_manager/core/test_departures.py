@@ -1,6 +1,6 @@
 """A living server is let go only with every other departure in view.
 
-Source: docs/decisions.md, 0027.
+Source: docs/protocol.md, L12.
 """
 
 import asyncio
