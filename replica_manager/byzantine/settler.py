@@ -169,6 +169,7 @@ class Settler:
                 break
             count, attached[decision.update] = count + 1, update
         if count and self._are_signed(votes):
+            # A request from before a restart can supersede this one, so it is submitted again if the round goes on.
             # The pause doubles, because a new request restarts the timer that detects a censoring leader.
             self._resubmit_ms = context.now_ms + self._resubmit_pause_ms
             self._resubmit_pause_ms *= 2

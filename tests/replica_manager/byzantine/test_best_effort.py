@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from agreement.pbft.membership import OPERATOR, Server
-from agreement.pbft.messages import Checkpoint, Forward
+from agreement.pbft.messages import Checkpoint, Command, Forward
 from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Execute, Executed, Rewound
 from replica_manager.byzantine import settlement
-from replica_manager.byzantine.messages import StateWanted
+from replica_manager.byzantine.best_effort import SESSION
+from replica_manager.byzantine.messages import StateOffer, StateWanted
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.identifiers import server_of
@@ -186,14 +187,15 @@ def test_a_leader_that_submits_no_settlement_delays_only_one_round():
     assert cell.is_answered(cell.submit(b"set a 2"))
 
 
-def test_a_lost_settlement_is_submitted_again():
+def test_a_superseded_settlement_is_submitted_again():
     cell = make_cell()
-    cell.network = lambda _, to, one: (
-        None if isinstance(one, Forward) or (isinstance(one, ResultVote) and not to) else one
-    )
+    lost = [Forward]
+    cell.network = lambda _, receiver, one: None if type(one) in lost + [ResultVote] * (receiver != 1) else one
     request = cell.submit(b"set a 1")
-    cell.run(5000)
-    cell.network = lambda sender, receiver, message: message if receiver else drop_votes(sender, receiver, message)
+    cell.run(2000)
+    assert not cell.is_answered(request)
+    cell[1].core.context.submit_command(SESSION, Command(b""))
+    lost.clear()
     assert outcome_of(cell, request) is Outcome.ANSWERED
 
 
@@ -215,6 +217,13 @@ def test_a_passive_server_executes_only_after_the_active_ones_have_disagreed():
     assert cell[3].domain.executed == [13]
     cell.write(8)
     assert cell[3].domain.is_suspended
+
+
+def test_a_passive_server_executes_if_too_few_servers_vote():
+    cell = make_cell("rebft")
+    cell.network = lambda sender, to, one: drop_votes(sender, to, one) if {sender, to} & {1, 2} else one
+    cell.call(b"set a 1")
+    assert cell[3].domain.executed == [1]
 
 
 # -- requests that stop domains ----------------------------------------------------------------------------------
@@ -315,7 +324,16 @@ def test_a_snapshot_omits_tentative_operations_and_loses_no_reply():
     heal(cell)
     assert outcome_of(cell, request, 1) is Outcome.ANSWERED
     assert cell.results(request, 1)[0].digest == sha256(cell.results(request, 1)[0].reply).digest()
+    assert cell[0].domain.executed == [1, 2, 3], "another execution might not continue the results that it has signed"
     check_is_unharmed(cell)
+
+
+def test_a_snapshot_can_lie_between_a_refused_and_a_tentative_operation():
+    cell = make_cell()
+    cell[3].cut_power()
+    cell.submit(b"set a 1", PREFIX, b"vary a wxyz")
+    cell.submit(client=OPERATOR, command=StateWanted().command)
+    assert (cell[0].core.offer_for(OPERATOR)[1].sequence, cell[0].core.read_part(OPERATOR, 0)) == (2, b"a 1")
 
 
 def leave_behind(cell, number):
@@ -331,24 +349,26 @@ def test_a_transfer_carries_the_unsettled_operations(mode):
     cell = make_cell(mode, agreement=SHORT_HISTORY)
     leave_behind(cell, 2)
     cell.network = drop_votes
-    request = cell.submit(b"vary a xyxz", b"append a !")
     cell[2].start()
+    cell.run_until(lambda: cell[2].seen("slots_skipped"))
+    request = cell.submit(b"vary a xyxz", b"append a !")
     cell.run_until(lambda: cell[2].seen("domain_replaced"))
-    assert cell[2].seen("slots_skipped")
+    assert cell[2].core.explain(13) is None, "the snapshot must be taken after the request"
     cell[2].cut_power()
     cell[2].start()
     cell[3].cut_power()
     heal(cell)
-    assert outcome_of(cell, request, 1) is Outcome.ANSWERED
+    assert [outcome_of(cell, request, index) for index in (0, 1)] == [Outcome.ANSWERED] * 2
+    assert read(cell, b"a") == b"x!"
     assert len(cell[2].seen("domain_replaced")) == 1
     cell[2].events.clear()
     check_is_unharmed(cell)
 
 
 def test_a_server_without_state_abstains_if_the_others_disagree():
-    cell = make_cell(agreement=SHORT_HISTORY)
+    cell = make_cell(agreement=SHORT_HISTORY, execution_limit_ms=120_000)
     leave_behind(cell, 2)
-    cell.network = lambda _, receiver, one: None if receiver == 2 and type(one).__name__ == "StateOffer" else one
+    cell.network = lambda _, receiver, one: None if receiver == 2 and isinstance(one, StateOffer) else one
     cell[2].start()
     cell.run_until(lambda: cell[2].seen("slots_skipped"))
     cell.run(200)
