@@ -24,6 +24,7 @@ nav:
       - concepts.md
       - threat-model.md
       - install.md
+      - byzantine.md
   - Your service:
       - wrap-your-service.md
       - rehearsal.md
