@@ -140,4 +140,4 @@ def progress_of(server: int, answer: Mapping[str, Any]) -> str:
 
 
 def _readiness(row: Mapping[str, Any]) -> str:
-    return "boots" if row.get("role") == "starting" else "is ready"
+    return "boots" if "starting" in (row.get("role"), row.get("power")) else "is ready"
