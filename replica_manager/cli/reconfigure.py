@@ -75,7 +75,10 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
 
 
 def _byzantine(settings: Settings) -> "Config":
+    from replica_manager.lab.mode_change import require_compatible_mode
+
     config = settings.load()
+    require_compatible_mode(config)
     if not config.cell.is_byzantine:
         raise click.UsageError(f'this command applies only to pbft and rebft, and the mode is "{config.cell.mode}"')
     return config

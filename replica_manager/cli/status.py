@@ -38,8 +38,10 @@ def status(settings: Settings, output: str, watch: float | None, is_all: bool = 
     Exit codes: 0 serving, 3 degraded but serving, 4 not serving, 5 unknown or no answer in time.
     """
     from replica_manager.admin.cell_view import look
+    from replica_manager.lab.mode_change import require_compatible_mode
 
     config = settings.load()
+    require_compatible_mode(config)
     if watch is None:
         view = look(config)
         _show_status(view, output, is_all, indent=2)

@@ -127,7 +127,9 @@ def _check_servers(config: Config, report: Report) -> None:
         message = f"f = {f} needs more than {f} servers with a weight above 0"
         report.error(WEIGHTS if weights else SERVERS, message, uses=uses)
     elif (tolerance := tolerance_of(config)).liveness < f:
-        message = f"the cell stays correct with {f} faulty servers, but {tolerance.liveness + 1} can stop it"
+        message = (
+            f"the cell stays correct with {f} faulty server{'s' * (f > 1)}, but {tolerance.liveness + 1} can stop it"
+        )
         hint = f"use at least {3 * f + 1} servers with equal weights"
         report.warning(WEIGHTS if weights else SERVERS, message, hint, uses=uses)
 

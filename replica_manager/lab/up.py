@@ -14,6 +14,7 @@ from replica_manager.lab.directories import claim, require_own, require_usable_d
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.lab.import_state import confirm_import, import_words
 from replica_manager.lab.member_process import MemberCommand, member_command, published_addresses, start_member, tail_of
+from replica_manager.lab.mode_change import require_compatible_mode
 from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.proxy_process import proxy_command, wait_until_listening
 from replica_manager.lab.readiness import wait_until_serving
@@ -133,6 +134,8 @@ def _all_run(records: Sequence[ProcessRecord], config: Config) -> bool:
         names = ", ".join(record.name for record in ended)
         is_supervised = find_supervisor(CellPaths.of(config)) is not None
         by_hand = "restart a server with `spare server join N`, or stop the rest with `spare cell down`"
+        if config.cell.is_byzantine:
+            by_hand = "run `spare cell down`, and then `spare cell up` again"
         advice = "the supervisor will restart it; see `spare events`" if is_supervised else by_hand
         hint = f"{advice}\n{tail_of(Path(ended[0].log), ended[0].log_offset)}"
         raise ProcessError(f"the cell {config.cell.name} is running without {names}", hint)
@@ -173,6 +176,7 @@ def _start(
         ensure_membership(config, paths.keys, is_new_cell=True)
     attach_state_disks(config, report)
     if not is_new:
+        require_compatible_mode(config)
         require_complete_logs(config, restart)  # after mounting: the log markers are on those disks
         reset_witnesses(config, restart)
         report("restarting the cell from its disks")

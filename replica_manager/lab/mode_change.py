@@ -1,0 +1,22 @@
+"""Explains a change of `mode` to or from `pbft` and `rebft`, whose state the other modes cannot read."""
+
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.server.storage.agreed_settings import MODE_FILE
+
+
+def require_compatible_mode(config: Config) -> None:
+    """Raise `ProcessError` if server 0 of a one-machine cell has state that the file's mode cannot use."""
+    if config.cell.kind != "one-machine":
+        return
+    try:
+        recorded = (CellPaths.of(config).state("server", 0) / MODE_FILE).read_text(errors="replace").strip()
+    except OSError:
+        return  # a new cell, or a disk that is not mounted; each server checks again when it starts
+    if recorded and ('"pbft"' in recorded) != config.cell.is_byzantine:
+        raise ProcessError(
+            f'the cell {config.cell.name} was created with {recorded}, and cannot change to "{config.cell.mode}"',
+            "to keep its data, run `spare backup DIR` with the former mode, and `spare restore DIR --fresh` with the "
+            "new one; to discard it, run `spare cell down` and `spare cell up --fresh`",
+        )
