@@ -1,7 +1,7 @@
 """Simulates cells of the modes `pbft` and `rebft`: the real server and client cores, with everything else faked.
 
-A seed decides a run exactly. Faults occur in the first phase. Then the network is timely, the faulty servers fall
-silent, and every correct server must catch up and every client must finish.
+A seed decides a run exactly. Faults occur in the first phase. Then the network is timely, and every client must
+finish, in some runs while the faulty servers go on lying. Once these are silent, every correct server must catch up.
 
 | Module | Content |
 | --- | --- |

@@ -18,6 +18,7 @@ from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.byzantine.clients import Call
+from tests.simulation.byzantine.options import CHECKPOINT_SLOTS_MAX
 from tests.simulation.byzantine.server import SimulatedServer
 from tests.simulation.cell.registers import RegisterModel
 from tests.simulation.cell.rules import require
@@ -146,6 +147,8 @@ def lag_of(cell: "Cell", server: SimulatedServer) -> str:
         return f"it has delivered slot {context.delivered_slot} of {slot}, in epoch {context.epoch}"
     if slot - context.stable_slot >= membership.rules.checkpoint_slots:
         return f"its stable checkpoint is {context.stable_slot} at slot {slot}"
+    if slot - context.history.base.slot > cell.options.history_slots + 2 * CHECKPOINT_SLOTS_MAX:
+        return f"it has not cut its log, which begins at slot {context.history.base.slot} of {slot}"
     status = server.core.status()
     if not status.has_state or status.executed_sequence != len(order.operations):
         return f"it has executed {status.executed_sequence} of {len(order.operations)} operations: {status}"

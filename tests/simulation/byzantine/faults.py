@@ -68,7 +68,7 @@ class Faults:
             getattr(self, "_" + name.replace(" ", "_"))()
 
     def end(self) -> None:
-        """Repair the network and the clocks, start the correct servers, and silence the faulty ones."""
+        """Repair the network and the clocks, and start all servers."""
         cell = self._cell
         self._is_over, cell.passes = True, None
         self.operator.plans.clear()
@@ -76,11 +76,15 @@ class Faults:
         cell.network.faults = NetworkFaults(latency_us_max=self._options.latency_ms * 1000)
         for server in cell.servers.values():
             server.clock_offset_us %= SKEW_MS * 1000 // 2
-            if server.is_correct:
-                server.start()
-            else:
-                server.retire()
+            server.start()
         cell.on_links_changed()
+
+    def silence(self) -> None:
+        """Stop the faulty servers for ever."""
+        self._cell.log("the faulty servers fall silent")
+        for server in self._cell.servers.values():
+            if not server.is_correct:
+                server.retire()
 
     def _after(self, share: float, action: Callable[[], None]) -> None:
         """Do something after this share of the first phase, unless that is over by then."""

@@ -10,7 +10,7 @@ from agreement.pbft.messages import Reconfigure
 from tests.agreement.pbft.fake_signer import key_of
 from tests.simulation.byzantine.cell import Cell
 from tests.simulation.byzantine.checkers import is_quorum
-from tests.simulation.byzantine.options import CLIENTS
+from tests.simulation.byzantine.options import CHECKPOINT_SLOTS_MAX, CLIENTS
 
 PATIENCE_US = 50_000
 
@@ -78,7 +78,7 @@ class Operator:
         self._submit(successor, "wiped server")
 
     def reconfigure(self) -> None:
-        """Add or remove a server, replace a key, or change weights, rules or clients."""
+        """Add or remove a server, replace a key, or change weights, `f`, rules or clients."""
         draw, present = self._draw, self.wanted
         change = draw.choice((self._add, self._remove, self._remove, self._refresh_key, self._reweigh, self._rule))
         if is_live(self._cell, present):
@@ -115,7 +115,10 @@ class Operator:
 
     def _rule(self, present: Membership, _: Server) -> None:
         rules = replace(
-            present.rules, has_passive_servers=self._draw.random() < 0.5, checkpoint_slots=self._draw.randint(2, 5)
+            present.rules,
+            has_passive_servers=self._draw.random() < 0.5,
+            checkpoint_slots=self._draw.randint(2, CHECKPOINT_SLOTS_MAX),
         )
         clients = tuple(one for one in present.clients if one.name in CLIENTS)
-        self._try(present.successor(rules=rules, clients=clients), "new rules")
+        f = present.f if self._cell.suspects else self._draw.choice((present.f, 0, 1))
+        self._try(present.successor(f=f, rules=rules, clients=clients), "new rules")

@@ -11,6 +11,7 @@ from tests.agreement.pbft.fake_signer import membership_of
 
 HEARTBEAT_MS = 160
 SKEW_MS = 400
+CHECKPOINT_SLOTS_MAX = 5
 CLIENTS = ("alice", "bob")
 FAULTY_CLIENT = "mallory"
 
@@ -98,6 +99,8 @@ class Options:
     spike: float
     adversary: str
     """What controls the faulty servers; empty if there are none."""
+    is_persistent: bool
+    """Whether the faulty servers go on lying in a timely network, until the clients have finished."""
     attacks: tuple[str, ...]
     faults: tuple[str, ...]
     view_losses: tuple[str, ...]
@@ -135,7 +138,7 @@ def draw_options(seed: int, **steered: Any) -> Options:
         f=f,
         is_rebft=draw.random() < 0.55,
         is_best_effort=draw.random() < 0.25,
-        checkpoint_slots=draw.randint(2, 5),
+        checkpoint_slots=draw.randint(2, CHECKPOINT_SLOTS_MAX),
         request_bytes_max=draw.choice((4096, 16384, 65536)),
         history_slots=draw.choice((1, 2, 4, 1000)),
         calm_slots=draw.choice((1, 2, 4)),
@@ -156,6 +159,7 @@ def draw_options(seed: int, **steered: Any) -> Options:
         attacks=tuple(draw.sample(ATTACKS, draw.choice((1, 3, 5, 8)))),
         faults=tuple(name for name, chance in FAULTS.items() if draw.random() < chance),
         view_losses=tuple(draw.sample(VIEW_LOSSES, draw.randint(2, len(VIEW_LOSSES)))),
+        is_persistent=draw.random() < 0.4,
     )
     if options.adversary == "mutator" and "states" in options.attacks:
         options = replace(options, faults=(*options.faults, "recovery"))

@@ -47,7 +47,7 @@ class Run:
         self._resolve()
         try:
             if is_live(cell, cell.first):
-                self._await(self._unfinished)
+                self._finish()
                 self._probe()
         finally:
             checkers.check_calls(cell, [call for client in self._clients for call in client.calls])
@@ -95,13 +95,26 @@ class Run:
             self.cell.log(f"{server.address} ends with {server.core.status()}")
         raise RuleBroken(f"liveness: {unfinished()}")
 
-    def _unfinished(self) -> str:
-        """Return what still has to happen, or an empty string."""
+    def _finish(self) -> None:
+        if self._options.is_persistent:
+            for client in self._clients:
+                client.submit(self._operation())
+            self._await(self._unanswered)
+        self._faults.silence()
+        self._await(self._unfinished)
+
+    def _unanswered(self) -> str:
         for name, client in self.cell.clients.items():
             if client.core.open_count:
                 return f"{name} waits for {next(call for call in client.calls if call.outcome is None)}"
             if unordered := [one for one in client.calls if one.payload and one.payload not in self.cell.order.effects]:
                 return f"the order has no result for {unordered[0]}"
+        return ""
+
+    def _unfinished(self) -> str:
+        """Return what still has to happen, or an empty string."""
+        if unanswered := self._unanswered():
+            return unanswered
         if self.cell.order.memberships[-1] != self._faults.operator.wanted:
             return "the last reconfiguration is not ordered"
         lags = (f"{one.address}: {lag}" for one in self._members if (lag := checkers.lag_of(self.cell, one)))
@@ -111,7 +124,7 @@ class Run:
         """A cell that has caught up answers again, and every correct server can show its state, passive or not."""
         self.cell.log("the cell has caught up")
         for server in self.cell.correct:
-            if server not in self._members and server.core.status().member == "removed":
+            if server not in self._members:
                 server.retire()
         client, operator, slot = self._clients[0], self._faults.operator.client, len(self.cell.order.batches)
         client.submit(b"append a last")
