@@ -7,6 +7,7 @@ from replica_manager.byzantine.passive import Passive
 from replica_manager.core.transfer.filling import Filling
 from tests.agreement.pbft import removed_rules
 from tests.agreement.pbft.removed_rules import Removal, edit
+from tests.simulation.byzantine.situations import RARE
 
 REMOVALS: dict[str, Removal] = {
     **removed_rules.REMOVALS,
@@ -41,7 +42,7 @@ CANARIES = {
     "lowest_certificate": Canary("one digest per slot", _LIAR | _VIEW_STORM | {"attacks": ("view changes",)}),
     "empty_batch_for_prepared": Canary("one digest per slot", _FOUR | {"faults": ("views",)}),
     "unchecked_update": Canary(_STATE, _LIAR | {"is_rebft": True, "attacks": ("updates",)}),
-    "unchecked_part": Canary(_STATE, _LIAR | {"attacks": ("states",), "faults": ("recovery",) * 2}),
+    "unchecked_part": Canary(_STATE, _FOUR | RARE["rejected part"]),
     "no_decided": Canary("liveness", _LIAR | {"attacks": ("omission",), "faults": ("partition",)}),
     "no_state_at_limit": Canary(
         "liveness",

@@ -62,6 +62,8 @@ class Mutator:
         draw, options = self._draw, cell.options
         self._signer = FakeSigner(*(cell.first.server_keys[server.id] for server in servers))
         self._begins_ms = {one: draw.choice((0, draw.random() * 0.7)) * options.faults_ms for one in options.attacks}
+        if "states" in self._begins_ms:
+            self._begins_ms["states"] = 0  # a run has only a few transfers
         self._rate = draw.choice((0.3, 1.0, 1.0))
         honest = [server for server in cell.first.weights if server not in [one.id for one in servers]]
         self._victims = set(draw.sample(honest, draw.randint(1, max(1, len(honest) - 1))))
@@ -259,11 +261,12 @@ class Mutator:
     def _state(self, _: int, message: StateOffer | StateFetched) -> list[Any]:
         """Offer a state of one wrong part, or spoil what is fetched of the right state."""
         if isinstance(message, StateOffer):
-            return [self._draw.choice((message, message, replace(message, digest=WRONG)))]
+            unasked = StateFetched(message.digest, 0, data=WRONG_PART)
+            return self._draw.choice(([message], [message, unasked], [message], [replace(message, digest=WRONG)]))
         if (manifest := message.manifest) is not None:
             shortened = replace(manifest, parts=part_digest(manifest.sequence + 1, 0, True, WRONG_PART))
-            return [self._draw.choice((message, message, replace(message, manifest=shortened)))]
-        return [replace(message, data=self._draw.choice((WRONG_PART, WRONG_PART, None)))]
+            return [self._draw.choice((message, message, message, replace(message, manifest=shortened)))]
+        return [replace(message, data=self._draw.choice((WRONG_PART, WRONG_PART, WRONG_PART, None)))]
 
     def _reply(self, reply: Any) -> Any:
         if not isinstance(reply, Reply):

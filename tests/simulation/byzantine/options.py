@@ -156,11 +156,11 @@ def draw_options(seed: int, **steered: Any) -> Options:
         duplication=draw.choice((0, 0, 0.05)),
         spike=draw.choice((0, 0, 0.03)),
         adversary=draw.choices(list(ADVERSARIES), list(ADVERSARIES.values()))[0],
-        attacks=tuple(draw.sample(ATTACKS, draw.choice((1, 3, 5, 8)))),
+        attacks=tuple(draw.sample(ATTACKS, draw.choice((1, 3, 5, 8)))) + ("states",) * (draw.random() < 0.2),
         faults=tuple(name for name, chance in FAULTS.items() if draw.random() < chance),
         view_losses=tuple(draw.sample(VIEW_LOSSES, draw.randint(2, len(VIEW_LOSSES)))),
         is_persistent=draw.random() < 0.4,
     )
     if options.adversary == "mutator" and "states" in options.attacks:
-        options = replace(options, faults=(*options.faults, "recovery"))
+        options = replace(options, faults=(*options.faults, "recovery", "recovery"))  # someone must fetch a state
     return replace(options, **steered)

@@ -46,7 +46,7 @@ SITUATIONS = (
 RARE: dict[str, dict[str, Any]] = {
     "skipped operation": {"faults": ("lethal operation",)},
     "contradicted domain": {"adversary": "domain", "faults": ()},
-    "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 2},
+    "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 3},
     "state transfer at the limit": {"adversary": "silence", "faults": ("isolation", "wipe"), "checkpoint_slots": 2},
     "lost reply": {"faults": ("power cut",), "has_small_buffers": True},
     **{change: {"adversary": "", "faults": ("reconfiguration",) * 3} for change in _CHANGES},
