@@ -136,6 +136,8 @@ class VotingCore:
         self._free = deque(range(SESSIONS_PER_CLIENT))
         # Two short-lived processes with one key, such as the operator's, then rarely supersede each other.
         self._free.rotate(wall_us() % SESSIONS_PER_CLIENT)
+        self._undelivered: dict[int, int] = {}
+        """The number of operations in the request of each occupied session; 0 if waiting could not have added any."""
         self._views: dict[int, int] = {}
         self._replier: int | None = None
         self._output: list[Action] = []
@@ -194,10 +196,20 @@ class VotingCore:
     def take_output(self, now_ms: float) -> list[Action]:
         """Return all pending work. Calling this once for many inputs makes the requests larger."""
         # Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed.
-        while self._queue and self._free and self.is_member and len(self.connected) > self.membership.f:
+        while self._is_request_due() and self.is_member and len(self.connected) > self.membership.f:
             self._launch(now_ms)
         output, self._output = self._output, []
         return output
+
+    def _is_request_due(self) -> bool:
+        """Return whether to send the waiting operations now, or to let more of them gather until the next delivery.
+
+        Signatures and syncs are paid per request and slot. If every free session were used at once, a busy client would
+        cut its operations into many small requests. So a request must be about as large as all undelivered ones
+        together. A few single operations never wait, and no timer is involved.
+        """
+        wanted = min(sum(self._undelivered.values()) - SESSIONS_PER_CLIENT + 1, OPERATIONS_MAX)
+        return bool(self._free) and len(self._queue) >= max(1, wanted)
 
     def _take_operations(self) -> list[_Operation]:
         queue, taken = self._queue, [self._queue.popleft()]
@@ -219,6 +231,7 @@ class VotingCore:
         request = self._signatures.signed_request(self.membership, unsigned)
         for operation in operations:
             operation.payloads = ()
+        self._undelivered[session] = 0 if len(operations) == OPERATIONS_MAX else len(operations)
         pause_ms = self._settings.stall_ms
         self._flights[unsigned.digest] = _Flight(
             request,
@@ -422,6 +435,7 @@ class VotingCore:
         if flight.request is not None:
             flight.request = None
             self._free.append(flight.summary.session)
+            del self._undelivered[flight.summary.session]
 
     def _finish(self, flight: _Flight, index: int, outcome: Outcome, reply: bytes = b"") -> None:
         operation = flight.operations.pop(index)

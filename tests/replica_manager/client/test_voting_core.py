@@ -97,6 +97,20 @@ def test_waiting_operations_share_one_signed_request_and_are_answered_one_by_one
     assert (client.core.open_count, client.core.next_timer_ms, +client.core.unverified_bytes) == (0, NEVER, {})
 
 
+def test_a_few_operations_wait_behind_a_large_request_until_it_is_delivered_or_they_are_as_many() -> None:
+    client = Driver()
+    first = client.submit(*[b"a"] * 20)
+    client.enqueue(*[b"b"] * 16)
+    assert not client.take(Send)
+    second = client.submit(b"b")
+    assert len(second.operations) == 17
+    client.enqueue(b"c")
+    client.answer([0, 1], first)
+    assert not client.take(Send)
+    client.answer([0, 1], second)
+    assert client.submit().operations == (b"c",)
+
+
 @pytest.mark.parametrize("lie", [whole(b"wrong"), digest(b"", Outcome.UNAVAILABLE), digest(b"", Outcome.REPLY_LOST)])
 def test_one_server_is_not_believed_however_often_it_answers(lie: Result) -> None:
     client = Driver()
