@@ -20,6 +20,13 @@ from replica_manager.cli.output import print_json, progress
     show_default=True,
     help="The site: the auction benchmark, or an unmodified service from Debian's packages.",
 )
+@click.option(
+    "--mode",
+    type=click.Choice(["spare", "rebft", "pbft"]),
+    default="spare",
+    show_default=True,
+    help="rebft and pbft: four servers that need not trust each other, behind a proxy.",
+)
 @directory_option("demo")
 @images_option
 @click.option("--clients", type=click.IntRange(1, 2000), show_default="50 for rubis, else 4", help="Emulated users.")
@@ -56,12 +63,13 @@ def demo(
     output: str,
     dashboard: str = "127.0.0.1:0",
     stay: bool | None = None,
+    mode: Literal["spare", "rebft", "pbft"] = "spare",
 ) -> None:
     """Serve a sample site from a cell, under load.
 
     Builds the image if needed, and starts a cell of four domains and its dashboard on this machine. Under emulated
     users, a replica lies and is replaced, a recovery runs, and a session is measured. Then all states are compared
-    and report.json is written. Needs root.
+    and report.json is written. With rebft and pbft, a frozen server replaces the lie and the recovery. Needs root.
     """
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
     from benchmarks.sites import demo_site
@@ -79,6 +87,7 @@ def demo(
         service=service,
         dashboard=dashboard,
         stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
+        mode=mode,
     )
     document = run_demo(settings, progress())
     if output == "json":

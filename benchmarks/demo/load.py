@@ -57,7 +57,7 @@ class Load:
 
     def _run(self) -> None:
         try:
-            self._result = self._cell.among_clients(self._emulate)
+            self._result = self._emulate() if self._settings.is_byzantine else self._cell.among_clients(self._emulate)
         finally:
             for event in (self.session_began, self.session_ended, self._has_finished):
                 event.set()

@@ -8,6 +8,8 @@ domains. Then, each under load:
 3. A session is measured, with the same four domains throughout.
 4. With `stays_up`, the cell serves until Ctrl-C.
 
+With `pbft` and `rebft`, the cell has four servers and a proxy, and a frozen server replaces the first two steps.
+
 The states of all domains are compared before and afterwards. Then the demo stops everything and writes its report.
 The site is RUBiS, or one of the example services, whose users are in `benchmarks.sites`.
 """
@@ -21,11 +23,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from benchmarks.demo import byzantine
 from benchmarks.demo.faults import Milestones, await_redundancy, show_lie, show_recovery, unplanned_faults
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures
 from benchmarks.demo.session_window import look_now, window_figures
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
-from benchmarks.demo.verdict import FULL_SESSION_S, REFRESHES_MIN, WRITES_MIN, conclude
+from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes
 from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.environment import environment
 from benchmarks.harness.image_building import build_image
@@ -51,8 +54,8 @@ SESSION_S_MAX = 1800.0
 DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "groups of child processes"}
 """How the report names the domains of each driver."""
 
-_CELL_FILE = """# Written by `spare demo`. If it crashes, `spare cell down -c` with this file stops the cell.
-[cell]
+_HEADER = "# Written by `spare demo`. If it crashes, `spare cell down -c` with this file stops the cell.\n"
+_CELL_FILE = f"""{_HEADER}[cell]
 name = "%(name)s"
 f = 1
 state_dir = "cell"
@@ -134,6 +137,8 @@ def _dashboard(cell: LocalCell, settings: DemoSettings) -> Iterator[tuple[str, s
 
 
 def _cell_text(settings: DemoSettings, image: str) -> str:
+    if settings.is_byzantine:
+        return _HEADER + byzantine.cell_text(settings, image)
     values = {
         "name": settings.cell_name,
         "images": settings.images,
@@ -161,17 +166,25 @@ def _serve(
     before, first = environment(), _compare_states(cell, report)
     # Half of the users leave enough processor time for the replacements to boot.
     with _background_users(settings, cell, settings.clients // 2, FAULTS_SEED).running() as load:
-        faults = show_lie(cell, milestones, report) | show_recovery(cell, milestones, report)
+        if settings.is_byzantine:
+            faults = byzantine.show_freeze(cell, milestones, report)
+        else:
+            faults = show_lie(cell, milestones, report) | show_recovery(cell, milestones, report)
         other_loads = {"faults": failure_figures(load.result(stop=True))}
     session, is_interrupted = _measure(settings, cell, report)
     if settings.stays_up:
         other_loads["afterwards"] = _stay_up(settings, cell, [] if is_interrupted else urls, report)
     last = _compare_states(cell, report)
+    if settings.is_byzantine:
+        unplanned = byzantine.unplanned_faults(cell)
+    else:
+        unplanned = unplanned_faults(cell, None if settings.stays_up else faults["drill"]["id"])
     return {
         **before,
         **session,
         "service": settings.service,
-        **unplanned_faults(cell, None if settings.stays_up else faults["drill"]["id"]),
+        "mode": settings.mode,
+        **unplanned,
         "replica_state_digests": dict(last.digests),
         "replica_state_digests_at_start": dict(first.digests),
         "checkpoints": [first.point, last.point],
@@ -217,7 +230,7 @@ def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> boo
     """Whether a RUBiS session made progress without a failure, but had too few writes to pass the checks."""
     if settings.service != RUBIS or not FULL_SESSION_S <= settings.session_s <= SESSION_S_MAX / 2:
         return False
-    is_short = figures["modifying_requests"] < WRITES_MIN or min(figures["refreshes"].values()) < REFRESHES_MIN
+    is_short = figures["modifying_requests"] < WRITES_MIN or not has_enough_refreshes(figures)
     return bool(is_short and figures["modifying_requests"] > 0 and figures["failed_requests"] == 0)
 
 
@@ -247,5 +260,5 @@ def _stay_up(settings: DemoSettings, cell: LocalCell, urls: list[str], report: R
                 for line in (*urls, "the cell keeps serving; press Ctrl-C to stop it and see the report"):
                     report(line)
                 await_event(threading.Event())
-        await_redundancy(cell)
+        (byzantine.await_normal_case if settings.is_byzantine else await_redundancy)(cell)
         return failure_figures(load.result(stop=True))

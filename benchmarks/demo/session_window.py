@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 from replica_manager.lab.cell import LocalCell, own_domains
@@ -52,7 +53,9 @@ def window_figures(before: Moment, after: Moment) -> dict[str, Any]:
             name: figures["suspended_seconds"] for name, figures in domains.items() if figures["role"] == "passive"
         },
         "written_bytes": {name: int(figures["written_bytes"]) for name, figures in domains.items()},
-        "refreshes": {f"s{new['server']}": new["refreshes"] - old["refreshes"] for old, new in pairs},
+        "refreshes": {
+            f"s{new['server']}": new["refreshes"] - old["refreshes"] for old, new in pairs if "refreshes" in new
+        },
         "roles": {name: figures["role"] for name, figures in domains.items()},
         "passive_cpu_share": _passive_share(domains),
         "counters": {
@@ -69,9 +72,9 @@ def _difference(row: dict[str, Any], old: dict[str, Any], key: str) -> float:
 
 
 def _passive_share(domains: dict[str, dict[str, Any]]) -> float:
-    """Return the CPU time of the passive replicas as a fraction of that of the active ones."""
-    sums = {"active": 0.0, "passive": 0.0}
-    for figures in domains.values():
-        if figures["role"] in sums:
-            sums[figures["role"]] += figures["cpu_seconds"]
-    return round(sums["passive"] / sums["active"], 4) if sums["active"] else 0.0
+    """Return the CPU time of an average passive replica as a fraction of that of an average active one."""
+    passive, active = (
+        fmean([one["cpu_seconds"] for one in domains.values() if one["role"] == role] or [0.0])
+        for role in ("passive", "active")
+    )
+    return round(passive / active, 4) if active else 0.0

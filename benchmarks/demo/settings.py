@@ -37,3 +37,9 @@ class DemoSettings:
     """The `address:port` of the dashboard. Port 0 selects a free one."""
     stays_up: bool = False
     """Keep serving a light load after the session, until `KeyboardInterrupt`."""
+    mode: Literal["spare", "rebft", "pbft"] = "spare"
+
+    @property
+    def is_byzantine(self) -> bool:
+        """Whether the cell has four servers, and the users reach it through a proxy at `publish`."""
+        return self.mode != "spare"

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from benchmarks.demo import byzantine
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.harness.report import write_report
 from benchmarks.sites import demo_site
@@ -49,24 +50,39 @@ def problems_of(document: dict[str, Any]) -> list[str]:
     return [problem for problem, is_good in checks.items() if not is_good]
 
 
+def has_enough_refreshes(figures: dict[str, Any]) -> bool:
+    """Whether each passive replica was refreshed `REFRESHES_MIN` times. Only servers of mode `spare` count that."""
+    return all(count >= REFRESHES_MIN for count in figures["refreshes"].values())
+
+
+def _is_byzantine(document: dict[str, Any]) -> bool:
+    return bool(document.get("mode", "spare") != "spare")
+
+
 def _fault_checks(document: dict[str, Any]) -> dict[str, bool]:
+    checks = {} if _is_byzantine(document) else _drill_checks(document)
+    phases = OTHER_LOADS | ({"faults": "around the frozen server"} if _is_byzantine(document) else {})
+    for name, load in document["other_loads"].items():
+        failed = load["failed_requests"]
+        checks[f"{failed} requests failed {phases[name]}: {load['failures']}"] = failed == 0
+    return checks
+
+
+def _drill_checks(document: dict[str, Any]) -> dict[str, bool]:
     skipped = document["recovery"]["given_up"]
-    checks = {
+    return {
         f"the lie was not masked: {', '.join(document['drill']['problems'])}": document["drill"]["is_masked"],
         "the servers have no evidence of the lie": document["lie"] is not None,
         f"the recovery skipped servers: {skipped}": not skipped,
     }
-    for name, load in document["other_loads"].items():
-        failed = load["failed_requests"]
-        checks[f"{failed} requests failed {OTHER_LOADS[name]}: {load['failures']}"] = failed == 0
-    return checks
 
 
 def _session_checks(document: dict[str, Any]) -> dict[str, bool]:
     """Return the checks that the session was a representative load."""
+    checks = byzantine.role_checks(document) if _is_byzantine(document) else {}
     if document["service"] != RUBIS:
-        return demo_site.checks(document)
-    return _load_checks(document) if document["settings"]["session_s"] >= FULL_SESSION_S else {}
+        return checks | demo_site.checks(document)
+    return checks | (_load_checks(document) if document["settings"]["session_s"] >= FULL_SESSION_S else {})
 
 
 def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
@@ -78,8 +94,7 @@ def _load_checks(document: dict[str, Any]) -> dict[str, bool]:
         f"{document['sorry_share']:.0%} of the pages had an empty result": document["sorry_share"] <= 0.2,
         f"only {document['modifying_requests']} requests changed the database": document["modifying_requests"]
         >= WRITES_MIN,
-        f"the passive replicas were refreshed too rarely: {document['refreshes']}": min(document["refreshes"].values())
-        >= REFRESHES_MIN,
+        f"the passive replicas were refreshed too rarely: {document['refreshes']}": has_enough_refreshes(document),
         f"passive replicas used {document['passive_cpu_share']:.1%} of the CPU time of active ones": document[
             "passive_cpu_share"
         ]
@@ -116,22 +131,27 @@ def _summary_lines(document: dict[str, Any]) -> list[str]:
     digests = sorted(set(document["replica_state_digests"].values()))
     equality = f"identical (digest {digests[0][:16]})" if len(digests) == 1 else "DIFFERENT"
     percentiles = ", ".join(f"{name} {document['latency_ms'][name]:.0f} ms" for name in ("p50", "p90", "p99"))
+    members = f"4 {document['mode']} servers" if _is_byzantine(document) else "2 servers, 1 witness"
     lines = [
-        (
-            f"{title} on a cell of 2 servers, 1 witness and 4 domains ({document['domains']}), with {users} emulated "
-            "users"
-        ),
-        *_fault_lines(document),
+        f"{title} on a cell of {members} and 4 domains ({document['domains']}), with {users} emulated users",
+        *(byzantine.fault_lines(document) if _is_byzantine(document) else _fault_lines(document)),
         *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
         f"  latency             {percentiles}",
         (
             f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains compared, "
             f"{equality}"
         ),
-        f"  faulty domains      {len(document['convictions'])} outside drills",
-        f"  disputed requests   {len(document['disputed_requests'])} outside drills",
-        f"  passive replicas    used {100 * document['passive_cpu_share']:.1f} % of the CPU time of the active ones",
     ]
+    if _is_byzantine(document):
+        lines.append(f"  disagreements       {len(document['disputed_requests'])}")
+    else:
+        lines.append(f"  faulty domains      {len(document['convictions'])} outside drills")
+        lines.append(f"  disputed requests   {len(document['disputed_requests'])} outside drills")
+    share = f"{100 * document['passive_cpu_share']:.1f} % of the CPU time"
+    if document.get("mode") == "rebft":
+        lines.append(f"  passive replica     used {share} of an active one")
+    elif not _is_byzantine(document):
+        lines.append(f"  passive replicas    used {share} of the active ones")
     for name, role in sorted(document["roles"].items()):
         paused_s = document["suspended_seconds"].get(name)
         paused = f", paused for {paused_s:.0f} of {document['window_s']:.0f} s" if paused_s is not None else ""

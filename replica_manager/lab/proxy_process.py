@@ -14,6 +14,8 @@ from replica_manager.records.processes import ProcessRecord
 from replica_manager.system.host_load import LoadTimer
 
 START_S = 60.0
+DEADLINE_ELECTIONS, DEADLINE_S_MIN, DEADLINE_S_MAX = 30, 30.0, 3600.0
+"""A request's deadline grows with `election_ms`: it must outlast several view changes, also in a slow cell."""
 _LISTENING = b"listening for "
 
 
@@ -21,9 +23,11 @@ def proxy_command(config: Config) -> Sequence[str]:
     """Return the command line. The proxy serves the protocol of `[service] listen`."""
     address, is_inside = proxy_address(config)
     listen = "--listen" if config.service.listen == "http" else "--framed-listen"
+    deadline_s = min(max(DEADLINE_ELECTIONS * config.timeouts.election_ms / 1000, DEADLINE_S_MIN), DEADLINE_S_MAX)
     return (
         *(sys.executable, "-P", "-m", "replica_manager", "proxy", "--config", str(config.path)),
         *(listen, address.text, "--state-dir", str(CellPaths.of(config).state("proxy", 0))),
+        *("--deadline-s", str(deadline_s)),
         *(("--inside",) if is_inside else ()),
     )
 

@@ -72,3 +72,20 @@ def test_each_failure_is_a_problem(change: dict[str, Any], problem: str) -> None
     assert problems_of(GOOD) == []
     (found,) = problems_of(GOOD | change)
     assert problem in found
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"roles": dict.fromkeys("efgh", "active")}, "0 domains were passive"),
+        ({"mode": "pbft"}, "1 domains were passive"),
+        ({"other_loads": {"faults": {"failed_requests": 1, "failures": {}}}}, "failed around the frozen server"),
+        ({"replica_state_digests": dict.fromkeys("efg", "last")}, "only 3 of 4"),
+    ],
+)
+def test_each_failure_with_rebft_is_a_problem(change: dict[str, Any], problem: str) -> None:
+    good = {key: value for key, value in GOOD.items() if key not in ("drill", "lie", "recovery")}
+    good |= {"mode": "rebft", "roles": dict.fromkeys("efg", "active") | {"h": "passive"}}
+    assert problems_of(good) == []
+    (found,) = problems_of(good | change)
+    assert problem in found

@@ -1,0 +1,107 @@
+"""What `spare demo --mode pbft` and `--mode rebft` do differently: the cell, the fault, and their checks.
+
+These modes have no drills. Instead, the replica manager of a backup is frozen until the others have gone on without it.
+"""
+
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from agreement.pbft.voting import OPEN_SLOTS_MAX
+from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones
+from benchmarks.demo.settings import RUBIS, DemoSettings
+from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
+from benchmarks.harness.report import Report
+from replica_manager.lab.cell import LocalCell, NotInTime, config_text, wait_for
+from replica_manager.system.host_load import slowdown
+
+TIMEOUTS = {"boot_ms": 1_200_000, "stall_start_ms": 10_000, "election_ms": 30_000}
+"""Four emulated machines can starve the managers for seconds, and one domain can lag as long behind the others. With
+the defaults, that would cause view changes and keep the passive domain awake. The proxy's deadline grows too."""
+CALM_SLOTS = 10
+"""The users cause only a few slots per second, so the default would keep all servers active for minutes."""
+SLOTS_WITHOUT = OPEN_SLOTS_MAX + 1
+"""The server stays frozen until the others have delivered this many slots. It cannot have voted on the last one."""
+FROZEN_S_MIN = 5.0
+UNPLANNED = ("results_contradicted", "results_diverged", "request_disputed", "domain_misbehaved", "server_equivocated")
+
+
+def cell_text(settings: DemoSettings, image: str) -> str:
+    """Return the configuration of four servers, with the proxy at `settings.publish`."""
+    is_rubis, has_passive = settings.service == RUBIS, settings.mode == "rebft"
+    document = {
+        "cell": {"name": settings.cell_name, "mode": settings.mode, "f": 1, "state_dir": "cell"},
+        "service": {"listen": "http", "image": image, "clock_start_us": DATA_SET_START_US if is_rubis else None},
+        "hypervisor": hypervisor_section(settings.driver, settings.images) | {"image_dir": settings.images},
+        "updates": {"refresh_updates_max": settings.refresh_updates_max},
+        "limits": {"request_bytes_max": None if is_rubis else 7_000_000},
+        "timeouts": TIMEOUTS,
+        "byzantine": {
+            "proxy_address": settings.publish,
+            "calm_slots": CALM_SLOTS if has_passive else None,
+        },
+    }
+    return config_text(document)
+
+
+def show_freeze(cell: LocalCell, milestones: Milestones, report: Report) -> dict[str, Any]:
+    """Freeze an active backup under load, and wait until it has caught up and the cell is in the normal case again."""
+    await_normal_case(cell)
+    leader = cell.leader()
+    victim = next(one for one in cell.servers if one != leader and one not in cell.status(leader)["passive"])
+    report(f"freezing server {victim}; the others must go on without it")
+    began_s = time.monotonic()
+    cell.kill(f"server {victim}", number=signal.SIGSTOP)
+    try:
+        slot = cell.status(leader)["slot"] + SLOTS_WITHOUT
+        _await(lambda: cell.status(leader)["slot"] >= slot, "the other servers go on")
+        time.sleep(max(0.0, began_s + FROZEN_S_MIN - time.monotonic()))
+        sequence = cell.status(leader)["delivered"]
+    finally:
+        cell.kill(f"server {victim}", number=signal.SIGCONT)
+    frozen_s = time.monotonic() - began_s
+    report(f"they did; server {victim} continues after {frozen_s:.0f} s, and catches up")
+    _await(lambda: cell.status(victim)["stable"] >= sequence, f"server {victim} catches up")
+    await_normal_case(cell)
+    milestones.note("restored")
+    return {"freeze": {"server": victim, "frozen_s": round(frozen_s, 1)}}
+
+
+def await_normal_case(cell: LocalCell) -> None:
+    """Wait until all servers serve and, with `rebft`, one domain is suspended. That needs requests.
+
+    Raises:
+        NotInTime: it took too long.
+    """
+
+    def is_normal() -> bool:
+        suspended = [row for row in cell.rows().values() if (row["role"], row["power"]) == ("passive", "suspended")]
+        return cell.is_whole() and len(suspended) == int(cell.config.cell.mode == "rebft")
+
+    _await(is_normal, "the cell is in the normal case")
+
+
+def _await(condition: Callable[[], object], what: str) -> None:
+    if not wait_for(condition, limit_s := REQUEST_WAIT_S * slowdown(), POLL_S):
+        raise NotInTime(f"not within {limit_s:.0f} s: {what}")
+
+
+def unplanned_faults(cell: LocalCell) -> dict[str, list[str]]:
+    """Return the events that show a disagreement. These modes convict no domain."""
+    return {"convictions": [], "disputed_requests": [event["text"] for event in cell.events(*UNPLANNED)]}
+
+
+def role_checks(document: Mapping[str, Any]) -> dict[str, bool]:
+    """Map the message for a wrong number of passive domains to whether that check passed."""
+    found, wanted = list(document["roles"].values()).count("passive"), int(document["mode"] == "rebft")
+    return {f"{found} domains were passive at the end of the session, instead of {wanted}": found == wanted}
+
+
+def fault_lines(document: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines of the summary that are about the frozen server."""
+    freeze, load = document["freeze"], document["other_loads"]["faults"]
+    yield f"  frozen server       s{freeze['server']} for {freeze['frozen_s']:.0f} s; the others went on, it caught up"
+    yield f"    {load['requests']} requests meanwhile, {load['failed_requests']} failed"
+    view_changes = max(counters["view_changes"] for counters in document["counters"].values())
+    yield f"  view changes        {view_changes:.0f} in the session"
