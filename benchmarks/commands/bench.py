@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 import click
 
+from benchmarks.commands.bench_byzantine import byzantine_command
 from benchmarks.commands.bench_faults import faults_command, recovery_command
 from benchmarks.commands.bench_lanes import lanes_command
 from benchmarks.commands.bench_services import services_command
@@ -21,6 +22,7 @@ def bench() -> None:
     """Run a benchmark and write a report."""
 
 
+bench.add_command(byzantine_command)
 bench.add_command(faults_command)
 bench.add_command(lanes_command)
 bench.add_command(recovery_command)

@@ -72,7 +72,7 @@ class CellSystem:
 
     def refreshes(self, since_us: int) -> list[Refresh]:
         """See `System`."""
-        found = ((s["server"], s["last_refresh"]) for s in self._cell.statuses())
+        found = ((s["server"], s.get("last_refresh")) for s in self._cell.statuses())
         return [
             Refresh(server, last["updates"], round(last["duration_ms"], 3))
             for server, last in found
@@ -89,7 +89,7 @@ class CellSystem:
 
 
 def _member(record: ProcessRecord) -> Component:
-    role = "manager" if record.kind == "server" else "witness"
+    role = "manager" if record.kind == "server" else record.kind
     server = record.member if record.kind == "server" else -1
     return Component(f"{role} {record.member}", role, server, record.identity.pid, is_family=False)
 

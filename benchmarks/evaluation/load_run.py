@@ -104,9 +104,8 @@ def _sample(
 def _command(addresses: list[str], work: LoadWork, profile: Profile, seed: int) -> list[str]:
     options = {"clients": work.load.clients, "session_s": work.session_s}
     if work.system.service != "rubis":
-        return load_command(
-            FRAMED, addresses, **options, warm_up_s=STORE_WARM_UP_S, update_bytes=work.update_bytes, wait=True
-        )
+        shape = {"bulk": work.bulk} if work.bulk else {"update_bytes": work.update_bytes}
+        return load_command(FRAMED, addresses, **options, **shape, warm_up_s=STORE_WARM_UP_S, wait=True)
     options |= {"think_time_scale": work.load.think_time_scale, "up_ramp_s": profile.up_ramp_s}
     return load_command(RUBIS, addresses, **options, data_set=work.system.data_set, seed=seed)
 

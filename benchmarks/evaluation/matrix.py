@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from benchmarks.evaluation.profile import LatencySeries, Load, Mode, Profile, ServiceName
 from benchmarks.harness.statistics import balanced_orders
+from replica_manager.protocol.modes import ModeName
 
 POINT_OVERHEAD_S = 2.0
 """The estimated time for the clients to start and to receive their last replies."""
@@ -30,7 +31,7 @@ FAULT_S = 5.0
 class SystemKey:
     """Identifies a measured system: a cell in one mode, or the unreplicated service."""
 
-    mode: Mode
+    mode: Mode | ModeName
     service: ServiceName
     data_set: str
     """Empty for a service without a data set."""
@@ -62,6 +63,8 @@ class LoadWork:
     """Whether the sample records CPU time as a time series."""
     update_bytes: int = 0
     """The update size of each request to the key-value store; 0 for requests that change nothing."""
+    bulk: str = ""
+    """Instead, a key of `BULK_REQUESTS` in `benchmarks.harness.load.framed`."""
 
 
 @dataclass(frozen=True)

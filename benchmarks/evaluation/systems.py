@@ -2,10 +2,11 @@
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from benchmarks.evaluation.alone_system import remove_alone, running_alone
 from benchmarks.evaluation.cell_system import CellSystem
@@ -35,6 +36,9 @@ class Place:
     stall_start_ms: int = 0
     """The initial stall timeout of the cells; 0 selects the configuration's default."""
     orders_reads: bool = False
+    """See `MeasuredPlan`."""
+    election_ms: int = 0
+    byzantine: Mapping[str, Any] = field(default_factory=dict)
     """See `MeasuredPlan`."""
 
 
@@ -91,6 +95,8 @@ def _started(key: SystemKey, service: Service, place: Place, directory: Path) ->
         refresh_updates_max=key.batch,
         stall_start_ms=place.stall_start_ms,
         orders_reads=place.orders_reads,
+        byzantine=place.byzantine,
+        election_ms=place.election_ms,
     )
     with measured_cell(measured, lambda _: None) as cell:
         system = CellSystem(key, cell)

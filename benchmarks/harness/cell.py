@@ -80,6 +80,8 @@ class MeasuredPlan:
     """Whether every request gets a log entry and a sequence number, even if it changes nothing."""
     byzantine: Mapping[str, Any] = field(default_factory=dict)
     """Keys of `[byzantine]`."""
+    election_ms: int = 0
+    """0 selects the configuration's default."""
 
     @property
     def is_byzantine(self) -> bool:
@@ -167,6 +169,7 @@ def cell_text(plan: MeasuredPlan) -> str:
         },
         "timeouts": {
             "boot_ms": BOOT_MS,
+            "election_ms": plan.election_ms or None,
             "stall_start_ms": plan.stall_start_ms or None,
             "stall_max_ms": plan.stall_start_ms if plan.stall_start_ms > TimeoutsSection().stall_max_ms else None,
         },

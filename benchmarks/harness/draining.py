@@ -20,6 +20,8 @@ def are_replicas_done(statuses: Sequence[Mapping[str, Any]]) -> bool:
     active = [row for row in own_domains(statuses).values() if row["role"] == "active"]
     # Release 0.1.0 has no unordered reads, and does not report them.
     reads = sum(status.get("reads", {}).get("executing", 0) for status in statuses)
+    if statuses[0].get("mode") in ("pbft", "rebft"):
+        return all(row["cursor"] > delivered for row in active)
     return not reads and all(row.get("confirmed", delivered) >= delivered for row in active)
 
 

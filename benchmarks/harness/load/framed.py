@@ -19,7 +19,13 @@ from typing import Any
 from benchmarks.harness.load.pacing import ClosedLoop, Pace
 from benchmarks.harness.load.process import announce_ready
 from benchmarks.harness.load.results import Record
-from exec_wrapper.examples.key_value_commands import encode_append, encode_echo, encode_set
+from exec_wrapper.examples.key_value_commands import (
+    encode_append,
+    encode_compare_and_set,
+    encode_echo,
+    encode_get,
+    encode_set,
+)
 from replica_manager.client.errors import CellUnreachable, ClientError
 from replica_manager.client.failover_client import ClientSession, FailoverClient
 from replica_manager.client.framed_client import FramedClient
@@ -30,6 +36,13 @@ from replica_manager.system import event_loop
 KEYS = 1000
 VALUE_BYTES = 100
 """Clients with failover write values of this size to `KEYS` keys."""
+BULK = bytes(4096)
+BULK_REQUESTS = {
+    "request": (encode_compare_and_set(b"missing", BULK, b""), b""),
+    "reply": (encode_get(b"bulk"), encode_set(b"bulk", BULK)),
+    "update": (encode_set(b"bulk", BULK), b""),
+}
+"""Like `requests_of`, for 4 KiB in the request alone, in the reply alone, or in both the request and its update."""
 
 
 def requests_of(payload_bytes: int, update_bytes: int) -> tuple[bytes, bytes]:
@@ -48,7 +61,7 @@ def requests_of(payload_bytes: int, update_bytes: int) -> tuple[bytes, bytes]:
 
 
 async def _run_direct(addresses: Sequence[Address], options: argparse.Namespace) -> dict[str, Any]:
-    payload, preparation = requests_of(options.payload_bytes, options.update_bytes)
+    payload, preparation = BULK_REQUESTS.get(options.bulk) or requests_of(options.payload_bytes, options.update_bytes)
     if preparation:
         await _send_once(addresses[0], preparation)
     if options.wait and not announce_ready(waits=True):
@@ -128,6 +141,7 @@ def main() -> None:
     direct.add_argument("--requests-max", type=int, default=0, help="stop after this many requests; 0: no limit")
     direct.add_argument("--payload-bytes", type=int, default=128)
     direct.add_argument("--update-bytes", type=int, default=0, help="0: requests do not change the state")
+    direct.add_argument("--bulk", choices=BULK_REQUESTS, help="instead of these two sizes: what carries 4 KiB")
     failover = parser.add_argument_group("with failover")
     failover.add_argument("--failover", action="store_true", help="prints `ready` when every client has its id")
     failover.add_argument("--rate-rps", type=float, default=0, help="requests per second in total; 0: closed loop")

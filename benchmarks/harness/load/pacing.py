@@ -82,7 +82,7 @@ class ClosedLoop:
         self._requests_max = requests_max
         self._latencies_us: list[int] = []
         self._is_measuring = self._is_over = False
-        self._sent = self._failed = 0
+        self._sent = self._failed = self._slowest_us = 0
 
     async def drive(
         self, send: Callable[[], Awaitable[ResultT]], is_answered: Callable[[ResultT], bool] = lambda _: True
@@ -91,17 +91,21 @@ class ClosedLoop:
         while not self._is_over and (not self._requests_max or self._sent < self._requests_max):
             self._sent += 1
             began_ns = time.monotonic_ns()
-            if not is_answered(await send()):
+            result = await send()
+            latency_us = (time.monotonic_ns() - began_ns) // 1000
+            self._slowest_us = max(self._slowest_us, latency_us)
+            if not is_answered(result):
                 self._failed += 1
             elif self._is_measuring:
-                self._latencies_us.append((time.monotonic_ns() - began_ns) // 1000)
+                self._latencies_us.append(latency_us)
 
     async def measure(
         self, clients: Iterable[Coroutine[Any, Any, None]], warm_up_s: float, session_s: float
     ) -> dict[str, Any]:
         """Run `clients`, each of which calls `drive`, and return the figures of the session.
 
-        `requests_sent` and `failed_requests` include the warm-up. An exception in a client ends the measurement.
+        `requests_sent`, `failed_requests` and `slowest_ms` include the warm-up, and the requests in flight at the end.
+        An exception in a client ends the measurement.
         """
         tasks = [asyncio.create_task(client) for client in clients]
         await _run_for(warm_up_s, tasks)
@@ -119,6 +123,7 @@ class ClosedLoop:
             "session_s": round(elapsed_s, 3),
             "throughput_rps": round(len(latencies_us) / elapsed_s, 1),
             "latency_ms": {f"p{rank}": percentile(latencies_us or [0], rank / 100) / 1000 for rank in (50, 99)},
+            "slowest_ms": self._slowest_us / 1000,
             "client_cpu_us_per_request": round(1e6 * cpu_s / max(1, len(latencies_us)), 1),
         }
 

@@ -1,0 +1,56 @@
+"""Runs the parts one after the other, so that the idle cells of one part do not disturb another."""
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from benchmarks.byzantine import loads, switch, wide_area
+from benchmarks.byzantine.settings import ByzantineSettings, PartResult
+from benchmarks.evaluation.figure import Figure, figure_lines
+from benchmarks.evaluation.systems import remove_all_systems
+from benchmarks.harness.environment import environment, require_real_disk
+from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.run_directory import alone_in
+
+PARTS: Mapping[str, Callable[[ByzantineSettings, Report], PartResult]] = {
+    "sizes": loads.measure_sizes,
+    "null": loads.measure_null,
+    "scaling": loads.measure_scaling,
+    "switch": switch.measure_switch,
+    "wide-area": wide_area.measure_wide_area,
+    "rubis": loads.measure_rubis,
+}
+
+
+def run_byzantine_benchmark(settings: ByzantineSettings, report: Report) -> dict[str, Any]:
+    """Run the benchmark and return the report. It is written after each part.
+
+    Raises:
+        ControlError, NotInTime: a cell cannot be started, or does not return to normal.
+        DirectoryInUse: another run uses the directory.
+        LoadFailed: a session had no replies.
+        NotOnDisk: the directory is in memory, where syncs cost nothing.
+    """
+    settings.directory.mkdir(parents=True, exist_ok=True)
+    require_real_disk(settings.directory)
+    document: dict[str, Any] = {**environment(), "settings": asdict(settings), "failed_requests": 0}
+    document |= {"figures": [], "notes": [], "samples": {}, "durations_s": {}}
+    with alone_in(settings.directory):
+        remove_all_systems(settings.cells)
+        for part in settings.parts:
+            began_s = time.monotonic()
+            figures, document["samples"][part], notes = PARTS[part](settings, report)
+            document["figures"] += map(asdict, figures)
+            document["notes"] += [f"{part}: {note}" for note in notes]
+            document["failed_requests"] += sum(sample["failed_requests"] for sample in document["samples"][part])
+            document["durations_s"][part] = round(time.monotonic() - began_s, 1)
+            write_report(settings.directory, document | {"load_average_after": environment()["load_average"]})
+    return document
+
+
+def summary_lines(document: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the table of figures, and the notes."""
+    yield from figure_lines([Figure(**one) for one in document["figures"]])
+    yield from document["notes"]
+    yield f"failed requests: {document['failed_requests']}"
