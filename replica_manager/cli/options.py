@@ -25,8 +25,8 @@ class Settings:
         """The configuration file."""
         return self.config_path or Path(DEFAULT_FILE)
 
-    def load(self) -> "Config":
-        """Return the configuration.
+    def load(self, *, suits_every_mode: bool = False) -> "Config":
+        """Return the configuration. A server passes `suits_every_mode`, so that it does not load the check.
 
         Raises:
             ConfigError: the file has errors.
@@ -35,7 +35,7 @@ class Settings:
         from replica_manager.config.loader import load
 
         config = load(self.path)
-        if config.cell.is_byzantine:
+        if config.cell.is_byzantine and not suits_every_mode:
             from replica_manager.cli.applicability import require_applicable
 
             require_applicable(config.cell.mode)

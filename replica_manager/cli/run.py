@@ -102,7 +102,7 @@ def run_server_command(
         )
     if import_file is not None and not bootstrap:
         raise click.UsageError("--import requires --bootstrap: a server of an existing cell already has a state")
-    config = settings.load()
+    config = settings.load(suits_every_mode=True)
     _require_member([one.id for one in config.server], "server", server_id)
     for lost in vouched:
         if lost == server_id or lost not in [one.id for one in config.server]:

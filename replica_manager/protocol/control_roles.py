@@ -64,10 +64,8 @@ RULES: Final = {
     "stop": Rule(ADMIN, ("reason",)),
     # These exist only with `pbft` and `rebft`.
     "handover": Rule(VIEWER, audit="remote"),
-    "new_key": Rule(ADMIN),
-    "offer": Rule(ADMIN, audit="hourly"),
-    "part": Rule(ADMIN, audit="hourly"),
-    "submit": Rule(ADMIN),
+    **dict.fromkeys(("new_key", "submit"), Rule(ADMIN)),
+    **dict.fromkeys(("offer", "part"), Rule(ADMIN, audit="hourly")),
     # These carry only documents that an authority has signed, and the member verifies them.
     "certificates": Rule(MEMBER, audit="remote"),
     "revocations": Rule(MEMBER, audit="remote"),

@@ -275,7 +275,7 @@ class WitnessServer:
             "cell": self._config.cell.name,
             "incarnation": self.core.identity.incarnation,
             "state": "serving" if has_server else "not_serving",
-            **member_report(self._config, own, transport, self.driver.counters.write_ms),
+            **member_report(self._config, own, transport.is_up, self.driver.counters.write_ms),
             "certificate": certificate_report(member_files(CellPaths.of(self._config).keys, own)),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
         }

@@ -131,7 +131,7 @@ def _change(record: AuditRecord) -> Change:
             result = data.get("outcome") or f"an operator makes it {data.get('fault')}"
             evidence = ": ".join(filter(None, (f"drill {data.get('drill')}", str(result), evidence)))
         case "domain_replaced":
-            what, evidence = "in service", f"replaces {data.get('replaced')} after slot {data.get('slot')}"
+            what, evidence = "in service", f"it has loaded the state after slot {data.get('slot')}"
         case "epoch_began":
             subject, what = "cell", f"epoch {data.get('epoch')}"
             evidence = f"servers {data.get('servers')}, f = {data.get('f')}"

@@ -107,8 +107,7 @@ class StatusSource:
         ]
         return sorted(context.membership.weights.keys() & {self._server.id, *peers})
 
-    def is_up(self, member: MemberId) -> bool:
-        """Return whether the link to another server is open."""
+    def _is_up(self, member: MemberId) -> bool:
         return self._server.links.is_up(member.number)
 
     def status(self) -> dict[str, Any]:
@@ -148,7 +147,7 @@ class StatusSource:
             "counters": self._counters(status),
             "uptime_s": round(time.monotonic() - server.started_s, 1),
             **usage_report(),
-            **member_report(config, self._own, self, server.log.storage.counters.write_ms),
+            **member_report(config, self._own, self._is_up, server.log.storage.counters.write_ms),
             **self.backups.report(),
         }
 

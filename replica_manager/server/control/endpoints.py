@@ -60,8 +60,6 @@ async def open_endpoints(
         | {
             "run_command": service.run_command,
             "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
-        }
-        | {
             "inject": _inject_handler(config, server, clock, specs),
             "set_aside": set_aside.list_all,
             "prune": set_aside.prune,
@@ -72,8 +70,7 @@ async def open_endpoints(
         stack=stack,
     )
     await control.open()
-    address = next(one for one in config.server if one.id == server_id).admin_address
-    if address:
+    if address := next(one for one in config.server if one.id == server_id).admin_address:
         admin = AdminServer(parse_address(address), handlers.status, on_event=record)
         await admin.open()
         stack.push_async_callback(admin.close)

@@ -3,9 +3,9 @@
 import asyncio
 import os
 import resource
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import private_addresses
@@ -15,9 +15,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.histogram import DurationHistogram
 
-
-class _Links(Protocol):
-    def is_up(self, member: MemberId, /) -> bool: ...
+IsUp = Callable[[MemberId], bool]
 
 
 class BackupMark:
@@ -50,15 +48,14 @@ def usage_report() -> dict[str, Any]:
     return {"cpu_seconds": round(usage.ru_utime + usage.ru_stime, 3), "rss_bytes": pages * os.sysconf("SC_PAGE_SIZE")}
 
 
-def member_report(config: Config, own: MemberId, transport: _Links, write_ms: DurationHistogram) -> dict[str, Any]:
+def member_report(config: Config, own: MemberId, is_up: IsUp, write_ms: DurationHistogram) -> dict[str, Any]:
     """Return these keys of the status of member `own`. `write_ms` holds the durations of its log writes."""
     directories = {"state_dir": str(CellPaths.of(config).state("server" if own.is_server else "witness", own.number))}
-    for server in config.server:
-        if own == MemberId.server(server.id):
-            directories |= {f"storage_{index}": path for index, path in enumerate(server.storage)}
+    storage = next((one.storage for one in config.server if own == MemberId.server(one.id)), [])
+    directories |= {f"storage_{index}": path for index, path in enumerate(storage)}
     others = sorted(private_addresses(config).keys() - {own})
     return {
-        "links": [{"member": str(member), "up": transport.is_up(member)} for member in others],
+        "links": [{"member": str(member), "up": is_up(member)} for member in others],
         "disks": list(_disks(directories)),
         "log_write_latency": write_ms.report(),
     }

@@ -33,11 +33,8 @@ class ServerHandlers:
         stop: Callable[[str], None],
     ) -> None:
         """`stop` ends the server's process."""
-        self._config = config
-        self._server = server
-        self._storage = storage
-        self._transport = transport
-        self._stop = stop
+        self._config, self._server, self._storage = config, server, storage
+        self._transport, self._stop = transport, stop
         self._own = MemberId.server(server.core.settings.server)
         self._backups = BackupMark(config, self._own.number)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
@@ -87,7 +84,7 @@ class ServerHandlers:
             **usage_report(),
             "uptime_s": round(time.monotonic() - server.started_s, 1),
             **server.tally.report(),
-            **member_report(self._config, self._own, self._transport, server.driver.counters.write_ms),
+            **member_report(self._config, self._own, self._transport.is_up, server.driver.counters.write_ms),
             **self._backups.report(),
         }
 
@@ -146,8 +143,7 @@ class ServerHandlers:
         sequence = parameters.get("sequence")
         if not isinstance(sequence, int) or sequence < 1:
             raise RequestRefused("bad_request", "explain needs a sequence number of at least 1")
-        found = explanation(self._server.core, sequence)
-        if found is None:
+        if (found := explanation(self._server.core, sequence)) is None:
             oldest, newest = self._server.core.requests.first_explained, self._server.core.requests.last
             known = "has not been ordered yet" if sequence > newest else "is no longer kept on this server"
             kept = f"this server has {oldest} to {newest}" if newest >= oldest else "nothing has been ordered yet"
@@ -163,8 +159,7 @@ class ServerHandlers:
 
     async def checkpoint(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         """Order a checkpoint, and wait until every domain has sent its snapshot."""
-        standing = self._server.core.standing
-        if standing is not MemberState.SERVING:
+        if (standing := self._server.core.standing) is not MemberState.SERVING:
             # The cell accepts no entries from this server, so the wait would never end.
             raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
         return await self._server.checkpoint()
