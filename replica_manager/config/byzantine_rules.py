@@ -31,8 +31,9 @@ UNUSED_KEYS: Mapping[str, str] = {
     "drills": "enabled probe_path",
     "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms",
     "recovery": "resilient_every proving_votes",
-    "limits": "lag_requests_max lag_bytes_max client_table_entries_max open_requests_max own_entries_max",
-    "timeouts": "lag_ms fence_ms fence_delay_ms stall_max_ms progress_ms",
+    "limits": "lag_requests_max lag_bytes_max client_table_entries_max open_requests_max own_entries_max "
+    "connections_max",
+    "timeouts": "crash_ms lag_ms fence_ms fence_delay_ms stall_max_ms progress_ms unanswered_ms",
 }
 """The keys that only the other modes read, by section."""
 

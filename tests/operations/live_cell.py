@@ -33,7 +33,6 @@ cpu_weight_background = 1.0  # or boots wait for every load on this machine
 driver = "subprocess"
 isolation = "none"
 [timeouts]
-crash_ms = {crash_ms}
 boot_ms = 60000
 {rest}
 """
@@ -91,10 +90,9 @@ class LiveCell(LocalCell):
             )
         else:
             cell, members = f"witnesses = {witnesses}\n{cell}", loopback_members(witnesses=witnesses)
-            rest = f"fence_delay_ms = 1000\n{rest}"
+            rest = f"crash_ms = {crash_ms}\nfence_delay_ms = 1000\n{rest}"
         text = CELL.format(
             name=f"ops-{os.getpid()}",
-            crash_ms=crash_ms,
             cell=cell,
             rest=rest,
             service=service_lines or COMMAND.format(python=sys.executable, service=service),

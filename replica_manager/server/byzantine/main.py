@@ -102,7 +102,7 @@ class _Assembly:
         first = read_membership(self._paths.keys)
         log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss)
         self._stack.push_async_callback(self._close_log, log)
-        log.storage.on_sync_failure = partial(self._loop.call_soon_threadsafe, self._on_storage_failure)
+        log.storage.on_sync_failure = lambda error: self._loop.call_soon_threadsafe(self._on_storage_failure, error)
         standing = MemberState.SERVING if is_born else MemberState.LEARNING if log.is_new else MemberState.RETURNING
         self._events.record("manager_started", pid=os.getpid(), standing=standing.value)
         keys = ServerKeys(config, self._id, log, self._events.record)
@@ -140,6 +140,8 @@ class _Assembly:
         hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
         weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
         server.domains = LocalDomains(hypervisor, connect, server, weight, boot_s)
+        unhurried = config.hypervisor.cpu_weight_recovery
+        server.domains.background_weight = lambda: unhurried if server.core.status().has_state else weight
         server.booting = Booting(config, self._id, server.domains, server.log, server.record)
         await server.domains.open()
         self._stack.push_async_callback(server.domains.close)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import socket
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack
@@ -217,3 +218,29 @@ def test_a_state_moves_into_a_new_cell_that_restarts_without_a_server(new_cell: 
     journal.write()
     target.start_member("server", 1)
     require_equal_states(target)
+
+
+@pytest.mark.long
+def test_a_server_follows_its_membership_and_reports_to_systemd_and_the_alarm_command(
+    new_cell: NewCell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cell = new_cell("pbft", 'restart = "never"\ndurability = "async"')
+    cell.up()
+    journal, alarms = Journal(cell), cell.directory / "alarms"
+    cell.down()
+    text = cell.file.read_text().replace("checkpoint_slots = 5", "checkpoint_slots = 6")
+    cell.file.write_text(f'{text}[alarm]\ncommand = ["sh", "-c", "echo $0 >> {alarms}"]\n')
+    cell.up()
+    assert {tuple(event["data"]["settings"]) for event in cell.events("settings_differ")} == {("checkpoint_slots",)}
+    kill(cell, 3)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(cell.directory / "notify"))
+        systemd.settimeout(TIMEOUT_S)
+        monkeypatch.setenv("NOTIFY_SOCKET", systemd.getsockname())
+        cell.start_member("server", 3)
+        cell.wait("readiness", lambda: b"READY=1\nWATCHDOG=1\nSTATUS=follower" in systemd.recv(4096))
+    cell.wait("the alarm", lambda: alarms.exists() and "memory_lost" in alarms.read_text())
+    journal.write()
+    monkeypatch.delenv("NOTIFY_SOCKET")
+    cell.ok("keys", "refresh", "s3", "--yes")
+    require_equal_states(cell)
