@@ -90,10 +90,12 @@ class Signatures:
             return f"the membership of epoch {membership.epoch} has no such client"
         if request.size > limit:
             return f"the request has {request.size} bytes; the limit is {limit}"
-        if request.command is not None and request.client != OPERATOR:
-            is_server = request.client in map(client_name_of, membership.weights)
-            if not is_server or isinstance(request.command, Reconfigure):
-                return "the client may not give this command"
+        is_server = request.client in map(client_name_of, membership.weights)
+        if is_server and request.command is None:  # A faulty server could otherwise write to the service.
+            return "a server may submit only commands"
+        may_command = request.client == OPERATOR or (is_server and not isinstance(request.command, Reconfigure))
+        if request.command is not None and not may_command:
+            return "the client may not give this command"
         if not self.verify(key, lasting_statement(membership, Kind.REQUEST, request.digest), request.signature):
             return "the signature of the request is invalid"
         return ""

@@ -92,6 +92,7 @@ def test_an_invalid_request_is_refused_with_the_reason() -> None:
         "signature": replace(cell.request(b"x"), operations=(b"y",)),
         "may not give": cell.request(command=Command(b"")),
         "this command": cell.request(client="s1", command=reconfigure),
+        "only commands": cell.request(b"x", client="s1"),
     }
     for reason, request in refused.items():
         assert reason in cell[0].replica.submit(request, 0)
@@ -106,6 +107,7 @@ INVALID_BATCHES: dict[str, Callable[[FaultyServer], Batch]] = {
     "too large": lambda z: z.batch(*(z.cell.request(LARGEST, session=session) for session in range(3))),
     "two requests": lambda z: z.batch(b"x", b"y"),
     "passive set": lambda z: z.batch(b"x", passive=(3,)),
+    "only commands": lambda z: z.batch(z.cell.request(b"x", client="s0")),
     "signature of the request": lambda z: z.batch(replace(z.cell.request(b"x"), number=99)),
 }
 
