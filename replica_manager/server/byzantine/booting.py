@@ -32,8 +32,11 @@ class Booting:
         self._config, self._server, self._domains, self._log, self._record = config, server, domains, log, record
         self.specs, self._storage = DomainSpecs(config, server), DomainStorage(config, server)
         self._storage.claim()
-        self._unknown = {domain for _, domain in self._storage.disks()} if log.is_new or log.marks.has_former else set()
-        """The domains whose disks belong to an earlier log."""
+        found = {domain for _, domain in self._storage.disks()}
+        self._unknown = found if log.is_new or log.marks.has_former else set()
+        """The domains whose disks belong to an earlier log. The new log uses the same names."""
+        self._doubtful = found if log.has_accepted_loss else set()
+        """The lost end of the log may have recorded that one of these disks has the state."""
         self._disk_work = asyncio.Lock()
         self.wanted: set[DomainId] = set()
         """The domains that are to boot and have not been destroyed since."""
@@ -67,8 +70,10 @@ class Booting:
     async def discard(self, discard: Discard) -> None:
         """Delete or set aside the disk of a destroyed domain."""
         async with self._disk_work:
+            if discard.domain in self._unknown:
+                return
             try:
-                if discard.is_kept:
+                if discard.is_kept or discard.domain in self._doubtful:
                     await self._set_aside({discard.domain}, ASIDE)
                 else:
                     await self._delete([disk for disk, owner in self._storage.disks() if owner == discard.domain])

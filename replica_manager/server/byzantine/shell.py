@@ -63,8 +63,6 @@ class ByzantineServer:
         self.service = ""
         """The name of the service, as the newest domain reports it."""
         self.started_s = time.monotonic()
-        self.service = ""
-        """The name that the domains report."""
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """Returns the progress of a state import, for the status."""
         self.is_running = self._is_flush_due = self._has_answered = False
@@ -116,7 +114,6 @@ class ByzantineServer:
         """See `DomainHandler`."""
         self.service = hello.service
         self.log.marks.end_import()
-        self.service = hello.service
         self.core.on_domain_linked(domain, hello, monotonic_ms())
         self.touch()
 
