@@ -90,8 +90,11 @@ class Context:
         if key is None or not agreement.signatures.signer.can_sign(key):
             return None
         used = [one.number for one in self.replica.pending if (one.client, one.session) == (name, session)]
-        used.append(agreement.history.ledger.sessions.get((name, session), (0, b""))[0])
-        request = Request(name, session, max(agreement.wall_us(), max(used) + 1), self.own, attachments, command)
+        ledger = agreement.history.ledger
+        if ledger.membership.server_keys.get(self.own) == key:  # The thief of a former key may have used every number.
+            used.append(ledger.sessions.get((name, session), (0, b""))[0])
+        number = max(agreement.wall_us(), max(used, default=0) + 1)
+        request = Request(name, session, number, self.own, attachments, command)
         request = agreement.signatures.signed_request(agreement.membership, request)
         self.replica.submit(request, self.now_ms)
         return request

@@ -116,6 +116,8 @@ class Transfer:
         if manifest.state_format > feed.hello.state_format:
             self.failure = f"its image cannot read the state format {manifest.state_format}"
             return
+        if self.slot < self._context.journal.base.slot:  # The next heartbeat ends the attempt.
+            return
         self.manifest, self._moved_ms = manifest, self._context.now_ms
         self._context.journal.resume(manifest)
         point, digests = manifest.sequence + 1, manifest.part_digests

@@ -13,7 +13,7 @@ from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Execute, Executed, Rewound
 from replica_manager.byzantine import settlement
 from replica_manager.byzantine.best_effort import SESSION
-from replica_manager.byzantine.messages import StateOffer, StateWanted
+from replica_manager.byzantine.messages import StateFetched, StateOffer, StateWanted
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.identifiers import server_of
@@ -363,6 +363,20 @@ def test_a_transfer_carries_the_unsettled_operations(mode):
     assert len(cell[2].seen("domain_replaced")) == 1
     cell[2].events.clear()
     check_is_unharmed(cell)
+
+
+def test_a_manifest_that_comes_after_the_log_has_passed_it_is_not_used():
+    cell = make_cell(agreement=SHORT_HISTORY)
+    leave_behind(cell, 2)
+    cell.network = lambda _, __, one: None if isinstance(one, StateFetched) else one
+    cell[2].start()
+    cell.run_until(lambda: any(isinstance(one, StateFetched) for _, _, one in cell.sent))
+    sender, _, late = next(sent for sent in cell.sent if isinstance(sent[2], StateFetched))
+    cell.write(8)
+    context = cell[2].core.context
+    context.journal.restart_at(context.agreement.history.ledger.snapshot())
+    cell[2].core.receive(sender, late, cell.now_ms)
+    assert context.journal.end.slot == context.agreement.delivered_slot
 
 
 def test_a_server_without_state_abstains_if_the_others_disagree():

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.pbft.membership import OPERATOR, Server
-from agreement.pbft.messages import Checkpoint, Command, Handover, Reconfigure, Stable
+from agreement.pbft.messages import Checkpoint, Command, Handover, Reconfigure, Request, Stable
 from exec_wrapper.protocol.wire import Synced, TakeState
 from replica_manager.byzantine import donor
 from replica_manager.byzantine.messages import FetchState, StateFetched, StateOffer, StateWanted
@@ -301,3 +301,15 @@ def test_a_refused_reconfiguration_is_answered_with_the_reason():
     cell = Cell()
     request = cell.call(client=OPERATOR, command=Reconfigure(cell.first))
     assert {result.reply for result in cell.results(request).values()} == {b"the next epoch is 1, not 0"}
+
+
+def test_a_server_that_is_behind_does_not_continue_the_numbers_of_its_stolen_key():
+    cell = Cell()
+    stolen = Request("s3", 0, 2**62, 3, (), Command(b""))
+    cell[0].core.submit(cell[3].core.context.agreement.signatures.signed_request(cell.first, stolen), cell.now_ms)
+    cell.settle()
+    cell[3].is_up = False
+    cell[3].signer.keys.add(key_of(3, 1))
+    cell.reconfigure(servers=(*cell.first.servers[:3], Server(3, key_of(3, 1))))
+    cell[3].core.receive(0, cell[0].core.context.agreement.epochs.handovers[0], cell.now_ms)
+    assert cell[3].core.context.submit_command(0, StateWanted().command).number == cell.wall_us()
