@@ -107,6 +107,7 @@ class _Link:
     """The server's last proof, if it is valid."""
     epoch: int = 0
     """The server has named this epoch, or has been sent the handovers up to it."""
+    proof_count: int = 0
     objection: str = ""
     """Why the core wants the link closed."""
 
@@ -214,6 +215,15 @@ class VotingClient:
         for server in addresses:
             if server not in self._dialers or self._dialers[server].done():
                 self._dialers[server] = self._loop.create_task(self._keep_dialing(server))
+
+    def look_for_key(self) -> None:
+        """If the client lacks its current key, read the key files again. Reconnect if it is there now."""
+        was_member = self.core.is_member
+        if not was_member:
+            self._credentials.reread_keys()
+        if self.core.is_member != was_member:
+            for link in self._links.values():
+                link.writer.transport.abort()  # a server takes only one proof per epoch on a link
 
     # -- requests --------------------------------------------------------------------------------------------------
 
@@ -384,6 +394,10 @@ class VotingClient:
     def _on_proof(self, server: int, link: _Link, proof: LinkProof) -> None:
         if proof.name != client_name_of(server):
             raise _Misbehaviour(f"{proof.name!r} answers at its address")
+        # A proof can make the core repeat all its requests. A correct server sends one per epoch, after its handover.
+        link.proof_count += 1
+        if link.proof_count > self.membership.epoch + 2:
+            raise _Misbehaviour("it sends more proofs than there are epochs")
         if proof.signature and not proof.is_valid(self.membership, self._credentials.signer, link.binding):
             raise _Misbehaviour("its link proof is invalid, or the server belongs to another cell")
         link.proof, link.epoch = proof if proof.signature else None, max(link.epoch, proof.epoch)

@@ -21,35 +21,12 @@ from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership
 from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigure, Request, Summary
 from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded, ToClient, ToServer
+from replica_manager.client.voting_settings import MIB
+from replica_manager.client.voting_settings import VotingSettings as VotingSettings
 from replica_manager.protocol.requests import Outcome
 
 NEVER = float("inf")
 _EMPTY_DIGEST = sha256().digest()
-_MIB = 1024 * 1024
-
-
-@dataclass(frozen=True, slots=True)
-class VotingSettings:
-    """The timeouts and limits of a voting client."""
-
-    deadline_ms: int = 30_000
-    """An operation gets an outcome at the latest this long after it was submitted."""
-    stall_ms: int = 250
-    """The first pause before a request is repeated. It doubles up to `pause_ms_max`."""
-    pause_ms_max: int = 2_000
-    ms_per_mib: int = 500
-    """Each pause is this much longer per full MiB of an undelivered request, since a repetition sends all of it."""
-    body_ms: int = 10
-    """How long at least the replier's body may lag behind the digests before the other servers are asked for it."""
-    last_chance_ms: int = 2_000
-    """How long the remaining servers may take once the answers so far suggest that a reply is lost or disputed."""
-    open_requests_max: int = 4096
-    open_bytes_max: int = 128 * _MIB
-    """The limits on operations without an outcome. Further ones get `UNAVAILABLE` immediately."""
-    unverified_bytes_max: int = 32 * _MIB
-    """Per server, the bodies that are kept while they await their digests. A single body may be larger."""
-    is_delivery_final: bool = True
-    """Whether a delivered operation is certain to be executed. Under best-effort determinism it may become void."""
 
 
 class Send(NamedTuple):
@@ -246,7 +223,7 @@ class VotingCore:
         self._send([leader] if leader in self.connected else self.connected, Submit(request))
 
     def _transfer_ms(self, request: Request | None) -> int:
-        return 0 if request is None else request.size // _MIB * self._settings.ms_per_mib
+        return 0 if request is None else request.size // MIB * self._settings.ms_per_mib
 
     def _send(self, servers: Iterable[int], message: ToServer) -> None:
         self._output += [Send(server, message) for server in sorted(servers)]
@@ -415,6 +392,7 @@ class VotingCore:
         self._views.clear()
         # A new key begins with empty sessions, so a request that was signed anew could be executed a second time.
         if self.membership.client_keys.get(self.name) != own_key:
+            self._numbers = [0] * SESSIONS_PER_CLIENT  # The thief of the former key may have used every number.
             for flight in [one for one in self._flights.values() if one.request is not None]:
                 self._release_session(flight)
                 for operation in flight.operations.values():

@@ -84,6 +84,7 @@ class VotingProxy(ProxyFront):
         watch = FileWatch(self._settings.config)
         while True:
             await asyncio.sleep(LOOK_S)
+            self._client.look_for_key()
             if config := await asyncio.to_thread(watch.read_if_changed):
                 self._client.move(client_ports(config))
 
@@ -103,7 +104,7 @@ class VotingProxy(ProxyFront):
         if not self._client.core.is_member:
             self._log(
                 f"epoch {self._client.membership.epoch} does not admit the client {self._client.core.name} with its "
-                "key; requests are refused unless a later epoch does"
+                "key; requests are refused until it has its current key"
             )
 
     def _summary(self) -> str:

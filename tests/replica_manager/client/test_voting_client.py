@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from agreement.pbft.certificates import statement
-from agreement.pbft.membership import Membership, Server
+from agreement.pbft.membership import Client, Membership, Server
 from agreement.pbft.messages import AgreementState, Certificate, Handover, Kind
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.byzantine.client_messages import Reply, Result, Submit, ToServer
 from replica_manager.byzantine.link_proof import LENGTH, LinkProof, frame_of, prove
-from replica_manager.byzantine.signing import Ed25519Signer
+from replica_manager.byzantine.signing import Ed25519Signer, public_key_of
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.client.errors import ClientClosed
 from replica_manager.client.failover_client import FailoverClient
@@ -31,7 +31,7 @@ from replica_manager.client.voting_client import VotingClient, client_ports
 from replica_manager.client.voting_core import Noted
 from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import key_directory
-from replica_manager.config.signing_files import SigningFileError, read_secrets
+from replica_manager.config.signing_files import SigningFileError, read_secrets, write_secret
 from replica_manager.lab.cell import config_text, loopback_members, write_config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
@@ -126,7 +126,7 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.005)
 
 
-@pytest.mark.parametrize("lie", ["replayed proof", "other name", "garbage", "huge frame"])
+@pytest.mark.parametrize("lie", ["replayed proof", "other name", "garbage", "huge frame", "many proofs"])
 def test_a_server_that_misbehaves_on_its_link_is_not_counted(cell: FakeCell, lie: str) -> None:
     def greet(server: int, binding: bytes) -> bytes:
         lies = {
@@ -134,6 +134,7 @@ def test_a_server_that_misbehaves_on_its_link_is_not_counted(cell: FakeCell, lie
             "other name": cell.proof(2, binding),
             "garbage": LENGTH.pack(2) + b"\xc1\xc1",
             "huge frame": LENGTH.pack(2**31),
+            "many proofs": 3 * frame_of(LinkProof("s3", 0, bytes(32), b"")),
         }
         return lies[lie] if server == 3 else cell.proof(server, binding)
 
@@ -167,6 +168,27 @@ def test_a_handover_is_remembered_and_passed_on_and_its_replaced_key_is_not_hear
     file.write_bytes(msgspec.msgpack.encode([replace(handover, certificate=replace(handover.certificate, slot=2))]))
     with pytest.raises(SigningFileError, match="not certified"):
         cell.client(tmp_path)
+
+
+def test_a_key_that_is_copied_after_its_handover_is_used_without_a_restart(cell: FakeCell) -> None:
+    secret = bytes(range(32))
+    key = public_key_of(secret)
+    handover = cell.hand_over(cell.first.successor(clients=(Client("proxy", key),)))
+
+    def proved() -> set[int]:
+        return {to for to, one in cell.received if isinstance(one, LinkProof) and one.key == key and one.signature}
+
+    async def scenario() -> None:
+        async with cell.client() as client:
+            await until(lambda: len(client.core.connected) == 4)
+            cell.writers[0].write(frame_of(handover))
+            await until(lambda: client.membership.epoch)
+            write_secret(cell.keys, "proxy", key, secret)
+            client.look_for_key()
+            await until(lambda: len(proved()) == len(client.core.connected) == 4)
+            assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
+
+    cell.run(scenario)
 
 
 def test_a_closed_link_is_opened_again_and_closing_the_client_ends_its_requests(cell: FakeCell) -> None:

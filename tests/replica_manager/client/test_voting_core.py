@@ -33,7 +33,8 @@ class Driver:
     """A core with a clock. Collects everything that the core puts out."""
 
     def __init__(self, name: str = "alice", connected: Iterable[int] = range(4), **settings: Any) -> None:
-        signatures = Signatures(FakeSigner(key_of(name)))
+        self.signer = FakeSigner(key_of(name))
+        signatures = Signatures(self.signer)
         epochs = Epochs(FIRST, signatures)
         self.core = VotingCore(name, epochs, signatures, VotingSettings(**settings), lambda: CLOCK_US)
         self.now_ms, self.tokens = 0.0, 0
@@ -312,6 +313,18 @@ def test_a_request_under_a_replaced_key_of_the_client_is_never_sent_again() -> N
     client.wait(2000)
     assert client.outcomes() == [Outcome.UNDECIDED]
     assert not [send for send in client.take(Send) if isinstance(send.message, Submit)]
+
+
+def test_a_new_key_does_not_continue_the_numbers_of_a_stolen_one() -> None:
+    client = Driver()
+    for request in [client.submit(b"a") for _ in range(4)]:
+        for server in range(4):
+            client.core.receive(server, Superseded(request.digest, 2**62), 0)
+    client.wait(2000)
+    client.take(Send)
+    client.signer.keys.add(key := key_of("alice", 1))
+    client.core.receive(0, handover_to(FIRST.successor(clients=(replace(FIRST.clients[0], key=key),))), 0)
+    assert client.submit(b"b").number == CLOCK_US
 
 
 def test_the_body_of_a_server_that_stands_in_for_the_replier_is_used() -> None:
