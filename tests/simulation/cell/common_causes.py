@@ -88,6 +88,8 @@ class CommonCauses:
         )
         is_held = any(one.is_held for server in self._budget.remaining for one in open_records(server))
         if self._budget.is_whole() and not (is_to_come or is_held or self._is_commanding):
+            for client in self._clients:
+                client.is_to_kill = False  # a finished client may send again, when another fault has used up the bound
             self._budget.end_poison()
         else:
             self._world.after(LOOK_US, self._await_whole)

@@ -29,6 +29,7 @@ from tests.simulation.cell.version_1 import has_missed_a_roll_out
 from tests.simulation.cell.world import World
 
 if TYPE_CHECKING:
+    from replica_manager.core.cell.state import CellState
     from tests.simulation.cell.budget import Budget
     from tests.simulation.cell.history import History
     from tests.simulation.cell.server import SimulatedServer
@@ -100,9 +101,15 @@ def check_alone(booting: "SimulatedServer") -> None:
 
     Whoever boots one has read of every server that left before.  One of these may run on, unfenced, without knowing it;
     but on what is ordered behind its departure its domains do not vote, and on what is before it the new one does not.
+    The same holds if the booting server is the one that has left without knowing it.
     """
-    live = booting.core.cell.live_servers
-    present = [server for server in booting.peers if server is booting or server.number in live]
+    own = booting.core.cell
+
+    def has_read_departure(cell: "CellState") -> bool:
+        return cell.sequence > own.sequence and own.is_live(booting.number) and not cell.is_live(booting.number)
+
+    others = [one for one in booting.peers if own.is_live(one.number) and not has_read_departure(one.core.cell)]
+    present = dict.fromkeys((booting, *others))
     bad = [name for server in present for name in server.hosted.serving_on_bad_images()]
     require(len(bad) <= 1, "an unproven image runs once", bad)
 
