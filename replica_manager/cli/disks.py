@@ -78,6 +78,10 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
     chosen = [one for one in found if not one["kept_because"] or (force and one["kept_because"] != NOT_RUNNING)]
     if chosen and not confirm_plan([_step(one) for one in chosen], yes=yes, dry_run=dry_run):
         return ExitCode.OK
+    if chosen and config.cell.is_byzantine:
+        from replica_manager.admin.byzantine.operations import require_service
+
+        require_service(config)  # otherwise these disks may be the last copies of the state
     kept = {one["path"]: one["kept_because"] for one in found if one not in chosen}
     for one in chosen:
         kept |= send_command(config, one["server"], "prune", paths=[one["path"]], force=force)["kept"]
@@ -121,9 +125,9 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
     for server, result in results.items():
         if not isinstance(result, ControlError):
             found += [{"server": server.number, **row} for row in result["set_aside"]]
-        elif not isinstance(result, ControlUnavailable):
+        elif not isinstance(result, ControlUnavailable) and not config.cell.is_byzantine:
             raise result
-        elif is_local(config, server):
+        elif isinstance(result, ControlUnavailable) and is_local(config, server):
             found += [
                 {"server": server.number, "path": str(one.path), "bytes": bytes_of(one.path)}
                 | {"kept_because": NOT_RUNNING}
@@ -134,5 +138,5 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
     if len(unknown) == len(results):
         raise no_server_responds(config, unknown)
     for number, error in unknown.items():
-        click.echo(f"s{number}: unknown: {error}", err=True)
+        click.echo(f"s{number}: unknown: {inert(error)}", err=True)
     return found, list(unknown)

@@ -1,7 +1,7 @@
 """`spare events`, `spare history`, `spare explain`."""
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -13,10 +13,10 @@ from replica_manager.cli.streams import end_with_reader
 from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
+    from replica_manager.admin.audit.changes import Change, Generation
     from replica_manager.admin.audit.commands import Command
     from replica_manager.admin.audit.verification import Verification, VerifiedLog
     from replica_manager.config.schema import Config
-    from replica_manager.records.audit.chain import Chain
     from replica_manager.records.events.severity import Severity
 
 ANSWER_TIMEOUT_S = 10.0
@@ -112,19 +112,25 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     Each audit log is a hash chain. --verify reports the first modified record of a log, missing records (also at the
     end), and positions in the agreed log at which servers contradict each other.
     """
+    from replica_manager.admin.audit.changes import changes_of, generations_of
     from replica_manager.admin.audit.commands import commands_of
     from replica_manager.admin.audit.verification import read_chains, read_witness_chains
+    from replica_manager.admin.event_reader import newest_of
 
     config = settings.load()
     if is_verified:
         return _verify(config, output)
     chains = read_chains(config, report_missing)
     witnesses = read_witness_chains(config, report_missing)
-    commands = [one for one in commands_of(chains, witnesses) if is_all or not one.is_routine][-limit:]
+    commands = [one for one in commands_of(chains, witnesses) if is_all or not one.is_routine]
+    commands = newest_of(config, commands, limit, lambda one: one.member)
+    needed = config.cell.f + 1 if config.cell.is_byzantine else 1
+    changes = newest_of(config, changes_of(chains, needed), limit, lambda one: _claimed_by(one.servers, needed))
+    generations = {} if config.cell.is_byzantine else generations_of(chains)  # such servers agree on no roles
     if output == "json":
-        _print_history(chains, commands, limit)
+        _print_history(changes, generations, commands)
     else:
-        _show_history(chains, limit, config.cell.f + 1 if config.cell.is_byzantine else 1)
+        _show_history(changes, generations, needed)
         _show_commands(commands)
     logs = (("server", chains), ("witness", witnesses))
     if broken := [f"{kind} {number}" for kind, some in logs for number, chain in some.items() if chain.first_break]:
@@ -177,20 +183,19 @@ def _show_commands(commands: "list[Command]") -> None:
         console().print(table(("TIME", "TO", "BY", "FROM", "COMMAND"), rows, wide=("FROM",)))
 
 
-def _print_history(chains: "Mapping[int, Chain]", commands: "list[Command]", limit: int) -> None:
-    from replica_manager.admin.audit.changes import changes_of, generations_of
-
-    generations = {
-        str(server): [one._asdict() for one in domains] for server, domains in generations_of(chains).items()
+def _print_history(
+    changes: "list[Change]", generations: "Mapping[int, Sequence[Generation]]", commands: "list[Command]"
+) -> None:
+    document = {
+        "changes": [one._asdict() for one in changes],
+        "generations": {str(server): [one._asdict() for one in domains] for server, domains in generations.items()},
+        "commands": [one._asdict() for one in commands],
     }
-    changes = [change._asdict() for change in changes_of(chains)[-limit:]]
-    print_json({"changes": changes, "generations": generations, "commands": [one._asdict() for one in commands]})
+    print_json(document)
 
 
-def _show_history(chains: "Mapping[int, Chain]", limit: int, needed: int) -> None:
+def _show_history(changes: "list[Change]", generations: "Mapping[int, Sequence[Generation]]", needed: int) -> None:
     """Mark the changes that fewer than `needed` servers have logged."""
-    from replica_manager.admin.audit.changes import changes_of, generations_of
-
     rows = [
         [
             time_text(change.at_us)[: None if is_wide() else -len(".000")],
@@ -200,7 +205,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int, needed: int) -> Non
             _claimed_by(change.servers, needed) + display_reason(change.evidence),
             " ".join(f"s{server}" for server in change.servers),
         ]
-        for change in changes_of(chains)[-limit:]
+        for change in changes
     ]
     columns = ("TIME", "POSITION", "SUBJECT", "CHANGE", "EVIDENCE", "LOGGED BY")
     out = console()
@@ -211,7 +216,7 @@ def _show_history(chains: "Mapping[int, Chain]", limit: int, needed: int) -> Non
             " → ".join(domain.domain.partition(".")[2] for domain in domains),
             ", ".join(f"{domain.domain} {domain.role}" for domain in domains if domain.role != "retired"),
         ]
-        for server, domains in generations_of(chains).items()
+        for server, domains in generations.items()
     ]
     if present:
         out.print()

@@ -157,7 +157,10 @@ def seconds_text(seconds: float | None) -> str | None:
 def time_text(at_us: int) -> str:
     """Format a timestamp as local time with milliseconds."""
     whole, rest_us = divmod(at_us, 1_000_000)
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(whole)) + f".{rest_us // 1000:03}"
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(whole)) + f".{rest_us // 1000:03}"
+    except (OverflowError, OSError, ValueError):  # the value may come from a faulty server
+        return "????-??-?? ??:??:??.???"
 
 
 def _cell(value: Any) -> Any:

@@ -52,7 +52,7 @@ def answer(step: str, question: bytes) -> Any:
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
         timeout_s = request.timeout_s or 2 * survey.config.timeouts.boot_ms // 1000
-        return {"hosts": hosts, "text": survey.text, "timeout_s": timeout_s}
+        return {"hosts": hosts, "text": survey.text, "timeout_s": timeout_s, "hosts_may_lie": local.cell.is_byzantine}
     if step == "finish":
         if missing := [name for name in survey.hosts if name not in survey.reachable]:
             raise unreachable_error(survey, missing)

@@ -49,6 +49,8 @@ def deploy(
     elif config.cell.is_byzantine:
         erase_server_keys(config, key_directory(config))
         has_steps |= _admit(config, options, report)
+        if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
+            _run(config, options, report)
     return has_steps
 
 

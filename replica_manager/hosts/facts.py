@@ -1,6 +1,6 @@
 """The inputs of the planner: what the role found on the hosts, and what the workstation wants there."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -178,11 +178,15 @@ class Survey:
         """Return what was found of `member` on that host."""
         return self.hosts[self.host_of(member)].members.get(member_name(member), MemberFacts())
 
+    def is_confirmed(self, by_host: Iterable[bool]) -> bool:
+        """Return whether enough hosts state something: one, or `f + 1` if hosts may lie."""
+        return sum(by_host) > (self.config.cell.f if self.config.cell.is_byzantine else 0)
+
     def is_moved(self, member: MemberId) -> bool:
-        """Return whether a host's installed cell file places `member` elsewhere."""
+        """Return whether the installed cell files place `member` elsewhere."""
         installed = (self.configs[host.cell_text] for host in self.hosts.values() if host.cell_text in self.configs)
         places = (sections(config).get(member) for config in installed)
-        return any(place is not None and place.host != self.host_of(member) for place in places)
+        return self.is_confirmed(place is not None and place.host != self.host_of(member) for place in places)
 
     def is_linked(self, member: MemberId) -> bool:
         """Return whether a serving server has a link to `member`."""

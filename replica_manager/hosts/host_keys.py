@@ -121,12 +121,12 @@ class HostKeys:
         for member in () if survey.request.discard_state else survey.members:
             name = member_files(self._directory, member).certificate.name
             installed = _certificate(self._there(member).get(name, ""))
-            is_revoked = installed is not None and self._is_revoked_on_a_host(installed)
+            is_revoked = installed is not None and self._is_revoked_on_hosts(installed)
             if is_revoked and survey.is_moved(member) and survey.of(member).has_state:
                 raise former_host_error(survey, member)
 
-    def _is_revoked_on_a_host(self, certificate: x509.Certificate) -> bool:
-        return any(_revocation(certificate) in host.keys for host in self._survey.hosts.values())
+    def _is_revoked_on_hosts(self, certificate: x509.Certificate) -> bool:
+        return self._survey.is_confirmed(_revocation(certificate) in host.keys for host in self._survey.hosts.values())
 
     def issue(self) -> None:
         """Create the missing keys, and replace those of members that move to a new host.
@@ -174,7 +174,7 @@ class HostKeys:
         if not own.certificate.exists():
             return True
         certificate, installed = load_certificate(own.certificate), there.get(own.certificate.name, "")
-        if self._is_revoked_on_a_host(certificate):
+        if self._is_revoked_on_hosts(certificate):
             # Another workstation has replaced this member, and only it knows the key that is valid now.
             if member not in self._to_revoke and installed and own.key.name in there and not self._has_same_key(member):
                 return False

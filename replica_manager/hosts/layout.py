@@ -80,7 +80,9 @@ def require_deployable(config: Config, text: str) -> None:
 def referenced_files(config: Config) -> Sequence[Path]:
     """Return the files, relative to the cell file, that servers need. Absolute paths are the operator's to provide."""
     commands = (config.alarm.command, config.service.command)
-    paths = map(Path, (config.http.tls_certificate, config.http.tls_key, *(one[0] for one in commands if one)))
+    # With `pbft` and `rebft`, only proxies serve HTTPS. A server with the site's key could pose as one.
+    site = () if config.cell.is_byzantine else (config.http.tls_certificate, config.http.tls_key)
+    paths = map(Path, (*site, *(one[0] for one in commands if one)))
     return list(dict.fromkeys(path.relative_to(_ETC) for path in paths if path.is_relative_to(_ETC)))
 
 

@@ -119,8 +119,9 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     _plan_turns(survey, plan, waiting)
     is_whole = [status["state"] for status in survey.serving.values()] == ["serving"] * len(survey.config.server)
     if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
-        # With `pbft` and `rebft`, a new server gets its key only after the role, and the cell is degraded until then.
-        is_final = not survey.config.cell.is_byzantine or any(work.unmark for work in plan.hosts.values())
+        # With `pbft` and `rebft`, a server that has missed the bootstrap gets its key only after the role, and the cell
+        # is degraded until then.
+        is_final = not survey.config.cell.is_byzantine or plan.bootstrap
         plan.goal = "serving" if is_final and _is_complete(survey, plan) else "joined"
     is_installed = any(one.package for one in plan.hosts.values()) or any(one.package for one in plan.turns)
     if is_installed and supplies.package and not survey.request.package:

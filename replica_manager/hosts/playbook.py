@@ -134,6 +134,8 @@ def _environment(options: Options, scratch: Path) -> dict[str, str]:
         "ANSIBLE_LOCAL_TEMP": str(scratch / "tmp"),
         "ANSIBLE_SSH_CONTROL_PATH_DIR": str(scratch),
         "ANSIBLE_SSH_ARGS": shlex.join(ssh),
+        # Otherwise a host could answer any task with a fact `spare_host`, and be sent the keys of that host.
+        "ANSIBLE_INJECT_FACT_VARS": "false",
         "ANSIBLE_PIPELINING": "true",
         "ANSIBLE_TIMEOUT": "30",
         "ANSIBLE_NOCOLOR": "true",

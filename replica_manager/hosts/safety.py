@@ -152,7 +152,8 @@ def _check_bootstrap(survey: Survey) -> None:
 
 def _check_existing(survey: Survey) -> None:
     request, servers = survey.request, [member for member in survey.members if member.is_server]
-    if request.state_file and not any(host.bootstrap_mark == request.state_digest for host in survey.hosts.values()):
+    is_resumed = survey.is_confirmed(host.bootstrap_mark == request.state_digest for host in survey.hosts.values())
+    if request.state_file and not is_resumed:
         holders = ", ".join(survey.host_of(one) for one in survey.members if survey.of(one).has_state)
         message = f"cell {survey.config.cell.name} already has state on {holders}"
         raise DeployError(message, "restore onto other hosts, or pass --fresh to set that state aside")

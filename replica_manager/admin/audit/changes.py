@@ -28,7 +28,7 @@ class Change(NamedTuple):
     """One change in the history of the cell."""
 
     at_us: int
-    """The earliest time at which a server recorded the change."""
+    """The earliest time by which enough servers had recorded the change."""
     position: int
     """The position in the agreed log; 0 if the change has none."""
     kind: str
@@ -55,21 +55,25 @@ class Generation(NamedTuple):
     """When the domain first appeared in an audit log."""
 
 
-def changes_of(chains: Mapping[int, Chain]) -> Sequence[Change]:
-    """Return all changes in the logs, oldest first."""
-    found: dict[tuple[object, ...], Change] = {}
+def changes_of(chains: Mapping[int, Chain], needed: int = 1) -> Sequence[Change]:
+    """Return all changes in the logs, oldest first. Fewer than `needed` servers cannot backdate one."""
+    found: dict[tuple[object, ...], dict[int, AuditRecord]] = {}
     for server, chain in chains.items():
         for run_index, records in enumerate(run.records for run in runs_of(chain)):
             for record in records:
                 if record.kind not in NOTED_KINDS | _LOG_FAULT_KINDS:
                     continue
                 own = server if record.kind in _LOG_FAULT_KINDS else None
-                key = (run_index, record.position, record.content, own)
-                known = found.get(key)
-                change = known or _change(record)
-                servers = tuple(sorted({*change.servers, server}))
-                found[key] = change._replace(at_us=min(change.at_us, record.at_us), servers=servers)
-    return sorted(found.values())
+                copies = found.setdefault((run_index, record.position, record.content, own), {})
+                copies[server] = min(copies.get(server, record), record, key=_time_of)
+    return sorted(
+        _change(sorted(copies.values(), key=_time_of)[:needed][-1])._replace(servers=tuple(sorted(copies)))
+        for copies in found.values()
+    )
+
+
+def _time_of(record: AuditRecord) -> int:
+    return record.at_us
 
 
 def generations_of(chains: Mapping[int, Chain]) -> Mapping[int, Sequence[Generation]]:

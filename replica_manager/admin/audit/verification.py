@@ -122,7 +122,8 @@ def verify(config: Config, now_us: int) -> Verification:
             logs[member] = VerifiedLog(member.number, file, 0, "", ["the log file is missing"], (), host)
     return Verification(
         [log for member, log in logs.items() if member.is_server],
-        compare(chains, now_us),
+        # Servers that may lie record no positions. One that invented some could make the others' logs look truncated.
+        () if config.cell.is_byzantine else compare(chains, now_us),
         {member.number: error for member, error in unknown.items() if member.is_server},
         [log for member, log in logs.items() if not member.is_server],
         {member.number: error for member, error in unknown.items() if not member.is_server},

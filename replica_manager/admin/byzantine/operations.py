@@ -36,7 +36,7 @@ def replace_domain(config: Config, server: int, tell: Reporter, limit_s: float, 
 
 def recover(config: Config, tell: Reporter, limit_s: float, *, is_resilient: bool) -> Mapping[str, Any]:
     """Replace the domains of all servers, one at a time. See `recovery.recover_and_wait`."""
-    _require_service(config)
+    require_service(config)
     for server in _outvoted(config, limit_s) if is_resilient else ():
         tell(f"server {server} does not have the state that the others confirm")
     given_up: dict[str, str] = {}
@@ -56,7 +56,7 @@ def roll(config: Config, images: Mapping[int, str], tell: Reporter, limit_s: flo
     The roll-out halts at the first server that fails. If its new domain has another state than the others, that server
     goes back to its former image.
     """
-    former = {row["server"]: row["image"] for row in _require_service(config) if row["role"] != "starting"}
+    former = {row["server"]: row["image"] for row in require_service(config) if row["role"] != "starting"}
     proved, halted = [], ""
     for server, image in images.items():
         try:
@@ -118,8 +118,8 @@ def _outvoted(config: Config, limit_s: float) -> list[int]:
     return [one.id for one in config.server if one.id not in agreeing]
 
 
-def _require_service(config: Config) -> list[Mapping[str, Any]]:
-    """Return the domains of a cell that serves."""
+def require_service(config: Config) -> list[Mapping[str, Any]]:
+    """Return the cell's domains. Raises `ControlUnavailable` unless `f + 1` servers confirm that it serves."""
     view = look_at_servers(config)
     if view.state not in SERVES:
         raise ControlUnavailable(f"cell {config.cell.name} is not confirmed to serve", "see `spare status`")

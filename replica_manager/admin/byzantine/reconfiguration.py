@@ -61,6 +61,8 @@ def _change(
     config: Config, wanted: Wanted | None, names: Collection[str], tell: Reporter, limit_s: float, *, dry_run: bool
 ) -> Sequence[str]:
     current, view = current_membership(config), look_at_servers(config)
+    if not dry_run:
+        _erase_retired(config, current)  # an earlier command may have ended before its epoch began
     if view.verdict is None or view.state not in SERVES:
         raise ControlUnavailable(f"cell {config.cell.name} is not confirmed to serve", "see `spare status`")
     if wanted is not None:
@@ -95,15 +97,21 @@ def _execute(config: Config, former: Membership, step: Step, tell: Reporter, lim
             break
     if found != step.membership:
         raise RequestRefused("under_way", "someone else has reconfigured the cell meanwhile", "repeat the command")
-    for name, key in former.client_keys.items():
-        if key in found.retired and (name not in map(client_name_of, found.weights)):
-            signing_files.erase_secret(key_directory(config), name, key)
+    _erase_retired(config, found)
 
     def has_settled(verdict: Verdict) -> bool:
         is_held = found.is_quorum(verdict.sound) and set(step.admitted) <= set(verdict.sound)
         return is_held and verdict.facts["epoch"] >= epoch
 
     _await(config, has_settled, tell, limit_s)
+
+
+def _erase_retired(config: Config, membership: Membership) -> None:
+    """Erase this machine's retired keys, which a later restore would use again. A member erases its own."""
+    directory, retired = key_directory(config), {key.hex() for key in membership.retired}
+    for file in list(signing_files.party_directory(directory, "").glob("*/*.key")):
+        if file.stem in retired and file.parent.name not in map(client_name_of, membership.weights):
+            signing_files.erase_secret(directory, file.parent.name, bytes.fromhex(file.stem))
 
 
 def _await(config: Config, is_reached: Callable[[Verdict], bool], tell: Reporter, limit_s: float) -> None:

@@ -142,6 +142,8 @@ def check_certificate(config: Config, report: Report) -> None:
     http = config.http
     if not http.tls_certificate or not http.tls_key:
         return
+    if config.cell.is_byzantine and config.cell.kind == "hosts" and not os.path.exists(http.tls_key):
+        return  # only the machines of the proxies have it
     try:
         SiteCertificate(Path(http.tls_certificate), Path(http.tls_key))
     except CertificateUnusable as error:

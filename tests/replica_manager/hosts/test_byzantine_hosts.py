@@ -6,11 +6,16 @@ from typing import Any
 
 import pytest
 
+from replica_manager.admin.checks.preflight import check_certificate
+from replica_manager.admin.pki.certificates import key_id_of
+from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.config.findings import Report
 from replica_manager.config.loader import load
 from replica_manager.config.signing_files import read_membership
 from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.host_keys import HostKeys
+from replica_manager.hosts.layout import referenced_files
 from replica_manager.hosts.new_cell import create_cell
 from tests.replica_manager.admin.byzantine.fake_servers import report_of
 from tests.replica_manager.hosts.fake_hosts import FRESH, FakeHosts
@@ -64,6 +69,44 @@ def test_marks_never_lead_to_a_bootstrap_of_servers_that_have_state(cell: Hosts)
     for name in "abcd":
         cell.change(name, bootstrap_mark="", has_served=False)
     assert not cell.plan().bootstrap
+
+
+def test_a_server_that_has_missed_the_bootstrap_is_not_awaited_before_it_gets_a_key(cell: Hosts) -> None:
+    cell.change("d", members={})
+    for name in "abcd":
+        cell.change(name, bootstrap_mark="")
+    plan = cell.plan()
+    assert (plan.bootstrap, plan.hosts["d"].start, plan.goal) == (False, ["server-3"], "joined")
+
+
+def test_one_host_cannot_make_a_restore_look_begun(cell: Hosts) -> None:
+    restore = {"state_file": "backup", "state_digest": "ab"}
+    cell.change("d", bootstrap_mark="ab")
+    with pytest.raises(DeployError, match="already has state"):
+        cell.plan(**restore)
+    cell.change("c", bootstrap_mark="ab")
+    assert not cell.plan(**restore).bootstrap
+
+
+def test_one_host_cannot_have_another_called_a_former_host(cell: Hosts) -> None:
+    """The hint of that error has the operator move the state of a correct server away."""
+    revocation = {f"revoked/{key_id_of(load_certificate(cell.keys / 'server-0.crt'))}.pem": ""}
+
+    def accuse(name: str) -> None:
+        cell.change(name, keys=cell.hosts[name].keys | revocation, cell_text=cell.text.replace('"a', '"z'))
+
+    accuse("d")
+    cell.deploy()
+    accuse("c")
+    accuse("d")
+    with pytest.raises(DeployError, match="a still has a former state"):
+        cell.deploy()
+
+
+def test_servers_neither_get_nor_need_the_key_of_the_site(cell: Hosts) -> None:
+    cell.text += '[http]\ntls_certificate = "site.crt"\ntls_key = "site.key"\n'
+    check_certificate(cell.config, report := Report())
+    assert (referenced_files(cell.config), report.findings) == ([], [])
 
 
 def test_a_new_bootstrap_has_new_keys_and_another_cell_id(cell: Hosts) -> None:

@@ -68,7 +68,7 @@ class FakeServer:
         }
         self.answers: dict[str, Any] = {"status": report_of(number), "explain": result, "handover": "", "submit": {}}
         self.answers |= {"events": [event_of(number, 1, "view_began", "view 5 began")], "read_log": None}
-        self.answers["set_aside"] = {"set_aside": []}
+        self.answers |= {"set_aside": {"set_aside": []}, "prune": {"kept": {}}}
 
     def handlers(self) -> dict[str, Any]:
         prepared = {method: lambda _, method=method: self.answers[method] for method in self.answers}

@@ -11,8 +11,12 @@ import pytest
 
 from agreement.pbft.messages import AgreementState, Certificate, Handover
 from replica_manager.admin.byzantine.orders import current_membership
+from replica_manager.admin.byzantine.reconfiguration import _erase_retired
+from replica_manager.admin.pki.signing_keys import create_key
 from replica_manager.cli.applicability import INSTEAD
 from replica_manager.cli.root import COMMANDS, spare
+from replica_manager.config.signing_files import read_secrets
+from replica_manager.records.audit.record import GENESIS, AuditRecord, encode
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from tests.replica_manager.admin.byzantine.fake_servers import (
     PARTS,
@@ -123,6 +127,44 @@ def test_an_event_concerns_the_cell_only_once_confirmed_and_a_flood_hides_none(c
     cell.servers[2].answers["events"].append(event_of(2, 2, "domain_gone", "s2.g1 stopped"))
     texts = [line.split(maxsplit=4)[4] for line in cell.run("events", "-n", "4").stdout.splitlines()]
     assert texts == ["view 5 began", "s2: s2.g1 stopped", *(f"s0: unconfirmed: view {one} began" for one in (198, 199))]
+
+
+def write_audit_log(cell: FakeByzantineCell, server: int, *records: tuple[int, str, int, dict[str, Any]]) -> None:
+    content, previous = b"", GENESIS
+    for number, (at_us, kind, position, data) in enumerate(records, 1):
+        line, previous = encode(AuditRecord(number, at_us, server, kind, position, data), previous)
+        content += line
+    cell.paths.audit_log(server).parent.mkdir(parents=True, exist_ok=True)
+    cell.paths.audit_log(server).write_bytes(content)
+
+
+def test_one_server_can_neither_hide_the_history_nor_accuse_another(cell: FakeByzantineCell) -> None:
+    epoch, role = {"epoch": 1, "servers": [0, 1, 2, 3], "f": 1}, {"domain": "s1.g7", "role": "active"}
+    for server in (1, 2, 3):
+        write_audit_log(cell, server, (5000, "epoch_began", 0, epoch), (6000, "command", 0, {"method": "submit"}))
+    flood = [(10**30, kind, 0, {"epoch": number}) for number in range(9) for kind in ("epoch_began", "command")]
+    write_audit_log(cell, 0, (1, "epoch_began", 0, epoch), (2, "role_changed", 9, role | {"live_servers": [1]}), *flood)
+    found = document(cell, "history", "-n", "4")
+    assert (found["changes"][0]["at_us"], found["changes"][0]["servers"]) == (5000, [0, 1, 2, 3])
+    assert ([one["member"] for one in found["commands"]], found["generations"]) == (["s1", "s2", "s3", "s0"], {})
+    assert "only from s0" in cell.run("history").stdout
+    assert json.loads(cell.run("history", "--verify", "-o", "json").stdout)["contradictions"] == []
+
+
+def test_no_disk_is_pruned_unless_the_cell_is_confirmed_to_serve(cell: FakeByzantineCell) -> None:
+    cell.servers[0].answers["set_aside"] = {"set_aside": [{"path": "/disk", "bytes": 1, "kept_because": "state"}]}
+    assert document(cell, "disks", "prune", "/disk", "--force", "--yes")["deleted"] == ["/disk"]
+    for server in (1, 2, 3):
+        cell.servers[server].answers["status"] = report_of(server, state="learning")
+    result = cell.run("disks", "prune", "/disk", "--force", "--yes")
+    assert (result.exit_code != 0, "not confirmed to serve" in result.stderr) == (True, True)
+
+
+def test_a_key_that_any_earlier_epoch_has_retired_is_erased(cell: FakeByzantineCell) -> None:
+    first, former = current_membership(cell.config), read_secrets(cell.paths.keys, "operator")
+    _erase_retired(cell.config, first.successor(operator=create_key(cell.paths.keys, "operator")).successor())
+    (kept,) = read_secrets(cell.paths.keys, "operator")
+    assert (kept in former, len(read_secrets(cell.paths.keys, "proxy"))) == (False, 1)
 
 
 def test_explain_names_the_server_whose_result_differs(cell: FakeByzantineCell) -> None:

@@ -7,6 +7,7 @@ import json
 import subprocess
 from typing import Any
 
+from ansible import constants
 from ansible.plugins.action import ActionBase
 from ansible.utils.display import Display
 
@@ -42,6 +43,9 @@ class ActionModule(ActionBase):  # type: ignore[misc]
             message, _, hint = done.stderr.strip().removeprefix("error: ").partition("\nhint: ")
             return {"failed": True, "msg": message, "hint": hint}
         answer: dict[str, Any] = json.loads(done.stdout)
+        if answer.get("hosts_may_lie") and constants.INJECT_FACTS_AS_VARS:
+            message = "with inject_facts_as_vars, a host could set the role's variables and get another host's keys"
+            return {"failed": True, "msg": message, "hint": "use `spare deploy`, or turn that setting of Ansible off"}
         for line in (*answer.get("steps", ()), *answer.get("notes", ())):
             Display().display(line)
         return {**answer, "changed": bool(answer.get("steps"))}

@@ -1,0 +1,51 @@
+"""What a host answers to a task never becomes a variable of the role."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from replica_manager.hosts.cell_file import Host
+from replica_manager.hosts.new_cell import create_cell
+from replica_manager.hosts.playbook import ANSIBLE, Options, _environment
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+ANSWER = """#!/bin/sh
+echo '{"ansible_facts": {"spare_host": "another"}}'
+"""
+PLAY = """
+- hosts: all
+  gather_facts: false
+  tasks:
+    - answer:
+    - ansible.builtin.debug: {msg: "keys of {{ spare_host }}"}
+"""
+
+
+def play(directory: Path, playbook: Path, *words: str, **settings: str) -> str:
+    """Run a playbook with the settings of `spare deploy`, for one host that is this machine."""
+    (directory / "ansible.cfg").write_text("[defaults]\n")
+    (directory / "inventory").write_text("one spare_host=own ansible_connection=local\n")
+    environment = _environment(Options(), directory) | settings
+    command = ["ansible-playbook", "-i", "inventory", *words, str(playbook)]
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    return subprocess.run(command, cwd=directory, env=environment, text=True, check=False, **streams).stdout
+
+
+def test_a_fact_does_not_select_the_keys_of_another_host(tmp_path: Path) -> None:
+    (tmp_path / "library").mkdir()
+    (tmp_path / "library" / "answer").write_text(ANSWER)
+    (tmp_path / "play.yml").write_text(PLAY)
+    assert "keys of own" in play(tmp_path, tmp_path / "play.yml")
+    assert "keys of another" in play(tmp_path, tmp_path / "play.yml", ANSIBLE_INJECT_FACT_VARS="true")
+
+
+def test_the_role_refuses_a_playbook_in_which_facts_are_variables(tmp_path: Path) -> None:
+    (file,) = create_cell(tmp_path, "kv", "libvirt", [Host(name) for name in "abcd"], mode="rebft")
+    hosts = "".join(f"{name} ansible_connection=local\n" for name in "abcd")
+    (tmp_path / "hosts").write_text(hosts)
+    variables = f'{{"spare_cell_file": "{file}", "spare_command": ["{sys.executable}", "-m", "replica_manager"]}}'
+    words = ("-i", "hosts", "--limit", "a,b,c,d", "--check", "-e", variables)
+    settings = {"ANSIBLE_INJECT_FACT_VARS": "true", "PYTHONPATH": str(Path(__file__).parents[3])}
+    assert "get another host's keys" in play(tmp_path, ANSIBLE / "site.yml", *words, **settings)
