@@ -127,11 +127,16 @@ def proxy(
     if addresses[0] == addresses[1]:
         raise click.UsageError("--listen and --framed-listen need different ports")
     if config.cell.is_byzantine:
+        from replica_manager.cli.unit_keys import client_keys
         from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
+        from replica_manager.config.paths import key_directory
 
         name, deadline_ms = _client_name(config, client), round(deadline_s * 1000)
-        voting = VotingProxySettings(config, name, deadline_ms, requests_max, connections_max, state_dir)
-        with _bound(config, addresses, inside=inside) as (http, framed):
+        with (
+            client_keys(name, key_directory(config)) as keys,
+            _bound(config, addresses, inside=inside) as (http, framed),
+        ):
+            voting = VotingProxySettings(config, name, deadline_ms, requests_max, connections_max, state_dir, keys)
             event_loop.run(run_voting_proxy(voting, http, framed, progress()))
         return
     if framed_listen is not None or client is not None:

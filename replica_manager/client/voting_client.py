@@ -171,14 +171,15 @@ class VotingClient:
         settings: VotingSettings | None = None,
         memory: Path | None = None,
         on_note: Callable[[Noted], None] = lambda note: None,
+        keys: Path | None = None,
     ) -> Self:
-        """Return a client of the cell in `config`. `name` defaults to the first of its clients.
+        """Return a client of the cell in `config`, by default the first of its clients, with its key directory.
 
         Raises:
             SigningFileError: a key file is missing or damaged.
         """
         return cls(
-            Credentials.read(key_directory(config), name or config.byzantine.clients[0]),
+            Credentials.read(keys or key_directory(config), name or config.byzantine.clients[0]),
             client_ports(config),
             settings or settings_of(config),
             reply_bytes_max=config.limits.frame_bytes_max,

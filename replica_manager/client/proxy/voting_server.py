@@ -40,6 +40,8 @@ class VotingProxySettings:
     requests_max: int = 2048
     connections_max: int = 8192
     state_dir: Path | None = None
+    keys: Path | None = None
+    """The key directory, if it is not the cell's."""
 
 
 class VotingProxy(ProxyFront):
@@ -56,7 +58,9 @@ class VotingProxy(ProxyFront):
         self._settings, config = settings, settings.config
         super().__init__(FrontDoor.of(config), tell)
         voting = settings_of(config, settings.deadline_ms, settings.requests_max)
-        self._client = VotingClient.of(config, settings.client, voting, settings.state_dir, self._on_cell_note)
+        self._client = VotingClient.of(
+            config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys
+        )
         self.port = VotingPort(self._client.submit, self._loop.call_soon, self._door.spool_bytes_max)
 
     async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:

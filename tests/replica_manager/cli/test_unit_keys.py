@@ -1,0 +1,39 @@
+"""The proxy finds its keys among the credentials that systemd passes. tests/hosts uses the real systemd."""
+
+from pathlib import Path
+
+import pytest
+
+from replica_manager.admin.pki.cell_keys import ensure_authorities
+from replica_manager.admin.pki.signing_keys import ensure_membership
+from replica_manager.cli.unit_keys import PREFIX, SOURCE, client_keys
+from replica_manager.client.voting_client import Credentials
+from replica_manager.config.loader import load
+from replica_manager.config.signing_files import SigningFileError
+from tests.replica_manager.admin.byzantine.fake_servers import TEXT
+
+UNIT = Path(__file__).parents[3] / "packaging/systemd/spare-proxy.service"
+
+
+def test_credentials_become_a_key_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert f"LoadCredential={PREFIX[:-1]}:{SOURCE}\n" in UNIT.read_text()
+    (tmp_path / "spare.toml").write_text(TEXT)
+    config, keys, given = load(tmp_path / "spare.toml"), tmp_path / "keys", tmp_path / "credentials"
+    ensure_authorities(config, keys)
+    first = ensure_membership(config, keys)
+    given.mkdir()
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(given))
+    with client_keys("proxy", keys) as directory:
+        assert directory == keys
+    with (
+        pytest.raises(SigningFileError, match=r"lacks membership\.json, .* a signing key"),
+        client_keys("proxy", given),
+    ):
+        pass
+
+    for file in (keys / "membership.json", keys / "authority.crt", *(keys / "signing/proxy").iterdir()):
+        (given / f"{PREFIX}{file.name}").write_bytes(file.read_bytes())
+    (given / f"{PREFIX}site.key").write_text("not a signing key")
+    with client_keys("proxy", keys) as directory:
+        assert Credentials.read(directory, "proxy").signer.keys == {first.client_keys["proxy"]}
+    assert not directory.exists()
