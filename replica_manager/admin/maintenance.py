@@ -5,7 +5,7 @@ import time
 from replica_manager.admin.cell_view import NOT_LIVE, CellView, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.processes import Reporter
 
@@ -42,15 +42,28 @@ def wait_until_joined(config: Config, server: int, report: Reporter, limit_s: fl
 
     Raises:
         ControlTimeout: it does not serve in time.
+        RequestRefused: as for `is_confirmed_to_serve`.
     """
     deadline_s, shown = time.monotonic() + limit_s, ""
-    while (state := look_at_servers(config).state_of(server)) not in SERVES:
-        if state != shown:
+    while not is_confirmed_to_serve(view := look_at_servers(config), server):
+        if (state := view.state_of(server)) != shown:
             report(f"server {server}: {state}")
             shown = state
         if time.monotonic() > deadline_s:
             raise ControlTimeout(f"server {server} is not serving after {limit_s:g} s: {state}", "see `spare events`")
         time.sleep(POLL_S)
+
+
+def is_confirmed_to_serve(view: CellView, server: int) -> bool:
+    """Return whether `server` serves.
+
+    Raises:
+        RequestRefused: with `pbft` or `rebft`, it cannot without a new signing key.
+    """
+    if view.answers.get(server, {}).get("needs_key"):
+        message = f"server {server} is running, but has no key that it may vote with"
+        raise RequestRefused("not_ready", message, "run `spare cell reconfigure`, which gives it one")
+    return view.state_of(server) in SERVES
 
 
 def _has_left(view: CellView, server: int) -> bool:

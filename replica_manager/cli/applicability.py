@@ -10,7 +10,6 @@ INSTEAD: Mapping[str, str] = {
     "activate": 'the leader chooses the passive servers, so set mode = "pbft" to make all active',
     "drill": "use `spare chaos byzantine` on a test cell",
     "server leave": f"stop the server for maintenance, or {_MEMBERS} to remove it",
-    "server join": f"start the server, or {_MEMBERS} to add it",
     "witness run": _WITNESSES,
     "witness replace": _WITNESSES,
     "image roll --halt": "interrupt the roll-out, and roll out the former image",

@@ -7,7 +7,7 @@ from typing import Any
 from replica_manager.admin.cell_view import CellView, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.admin.control_client import ControlClient
-from replica_manager.admin.maintenance import LEAVE_S
+from replica_manager.admin.maintenance import LEAVE_S, is_confirmed_to_serve
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.lock import at_work
@@ -118,6 +118,8 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
         if progress != shown:
             report(f"{record.name}: {progress}")
             shown = progress
+        if view.verdict:
+            return is_confirmed_to_serve(view, record.member)
         return progress == "serving" or (progress == "degraded" and record.member in _live_servers(view))
 
     if not _await(serves, limit_s):

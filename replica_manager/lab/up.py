@@ -134,7 +134,7 @@ def _all_run(records: Sequence[ProcessRecord], config: Config) -> bool:
         names = ", ".join(record.name for record in ended)
         is_supervised = find_supervisor(CellPaths.of(config)) is not None
         by_hand = "restart a server with `spare server join N`, or stop the rest with `spare cell down`"
-        if config.cell.is_byzantine:
+        if any(record.kind == "proxy" for record in ended):
             by_hand = "run `spare cell down`, and then `spare cell up` again"
         advice = "the supervisor will restart it; see `spare events`" if is_supervised else by_hand
         hint = f"{advice}\n{tail_of(Path(ended[0].log), ended[0].log_offset)}"

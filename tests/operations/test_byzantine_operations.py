@@ -75,9 +75,8 @@ def wipe_server_0(cell: LiveCell) -> None:
     end_all([cell.manager_process(0)], 60, print)
     shutil.rmtree(cell.paths.state("server", 0))
     shutil.rmtree(cell.paths.keys / "signing" / "s0")
-    cell.start_member("server", 0)
-    records.release("server", 0)
-    cell.wait("its request for a key", lambda: bool(cell.ask(0).get("needs_key")))
+    code, _, error = cell.spare("server", "join", "0")
+    assert (code, "no key that it may vote with" in error) == (1, True)
     code, output, _ = cell.spare("status")
     assert (code, "spare keys refresh s0" in output) == (3, True)
     cell.ok("keys", "refresh", "s0", "--yes")
@@ -117,6 +116,17 @@ def test_servers_and_keys_are_replaced_under_load_and_no_request_fails(
     cell.wait("a whole cell", lambda: cell.spare("status")[0] == 0)
     confirmed = run(cell, "status")["confirmed"]
     assert (confirmed["epoch"], list(confirmed["weights"])) == (5, ["0", "1", "2", "4"])
+    assert len(run(cell, "checkpoint")["digests"]) == 4
+
+
+@pytest.mark.long
+def test_a_stopped_server_is_started_again(make_cell: Callable[..., LiveCell]) -> None:
+    cell = make_cell(mode="rebft")
+    cell.ok("cell", "up")
+    ProcessRecords(cell.paths.processes).hold("server", 1)
+    end_all([cell.manager_process(1)], 60, print)
+    cell.put_and_get()
+    assert run(cell, "server", "join", "1")["state"] == "serving"
     assert len(run(cell, "checkpoint")["digests"]) == 4
 
 

@@ -32,7 +32,7 @@ WORKS = """
     disks list, disks prune, events, explain, history, image add, image approve, image history, image list, image prune,
     image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,
     keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
-    server replace, server run, service dump, service import, state export, state import, status, topology
+    server join, server replace, server run, service dump, service import, state export, state import, status, topology
 """
 USES_NO_CELL = """
     completion, doctor, image build, image keygen, init, service check, service get, service migrate, service new,
@@ -42,7 +42,6 @@ ARGUMENTS = {
     "activate": "s0.g1 --dry-run",
     "drill": "crash",
     "server leave": "0",
-    "server join": "0",
     "witness run": "--id 0",
     "witness replace": "0 --host a",
     "resolve --through": "2 1 --retry",
