@@ -83,6 +83,11 @@ _TEXTS = {
     "view_began": "view {view} began; the leader is s{leader}",
     "epoch_began": "epoch {epoch} began with the servers {servers}, f = {f}",
     "passive_set_changed": "the passive servers are {passive} from slot {slot} on",
+    "replacement_began": "a new domain is being prepared: {reason}",
+    "link_unproven": "{name} at {address} has not proved a current key",
+    "domain_replaced": "{domain} has loaded the state after slot {slot}, and serves",
+    "signing_key_created": "created a signing key",
+    "signing_key_erased": "erased a retired signing key",
     "server_equivocated": "server {server} has signed conflicting votes on slot {slot}",
     "checkpoint_complete": "checkpoint at position {point} finished",
 }
@@ -281,6 +286,8 @@ def _template(kind: str, data: Mapping[str, Any]) -> str:
             return "redundancy is restored" if data["was"] == "degraded" else "serving with full redundancy"
         case "state_changed", _:
             return "the state is {state} (was {was})"
+        case "passive_set_changed", {"passive": []}:
+            return "all servers execute from slot {slot} on"
         case "membership_changed", _:
             change = "a server joined" if data["left_server"] is None else "server {left_server} left"
             return change + "; live servers: {live_servers}, votes needed: {threshold}"

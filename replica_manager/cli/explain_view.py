@@ -66,7 +66,9 @@ def _vote_table(found: Mapping[str, Any], dispute: Dispute | None) -> Any:
         if vote.get("digest") or not (dispute and found.get("stable_digest"))  # others were not needed for the result
     ]
     columns = ("DOMAIN", "SERVER", "VOTE", "REPLY BYTES", "UPDATE BYTES", "DIGEST")
-    return table(columns, rows, right=("REPLY BYTES", "UPDATE BYTES"), wide=("SERVER",))
+    sizes = ("REPLY BYTES", "UPDATE BYTES")
+    is_by_server = all(row[0] == row[1] for row in rows)  # with `pbft` and `rebft`, which also keep no sizes
+    return table(columns, rows, right=sizes, wide=("DOMAIN", *sizes) if rows and is_by_server else ("SERVER",))
 
 
 def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 ANSWER_TIMEOUT_S = 10.0
 EVENTS_SHOWN = 50
+SAME_US = 1_000_000
+"""The servers' records of one command are at most this far apart."""
 
 
 @click.command()
@@ -131,7 +133,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
         _print_history(changes, generations, commands)
     else:
         _show_history(changes, generations, needed)
-        _show_commands(commands)
+        _show_commands(_merged(commands) if config.cell.is_byzantine else commands)
     logs = (("server", chains), ("witness", witnesses))
     if broken := [f"{kind} {number}" for kind, some in logs for number, chain in some.items() if chain.first_break]:
         click.echo(f"the audit log of {', '.join(broken)} is broken; run spare history --verify", err=True)
@@ -165,6 +167,20 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     else:
         print_explanation(found, dispute, is_disputed=is_disputed)
     return ExitCode.OK
+
+
+def _merged(commands: "list[Command]") -> "list[Command]":
+    """Combine the records of a command that was sent to several servers at once."""
+    merged: list[Command] = []
+    for one in commands:
+        for index, first in reversed(list(enumerate(merged))):
+            is_same = (first.caller, first.summary) == (one.caller, one.summary) and one.at_us - first.at_us < SAME_US
+            if is_same and one.member not in first.member.split():
+                merged[index] = first._replace(member=" ".join(sorted((*first.member.split(), one.member))))
+                break
+        else:
+            merged.append(one)
+    return merged
 
 
 def _show_commands(commands: "list[Command]") -> None:
@@ -224,7 +240,7 @@ def _show_history(changes: "list[Change]", generations: "Mapping[int, Sequence[G
 
 
 def _claimed_by(servers: tuple[int, ...], needed: int) -> str:
-    return "" if len(servers) >= needed else f"only from {', '.join(f's{server}' for server in servers)}: "
+    return "" if len(servers) >= needed else f"according to {', '.join(f's{server}' for server in servers)}: "
 
 
 def _verify(config: "Config", output: str) -> int:

@@ -67,11 +67,23 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
     """
     from replica_manager.admin.byzantine.reconfiguration import refresh_keys
 
-    change = partial(refresh_keys, _byzantine(settings), names, progress(), timeout_s)
+    config = _byzantine(settings)
+    change = partial(refresh_keys, config, names, progress(), timeout_s)
     steps = change(dry_run=True)
     if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
         change()
+        _advise(config, names)
     return _show(steps, output, dry_run=dry_run)
+
+
+def _advise(config: "Config", names: Sequence[str]) -> None:
+    """Say where the new keys of clients and of the operator have to go."""
+    from replica_manager.config.paths import key_directory
+    from replica_manager.config.signing_files import party_directory
+
+    for name in sorted({*config.byzantine.clients, "operator"}.intersection(names)):
+        step = "back it up; older copies no longer work" if name == "operator" else "copy it to a proxy elsewhere"
+        click.echo(f"the new key is in {party_directory(key_directory(config), name)}: {step}", err=True)
 
 
 def _byzantine(settings: Settings) -> "Config":

@@ -21,6 +21,7 @@ SERVER_COLUMNS = (
 DOMAIN_COLUMNS = ("DOMAIN", "SERVER", "ROLE", "POWER", "CURSOR", "WAITING", "CPU", "MEMORY", "SUSPENDED", "IMAGE")
 CONVICTIONS_SHOWN = 3
 """`--all` shows the others."""
+_ALL_ACTIVE = "all execute until the first request, and for calm_slots after a fault or delay"
 NUMBERS = frozenset(
     ("DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "CLIENTS", "CPU", "MEMORY", "CURSOR", "WAITING", "SUSPENDED")
 )
@@ -93,7 +94,8 @@ def _confirmed_lines(facts: Mapping[str, Any]) -> list[str]:
         "epoch {epoch}  view {view}  leader {leader}  active {active}  passive {passive}",
         "delivered {delivered}  executed {stable}  slot {slot}  checkpoint {checkpoint_slot}",
         "faults tolerated now: {faults_tolerated[safety]} for safety, {faults_tolerated[liveness]} for liveness",
-        "{threshold} servers confirm this. Below are their own claims; ? marks unconfirmed ones.",
+        *[_ALL_ACTIVE] * (facts["mode"] == "rebft" and facts["passive"] == []),
+        "At least {threshold} servers confirm this. Their own claims follow; ? marks unconfirmed.",
     )
     return [line.format_map(shown) for line in lines]
 
@@ -256,7 +258,8 @@ def domain_table(view: CellView, *, is_all: bool = False) -> Any:
         ]
         for row in _domains(view, is_all)
     ]
-    wide, optional = ("SERVER", "SUSPENDED", "IMAGE"), ("CURSOR", "WAITING", "CPU", "MEMORY")
+    wide = ("SERVER", "SUSPENDED", "IMAGE", *["WAITING"] * bool(view.verdict))
+    optional = ("CURSOR", "WAITING", "CPU", "MEMORY")
     return table(DOMAIN_COLUMNS, rows, right=sorted(NUMBERS), wide=wide, optional=optional)
 
 
@@ -300,6 +303,8 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
 
     cell = view.config.cell
     lines = [_titled(f"cell {cell.name}", f"{cell.kind}, {_kind_text(view)}  ", view.state, "")]
+    if cell.is_byzantine:
+        lines.append(paragraph(f"clients connect only to {_proxy_text(view)}", "  "))
     for document in topology_document(view)["servers"]:
         lines.append(_titled(f"server {document['server']}", "", str(document["state"]), "  "))
         for key in ("host", "public_address", "framed_address", "publish", "private_address", "admin_address", "image"):
@@ -314,6 +319,13 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
         lines.append(paragraph(f"private address: {witness.private_address}", "    "))
         lines += [paragraph(f"admin address: {witness.admin_address}", "    ")] if witness.admin_address else []
     return Group(*lines)
+
+
+def _proxy_text(view: CellView) -> str:
+    from replica_manager.config.byzantine_rules import proxy_address
+
+    is_started = view.config.cell.kind == "one-machine"
+    return f"the proxy at {proxy_address(view.config)[0].text}" if is_started else "`spare proxy`"
 
 
 def _titled(title: str, details: str, state: str, indent: str) -> Any:

@@ -59,7 +59,8 @@ def changes_of(chains: Mapping[int, Chain], needed: int = 1) -> Sequence[Change]
     """Return all changes in the logs, oldest first. Fewer than `needed` servers cannot backdate one."""
     found: dict[tuple[object, ...], dict[int, AuditRecord]] = {}
     for server, chain in chains.items():
-        for run_index, records in enumerate(run.records for run in runs_of(chain)):
+        # Servers that may lie record no positions, so each of their runs would look empty.
+        for run_index, records in enumerate(run.records for run in runs_of(chain, is_all=needed > 1)):
             for record in records:
                 if record.kind not in NOTED_KINDS | _LOG_FAULT_KINDS:
                     continue
@@ -135,7 +136,7 @@ def _change(record: AuditRecord) -> Change:
             result = data.get("outcome") or f"an operator makes it {data.get('fault')}"
             evidence = ": ".join(filter(None, (f"drill {data.get('drill')}", str(result), evidence)))
         case "domain_replaced":
-            what, evidence = "in service", f"it has loaded the state after slot {data.get('slot')}"
+            what, evidence = "in service", f"state of slot {data.get('slot')}"
         case "epoch_began":
             subject, what = "cell", f"epoch {data.get('epoch')}"
             evidence = f"servers {data.get('servers')}, f = {data.get('f')}"

@@ -70,8 +70,8 @@ class CellRun:
         return is_settled and not any(since < position <= through for since, through in self.gaps)
 
 
-def runs_of(chain: Chain) -> Sequence[CellRun]:
-    """Split a log into runs of the cell, newest first. Earlier runs without any agreed change are omitted."""
+def runs_of(chain: Chain, *, is_all: bool = False) -> Sequence[CellRun]:
+    """Split a log into runs of the cell, newest first. Only `is_all` keeps earlier runs without an agreed change."""
     runs = [CellRun()]
     for record in chain.records:
         if record.is_bootstrap:
@@ -80,7 +80,7 @@ def runs_of(chain: Chain) -> Sequence[CellRun]:
         if record.kind not in COMMAND_KINDS:
             runs[-1].add(record)
     *former, present = runs
-    return [present, *(run for run in reversed(former) if run.positions)]
+    return [present, *(run for run in reversed(former) if run.positions or is_all)]
 
 
 def compare(chains: Mapping[int, Chain], now_us: int) -> Sequence[str]:

@@ -87,7 +87,7 @@ def _steps(now: Membership, wanted: Wanted, refreshed: Collection[str], new_key:
         name: new_key(name) for name in sorted({*refreshed, *(set(wanted.clients) - now.client_keys.keys())})
     }
     names = {one.name for one in now.clients}
-    texts = [f"replace the key of {name}" for name in sorted(refreshed)]
+    texts = [f"replace the key{'s' * (len(refreshed) > 1)} of {', '.join(sorted(refreshed))}"] * bool(refreshed)
     texts += [
         f"{'remove' if name in names else 'add'} the client {name}" for name in sorted(names ^ set(wanted.clients))
     ]

@@ -14,6 +14,9 @@ from replica_manager.protocol.control_errors import ControlError, ControlUnavail
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.processes import Reporter
 
+_LOST = "reply_lost"
+"""The outcome on a server that has restarted or loaded its state since. It is no vote."""
+
 
 def replace_domain(config: Config, server: int, tell: Reporter, limit_s: float, image: str = "") -> None:
     """Have a server replace its domain by state transfer. The old one serves until the new one has caught up.
@@ -21,7 +24,8 @@ def replace_domain(config: Config, server: int, tell: Reporter, limit_s: float, 
     Raises:
         ControlError: the server refuses, fails, or has not finished after `limit_s`.
     """
-    before, shown, shown_s = call_server(config, server, Report, "recover", image=image), "", 0.0
+    before = call_server(config, server, Report, "recover", **({"image": image} if image else {}))
+    shown, shown_s = "", 0.0
     for _ in polls(limit_s, lambda: f"server {server} has not replaced its domain", "it continues; see `spare status`"):
         now = call_server(config, server, Report, "status")
         if now.replacements > before.replacements:
@@ -87,9 +91,15 @@ def explain(config: Config, sequence: int) -> dict[str, Any]:
     )
     needed = look_at_servers(config).newest.get("threshold", config.cell.f + 1)
     place = confirmed(((one.slot, one.client, one.timestamp_us) for one in found.values()), needed)
-    result = confirmed(((one.outcome, one.digest) for one in found.values() if one.outcome), needed)
+    results = {server: (one.outcome, one.digest) for server, one in found.items() if one.outcome not in ("", _LOST)}
+    result = confirmed(results.values(), needed)
     votes = [
-        {"domain": f"s{server}", "server": server, "digest": one.digest or None, "verdict": _vote(one, result)}
+        {
+            "domain": f"s{server}",
+            "server": server,
+            "digest": one.digest if server in results else None,
+            "verdict": _vote(one, result),
+        }
         for server, one in sorted(found.items())
     ]
     outcome, digest = result or ("unconfirmed", None)
@@ -106,6 +116,8 @@ def explain(config: Config, sequence: int) -> dict[str, Any]:
 
 
 def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
+    if one.outcome == _LOST:
+        return "not kept"
     if not one.outcome or result is None:
         return "unconfirmed" if one.outcome else "waiting"
     return "agrees" if (one.outcome, one.digest) == result else "differs"

@@ -146,8 +146,16 @@ def test_one_server_can_neither_hide_the_history_nor_accuse_another(cell: FakeBy
     found = document(cell, "history", "-n", "4")
     assert (found["changes"][0]["at_us"], found["changes"][0]["servers"]) == (5000, [0, 1, 2, 3])
     assert ([one["member"] for one in found["commands"]], found["generations"]) == (["s1", "s2", "s3", "s0"], {})
-    assert "only from s0" in cell.run("history").stdout
+    assert all(text in cell.run("history").stdout for text in ("according to s0", "s1 s2 s3"))
     assert json.loads(cell.run("history", "--verify", "-o", "json").stdout)["contradictions"] == []
+
+
+def test_the_history_from_before_a_restore_is_shown(cell: FakeByzantineCell) -> None:
+    for server in range(4):
+        write_audit_log(
+            cell, server, (1, "epoch_began", 0, {"epoch": 1}), (2, "log_opened", 0, {"standing": "serving"})
+        )
+    assert [(one["what"], len(one["servers"])) for one in document(cell, "history")["changes"]] == [("epoch 1", 4)]
 
 
 def test_no_disk_is_pruned_unless_the_cell_is_confirmed_to_serve(cell: FakeByzantineCell) -> None:
@@ -171,6 +179,9 @@ def test_explain_names_the_server_whose_result_differs(cell: FakeByzantineCell) 
     found = document(cell, "explain", "1")
     assert (found["client"], found["outcome"]) == ("proxy", "stable")
     assert [vote["verdict"] for vote in found["votes"]] == ["differs", "agrees", "agrees", "agrees"]
+    for server in (0, 1):
+        cell.servers[server].answers["explain"] |= {"outcome": "reply_lost", "digest": "ff"}
+    assert [one["verdict"] for one in document(cell, "explain", "1")["votes"]] == [*["not kept"] * 2, *["agrees"] * 2]
     cell.stop(1)
     cell.stop(2)
     assert document(cell, "explain", "1")["outcome"] == "unconfirmed"
