@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki.certificates import (
+    AUTHORITY_DAYS,
     addresses_of,
     authority_certificate,
     identity_of,
@@ -38,7 +39,14 @@ from replica_manager.admin.pki.pem_files import (
     utc_now,
     write_private,
 )
-from replica_manager.config.key_files import MemberFiles, identity_uri, member_files, member_name, revoked_keys
+from replica_manager.config.key_files import (
+    MEMBERSHIP,
+    MemberFiles,
+    identity_uri,
+    member_files,
+    member_name,
+    revoked_keys,
+)
 
 AUTHORITY = "authority"
 MEMBER_DAYS = 90
@@ -160,7 +168,9 @@ def renew(
             continue
         if always:
             write_private(path, certificate_bytes(recertify(directory, cell, member, certificate, now)))
-        if always or issue(directory, cell, member, addresses=addresses_of(certificate), now=now):
+        if always or issue(
+            directory, cell, member, addresses=addresses_of(certificate), now=now, days=_days(directory)
+        ):
             renewed.append(member)
     return tuple(renewed)
 
@@ -181,7 +191,12 @@ def recertify(
         raise KeysError(f"the certificate of {name} is from another authority: run 'spare keys issue'") from error
     if identity_of(present) != identity_uri(cell, member) or not isinstance(key, ec.EllipticCurvePublicKey):
         raise KeysError(f"{name} has the certificate of {identity_of(present)}: run 'spare keys issue'")
-    return leaf_certificate(name, key, names_of(present), authority_key, authority, now, MEMBER_DAYS)
+    return leaf_certificate(name, key, names_of(present), authority_key, authority, now, _days(directory))
+
+
+def _days(directory: Path) -> int:
+    """Return the lifetime of a renewed certificate. The servers of a cell with a membership cannot renew theirs."""
+    return AUTHORITY_DAYS if (directory / MEMBERSHIP).exists() else MEMBER_DAYS
 
 
 def show(directory: Path) -> tuple[CertificateStatus, ...]:

@@ -8,6 +8,7 @@ import pytest
 
 from replica_manager.admin.checks.preflight import check_certificate
 from replica_manager.admin.pki.certificates import key_id_of
+from replica_manager.admin.pki.keys import renew
 from replica_manager.admin.pki.pem_files import load_certificate
 from replica_manager.config.findings import Report
 from replica_manager.config.loader import load
@@ -107,6 +108,12 @@ def test_servers_neither_get_nor_need_the_key_of_the_site(cell: Hosts) -> None:
     cell.text += '[http]\ntls_certificate = "site.crt"\ntls_key = "site.key"\n'
     check_certificate(cell.config, report := Report())
     assert (referenced_files(cell.config), report.findings) == ([], [])
+
+
+def test_a_renewal_does_not_shorten_a_certificate_that_its_server_cannot_renew(cell: Hosts) -> None:
+    former = load_certificate(cell.keys / "server-0.crt")
+    assert len(renew(cell.keys, cell.config.cell.name, always=True)) == 4
+    assert load_certificate(cell.keys / "server-0.crt").not_valid_after_utc >= former.not_valid_after_utc
 
 
 def test_a_new_bootstrap_has_new_keys_and_another_cell_id(cell: Hosts) -> None:
