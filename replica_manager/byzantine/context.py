@@ -39,11 +39,11 @@ class Context:
         wanted_us, start_us = self.application.clock_start_us, self.agreement.history.ledger.start_us
         return wanted_us - start_us if wanted_us and start_us else 0
 
-    def backlog(self, slot: int) -> float:
+    def backlog(self, slot: int, slots_min: int = 1) -> float:
         """Return the size of the log after a slot, as a multiple of the history that a server keeps anyway."""
         limits, history = self.settings.agreement, self.agreement.history
         slots = history.ledger.slot - slot
-        return max(history.bytes_after(slot) / limits.history_bytes, slots / limits.history_slots)
+        return max(history.bytes_after(slot) / limits.history_bytes, slots / max(limits.history_slots, slots_min))
 
     def report(self, kind: str, **data: Any) -> None:
         """Add an entry to the event log."""

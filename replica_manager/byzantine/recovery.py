@@ -12,7 +12,7 @@ from replica_manager.byzantine.execution import Execution
 from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.byzantine.status import RecoveryStatus
-from replica_manager.byzantine.transfer import Transfer
+from replica_manager.byzantine.transfer import OUTRUN, Transfer
 from replica_manager.core.execution.power import Power, PowerAction
 
 ATTEMPTS_MAX = 3
@@ -22,7 +22,11 @@ OFFER_PATIENCE_FACTOR = 8
 """Such a replacement waits this multiple of `state_ms` for equal offers."""
 BOOT_FAILURES_MAX = 2
 BACKLOG_MAX = 4
-"""The log is kept for a transfer up to this multiple of the usual history."""
+BACKLOG_SLOTS_MIN = 20_000
+"""The log is kept for a transfer up to `BACKLOG_MAX` times the usual history, which counts as at least this many slots.
+
+A few slots cost little memory, but pass before any snapshot can be taken and loaded.
+"""
 
 
 @dataclass(slots=True)
@@ -46,6 +50,8 @@ class Recovery:
         self._outcomes, self._skipping = outcomes, skipping
         self._job: _Job | None = None
         self.transfer: Transfer | None = None
+        self._replayed_slot: int | None = None
+        """The slot of the snapshot that the serving domain has loaded, until that domain has caught up."""
         self._completed = self._abandoned = self._dissent_ms = 0
         self._last_failure = ""
         self._turns = self._due_turns()
@@ -59,11 +65,13 @@ class Recovery:
 
     @property
     def needed_slot(self) -> int | None:
-        """The slot after which the log must be kept for the fresh domain, if there is one."""
-        transfer = self.transfer
-        if transfer is None or self._context.backlog(transfer.slot) > BACKLOG_MAX:
-            return None
-        return transfer.slot
+        """The slot after which the log must be kept for a domain that loads a snapshot, or catches up from one."""
+        if self.transfer is None:
+            return None if self._replayed_slot is None else self._execution.slot
+        return self.transfer.slot if self._backlog(self.transfer.slot) <= BACKLOG_MAX else None
+
+    def _backlog(self, slot: int) -> float:
+        return self._context.backlog(slot, BACKLOG_SLOTS_MIN)
 
     # -- beginning -------------------------------------------------------------------------------------------------
 
@@ -75,6 +83,7 @@ class Recovery:
         if self._job is not None and not (image and self._need()):
             return f"server {context.own} is replacing its domain already, because {self._job.reason}"
         self._end_attempt()
+        self._replayed_slot = None
         first_slot = context.journal.end.slot if serving.has_state or serving.is_held else 0
         self._job = _Job(reason, image or self._domains.disks.image, first_slot, 0, context.now_ms)
         context.report("replacement_began", domain=serving.domain, reason=reason, image=self._job.image)
@@ -113,6 +122,7 @@ class Recovery:
         context, feed, need = self._context, self._domains.serving, self._need()
         turns, earlier = self._due_turns(), self._turns
         self._turns, agreement, end = turns, context.agreement, context.journal.end
+        self._watch_replay()
         if context.own not in agreement.membership.weights:
             self._end_attempt()
             self._job = None
@@ -139,6 +149,16 @@ class Recovery:
                 job.attempts = ATTEMPTS_MAX
                 self._fail("too few servers have offered equal snapshots")
 
+    def _watch_replay(self) -> None:
+        """Stop keeping the log for a new serving domain once it has caught up, or has fallen too far behind."""
+        if self._replayed_slot is None:
+            return
+        if self._backlog(self._execution.slot) > BACKLOG_MAX:
+            self._last_failure, self._replayed_slot = OUTRUN.format(self._replayed_slot), None
+            self._context.report("replacement_failed", reason=self._last_failure)
+        elif self._context.backlog(self._execution.slot) <= 0.5:
+            self._replayed_slot = None
+
     # -- the fresh domain ------------------------------------------------------------------------------------------
 
     def pump(self, *, is_donating: bool) -> None:
@@ -153,7 +173,7 @@ class Recovery:
             state_format = min(fresh.hello.state_format, (old.hello or fresh.hello).state_format)
             self.transfer = Transfer(self._context, fresh, state_format, job.first_slot, trusts_self=not old.suspicion)
         if self.transfer.failure or (fresh.is_filled and not fresh.has_state):
-            self._fail(self.transfer.failure or "the log has grown too long for the fresh domain")
+            self._fail(self.transfer.failure or OUTRUN.format(self.transfer.slot))
         elif fresh.is_filled:
             self._catch_up(job, self.transfer, is_donating=is_donating)
 
@@ -167,10 +187,11 @@ class Recovery:
         target = min(old.confirmed, context.journal.end.sequence) if old.has_state else 0
         fresh.answers.clear()
         fresh.pump(target if fresh.durable >= 0 else 0, is_lazy=False)
-        is_urgent = context.backlog(transfer.slot) > BACKLOG_MAX / 2
+        is_urgent = self._backlog(transfer.slot) > BACKLOG_MAX / 2
         if fresh.durable >= 0 and (is_urgent or (fresh.sent >= target and not is_donating)):
             self._domains.promote(job.image, transfer.manifest.state_format)
             self._outcomes.forget()
+            self._replayed_slot = transfer.slot
             self._job, self.transfer, self._completed = None, None, self._completed + 1
             context.report("domain_replaced", domain=fresh.domain, replaced=old.domain, slot=transfer.slot)
 

@@ -16,6 +16,7 @@ SESSION = 0
 PAUSE_FACTOR_MAX = 16
 """The pause between two requests for the state doubles up to this multiple of `state_ms`. It must be able to outgrow
 the donors' rest, or they might never accept the same request."""
+OUTRUN = "writes outran the snapshot of slot {}; raise log_bytes_max and log_entries_max on all servers"
 
 
 class Transfer:
@@ -27,6 +28,8 @@ class Transfer:
         self._first_slot, self._trusts_self = first_slot, trusts_self
         self.slot = context.journal.end.slot
         """The log after this slot is needed."""
+        self._missed_slot, self._missed_count = self.slot, 0
+        """Of the snapshots that were offered after the log had passed them."""
         self.failure = ""
         self.manifest: Manifest | None = None
         self.filling: Filling | None = None
@@ -61,13 +64,17 @@ class Transfer:
             if offer == self._chosen and sender not in self._sources and sender not in self._dropped:
                 self._sources.append(sender)
             return
-        if not max(self._first_slot, journal.base.slot) <= offer.slot <= journal.end.slot:
-            return
         equal = [server for server, one in self.offers.items() if one == offer]
-        if context.agreement.membership.is_weak_certificate(equal):
+        is_vouched = context.agreement.membership.is_weak_certificate(equal)
+        if not is_vouched or not self._first_slot <= offer.slot <= journal.end.slot:
+            return
+        if offer.slot >= journal.base.slot:
             self._chosen, self.slot, self._moved_ms = offer, offer.slot, context.now_ms
             self._sources = sorted(equal, key=lambda server: server != context.own)
             self._fetch()
+        elif offer.slot > self._missed_slot:
+            self._missed_slot, self._missed_count = offer.slot, self._missed_count + 1
+            context.report("replacement_retried", reason=OUTRUN.format(offer.slot), attempt=self._missed_count)
 
     @property
     def is_hopeless(self) -> bool:
@@ -161,9 +168,10 @@ class Transfer:
         if self.failure or self._feed.is_filled:
             return
         if self._chosen is None:
+            self.slot = max(self.slot, context.journal.base.slot)  # Keep the log again, for the next snapshot.
             self._want()
         elif self.slot < context.journal.base.slot:
-            self.failure = f"the log has grown too long while the snapshot of slot {self.slot} was loaded"
+            self.failure = OUTRUN.format(self.slot)
         elif context.now_ms - self._moved_ms > context.settings.state_ms:
             self.failure = f"the snapshot of slot {self.slot} has made no progress for {context.settings.state_ms} ms"
         elif context.now_ms - self._asked_ms >= context.election_ms:

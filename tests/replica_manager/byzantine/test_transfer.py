@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from agreement.pbft.membership import OPERATOR, Server
 from agreement.pbft.messages import Checkpoint, Command, Handover, Reconfigure, Request, Stable
-from exec_wrapper.protocol.wire import Synced, TakeState
+from exec_wrapper.protocol.wire import Execute, Synced, TakeState
 from replica_manager.byzantine import donor
 from replica_manager.byzantine.messages import FetchState, StateFetched, StateOffer, StateWanted
 from replica_manager.protocol.state_digest import part_digest
+from replica_manager.records.events.alarms import RULES
 from tests.agreement.pbft.fake_signer import key_of
 from tests.replica_manager.byzantine.lockstep import SETTINGS, Cell, Domain
 
@@ -57,6 +58,103 @@ def test_a_server_that_is_left_behind_cuts_its_log_and_takes_the_state():
     cell.write(16)
     replaced(cell, 3)
     assert cell.has_equal_states()
+
+
+FEW_SLOTS = changed(SETTINGS.agreement, history_slots=2)
+FEW_BYTES = changed(SETTINGS.agreement, history_bytes=2000)
+
+
+def write_steadily(cell, count=16):
+    for _ in range(count // 4):
+        cell.write(4)
+        cell.run(50)
+
+
+def hold_back(cell, kind):
+    cell.network = lambda _s, _r, message: None if isinstance(message, kind) else message
+
+
+def alarms_about_the_log(server):
+    named = [event for event in server.events if "log_bytes_max and log_entries_max" in event.data.get("reason", "")]
+    return {rule.kind for kind, data in named for rule in RULES if rule.event == kind and rule.applies(data)}
+
+
+@pytest.mark.parametrize("slow", [StateOffer, StateFetched])
+def test_a_transfer_outlasts_a_small_limit_on_entries(slow):
+    cell = Cell(agreement=FEW_SLOTS)
+    hold_back(cell, slow)
+    lose_disk(cell[3])
+    cell.run_until(lambda: cell[0].seen("state_given"))
+    write_steadily(cell)
+    hold_back(cell, ())
+    replaced(cell, 3)
+    assert (len(cell[0].seen("state_given")), cell[3].seen("replacement_retried")) == (1, [])
+    assert cell.has_equal_states()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("slow", [StateOffer, StateFetched])
+def test_a_transfer_that_the_writes_outrun_raises_an_alarm_and_finishes_when_it_is_faster(slow):
+    cell = Cell(agreement=FEW_BYTES)
+    lose_disk(cell[3])
+    for count in (1, 2):
+        hold_back(cell, slow)
+        cell.run_until(lambda: len(cell[0].seen("state_given")) == count)  # noqa: B023
+        write_steadily(cell)
+        hold_back(cell, ())
+        cell.run(50)
+    assert alarms_about_the_log(cell[3]) == {"repair_failing"}
+    replaced(cell, 3)
+
+
+def test_the_log_is_kept_for_the_next_snapshot_after_one_was_missed():
+    cell = Cell(agreement=changed(FEW_BYTES, history_bytes=4000))
+    hold_back(cell, StateOffer)
+    lose_disk(cell[3])
+    cell.run_until(lambda: cell[0].seen("state_given"))
+    write_steadily(cell, 12)
+    assert cell[3].core.context.journal.base.slot > 1
+    cell.run(50)
+    assert cell[3].core._recovery.needed_slot == cell[3].core.context.journal.base.slot
+
+
+def with_a_new_domain_that_is_slow(settings):
+    """Return a cell whose server 3 has loaded a snapshot and must replay 4 slots, and the answers that it owes."""
+    held = []
+
+    class SlowReplay(Domain):
+        def receive(self, frame):
+            answers = super().receive(frame)
+            if self.name == "s3.g2" and (held or isinstance(frame, Execute)):
+                held.extend(answers)
+                return []
+            return answers
+
+    cell = Cell(agreement=settings, domain_type=SlowReplay)
+    hold_back(cell, StateOffer)
+    lose_disk(cell[3])
+    cell.run_until(lambda: cell[0].seen("state_given"))
+    write_steadily(cell, 4)
+    hold_back(cell, ())
+    replaced(cell, 3)
+    return cell, held
+
+
+def test_the_log_is_kept_until_the_new_domain_has_caught_up():
+    cell, held = with_a_new_domain_that_is_slow(FEW_SLOTS)
+    write_steadily(cell, 8)
+    assert cell[3].core.context.journal.base.slot == 0
+    cell[3].core.on_domain_frames("s3.g2", held, cell.now_ms)
+    cell.run(100)
+    assert cell[3].core.status().executed_slot == cell[0].core.status().executed_slot
+    assert cell[3].core._recovery.needed_slot is None
+
+
+def test_a_new_domain_that_the_writes_outrun_raises_an_alarm():
+    cell, _ = with_a_new_domain_that_is_slow(changed(FEW_BYTES, history_bytes=4000))
+    write_steadily(cell, 12)
+    assert alarms_about_the_log(cell[3]) == {"recovery_incomplete"}
+    assert cell[3].core.context.journal.base.slot > 0
 
 
 def test_a_long_log_is_not_cut_while_the_domain_boots_after_a_restart():

@@ -115,7 +115,12 @@ class Options:
     def settings(self, *, is_founder: bool) -> Settings:
         """Return a server's settings. The timeouts are a few heartbeats, because idle heartbeats cost the most."""
         agreement = AgreementSettings(
-            HEARTBEAT_MS, election_ms=320, stall_ms=160, calm_slots=self.calm_slots, history_slots=self.history_slots
+            HEARTBEAT_MS,
+            election_ms=320,
+            stall_ms=160,
+            calm_slots=self.calm_slots,
+            history_bytes=4096 * self.history_slots,
+            history_slots=self.history_slots,
         )
         return Settings(
             agreement,

@@ -141,8 +141,9 @@ def test_three_of_five_servers_serve_if_they_are_the_heavy_ones(new_cell: NewCel
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["pbft", "rebft"])
-def test_a_server_that_missed_a_large_state_gets_it_by_transfer(new_cell: NewCell, mode: str) -> None:
-    cell = new_cell(mode, rest="[limits]\nlog_bytes_max = 8_000_000")
+@pytest.mark.parametrize("limit", ["log_bytes_max = 8_000_000", "log_entries_max = 10"])
+def test_a_server_that_missed_a_large_state_gets_it_by_transfer(new_cell: NewCell, mode: str, limit: str) -> None:
+    cell = new_cell(mode, rest=f"[limits]\n{limit}")
     cell.up()
     journal = Journal(cell)
     kill(cell, 3)
