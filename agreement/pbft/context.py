@@ -25,6 +25,8 @@ class Settings:
     history_bytes: int = 256 * 1024 * 1024
     history_slots: int = 20_000
     """The log keeps `history_bytes` or `history_slots`, whichever is less, for servers that are behind."""
+    timely_bytes: int = 4 * 1024 * 1024
+    """A correct leader orders at least this much per `election_ms`. Large requests extend the timeouts accordingly."""
 
 
 class Context:

@@ -1,4 +1,9 @@
-"""The requests that wait for delivery. There is at most one per session, so none is ever dropped for lack of room."""
+"""The requests that wait for delivery. There is at most one per session, so none is ever dropped for lack of room.
+
+A large request takes time to send and to sync, and delays those behind it. So the leader gets extra time for the large
+requests that are under way while a request waits. Each session counts once, because a correct leader serves the
+sessions in turn. That also bounds the time for which a faulty one can censor.
+"""
 
 from dataclasses import dataclass
 
@@ -7,6 +12,8 @@ from agreement.pbft.messages import Forward, Head, Request, SessionId
 
 PAUSE_FACTOR_MAX = 4
 """The longest pause between two broadcasts of a request, in view timeouts."""
+SMALL_FRACTION = 64
+"""A request below `timely_bytes` divided by this earns no extra time."""
 
 
 @dataclass(slots=True)
@@ -17,6 +24,8 @@ class _Waiting:
     broadcast_ms: int
     """When the request is next sent to all servers, on the clock of `Pending._clock_ms`."""
     pause_ms: int
+    ahead: dict[SessionId, int]
+    """Every session's highest value in `Pending._large_ms` since `since_ms`."""
     is_proposed: bool = False
 
 
@@ -26,6 +35,8 @@ class Pending:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._waiting: dict[SessionId, _Waiting] = {}
+        self._large_ms: dict[SessionId, int] = {}
+        """The extra time for each large request that is pending or accepted, and not delivered yet."""
 
     @property
     def requests(self) -> list[Request]:
@@ -34,8 +45,21 @@ class Pending:
 
     @property
     def oldest_ms(self) -> int | None:
-        """Since when the oldest request has waited in this view; None if there is none."""
-        return min((waiting.since_ms for waiting in self._waiting.values()), default=None)
+        """Since when the oldest request has waited in this view, beyond its extra time; None if there is none."""
+        return min((one.since_ms + sum(one.ahead.values()) for one in self._waiting.values()), default=None)
+
+    @property
+    def extra_ms(self) -> int:
+        """The extra time for the large requests that are under way."""
+        return sum(self._large_ms.values())
+
+    def note_size(self, request: Request) -> None:
+        """Allow for a valid request that is under way, if it is large."""
+        settings, session = self._context.settings, (request.client, request.session)
+        if request.size * SMALL_FRACTION >= settings.timely_bytes:
+            extra_ms = request.size * settings.election_ms // settings.timely_bytes
+            for times in (self._large_ms, *(waiting.ahead for waiting in self._waiting.values())):
+                times[session] = max(times.get(session, 0), extra_ms)
 
     def add(self, request: Request) -> str:
         """Make a new request pending, and pass it on. Return why it is invalid, or an empty string.
@@ -57,7 +81,8 @@ class Pending:
 
     def _wait(self, request: Request, *, to_all: bool) -> None:
         context, pause_ms = self._context, self._context.timeout_ms // 2
-        waiting = _Waiting(request, context.timer_ms, self._clock_ms(request) + pause_ms, pause_ms)
+        self.note_size(request)
+        waiting = _Waiting(request, context.timer_ms, self._clock_ms(request) + pause_ms, pause_ms, {**self._large_ms})
         self._waiting[request.client, request.session] = waiting
         servers = [server for server in context.peers if to_all or server == context.leader]
         context.outbox.send(servers, Forward(context.epoch, request))
@@ -70,22 +95,24 @@ class Pending:
         """Tell all servers of a request that has used half the timeout, so that their timers run too. Repeat that."""
         context = self._context
         for waiting in self._waiting.values():
-            if (clock_ms := self._clock_ms(waiting.request)) >= waiting.broadcast_ms:
+            if (clock_ms := self._clock_ms(waiting.request)) >= waiting.broadcast_ms + sum(waiting.ahead.values()) // 2:
                 waiting.pause_ms = min(2 * waiting.pause_ms, PAUSE_FACTOR_MAX * context.timeout_ms)
                 waiting.broadcast_ms = clock_ms + waiting.pause_ms
                 context.outbox.send(context.peers, Forward(context.epoch, waiting.request))
 
     def on_new_leader(self) -> None:
         """Pass every request to the new leader, and give it the whole timeout."""
+        self._large_ms.clear()
         for request in self.requests:
             self._wait(request, to_all=False)
 
     def on_delivered(self, head: Head) -> None:
         """Drop the requests that this slot contains or supersedes."""
         for summary in head.requests:
-            waiting = self._waiting.get((summary.client, summary.session))
-            if waiting is not None and waiting.request.number <= summary.number:
-                del self._waiting[summary.client, summary.session]
+            waiting = self._waiting.get(session := (summary.client, summary.session))
+            if waiting is None or waiting.request.number <= summary.number:
+                self._waiting.pop(session, None)
+                self._large_ms.pop(session, None)
 
     def drop_obsolete(self) -> None:
         """Drop the requests that skipped slots contain, or that a new membership makes invalid."""
@@ -96,6 +123,7 @@ class Pending:
             if context.history.ledger.is_new(waiting.request)
             and not context.signatures.objection_to(context.membership, waiting.request)
         }
+        self._large_ms = {session: ms for session, ms in self._large_ms.items() if session in self._waiting}
 
     def take(self) -> tuple[Request, ...]:
         """Return the oldest requests that fit into one batch and have not been proposed in this view."""

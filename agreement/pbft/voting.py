@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from agreement.pbft import records
 from agreement.pbft.context import Context
-from agreement.pbft.messages import Batch, Certificate, Commit, Decided, Head, Kind, Message, Prepare, PrePrepare
+from agreement.pbft.messages import Batch, Certificate, Commit, Decided, Head, Kind, Prepare, PrePrepare
 from agreement.pbft.pending import Pending
 from agreement.pbft.records import Acceptance, Stored
 from agreement.pbft.roles import Roles
@@ -102,7 +102,8 @@ class Voting:
     def _is_timely(self, batch: Batch) -> bool:
         context = self._context
         ahead_ms, skew_ms = (batch.time_us - context.wall_us()) / 1000, context.membership.rules.max_clock_skew_ms
-        return -(skew_ms + context.timeout_ms) <= ahead_ms <= skew_ms
+        own_ms = batch.size * context.settings.election_ms // context.settings.timely_bytes
+        return -(skew_ms + context.timeout_ms + self._pending.extra_ms + own_ms) <= ahead_ms <= skew_ms
 
     def _objection_to(self, vote: Prepare, batch: Batch) -> str:
         context, membership = self._context, self._context.membership
@@ -134,6 +135,8 @@ class Voting:
         if batch is not None:
             self._keep(slot, batch)
             slot.involves_all = context.own in batch.passive
+            for request in batch.requests if slot.number > context.delivered_slot else ():
+                self._pending.note_size(request)
         slot.accepted, slot.opened_ms = Acceptance(context.view, digest), context.now_ms
         context.outbox.write(records.put(records.ACCEPTANCE, slot.number, slot.accepted))
         context.voted_slot, context.is_passive = max(context.voted_slot, slot.number), False
@@ -218,7 +221,8 @@ class Voting:
         """Send a peer this server's messages for the slots that it lacks and cannot fetch, with doubling pauses."""
         now_ms, settings = self._context.now_ms, self._context.settings
         for slot in self._voted_above(delivered_slot):
-            is_due = now_ms >= slot.repeat_ms.get(server, slot.opened_ms + settings.heartbeat_ms)
+            due_ms = slot.repeat_ms.get(server, slot.opened_ms + settings.heartbeat_ms)
+            is_due = now_ms >= due_ms + self._pending.extra_ms // 2
             if is_due and server not in self._passive_of(slot):
                 slot.repeat_ms[server] = now_ms + min(now_ms - slot.opened_ms, self._context.timeout_ms // 4)
                 self._repeat(slot, [server])
@@ -228,15 +232,19 @@ class Voting:
         history = self._context.history
         return [one for one in self._slots.above(number) if not history.decided(one.number) and self._own_votes(one)]
 
-    def _own_votes(self, slot: Slot) -> list[Message]:
+    def _own_votes(self, slot: Slot) -> list[Prepare | Commit]:
         own, view = self._context.own, self._context.view
-        prepare, commit = slot.prepares.get(own), slot.commits.get(own)
-        votes: list[Message] = [self._first_vote(slot)] if prepare is not None and prepare.view == view else []
-        return [*votes, commit] if isinstance(commit, Commit) and commit.view == view else votes
+        votes = (slot.prepares.get(own), slot.commits.get(own))
+        return [vote for vote in votes if isinstance(vote, Prepare | Commit) and vote.view == view]
 
     def _repeat(self, slot: Slot, servers: list[int]) -> None:
-        for message in self._own_votes(slot):
-            self._context.outbox.send_when_durable(servers, message)
+        """Send the votes again, and the batch only to a server that has not voted for it."""
+        for vote in self._own_votes(slot):
+            message = self._first_vote(slot) if isinstance(vote, Prepare) else vote
+            for server in servers:
+                its = slot.prepares.get(server)
+                has_batch = its is not None and (its.view, its.digest) == (vote.view, vote.digest)
+                self._context.outbox.send_when_durable([server], vote if has_batch else message)
 
     # -- delivery --------------------------------------------------------------------------------------------------
 

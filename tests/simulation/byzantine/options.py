@@ -121,6 +121,7 @@ class Options:
             calm_slots=self.calm_slots,
             history_bytes=4096 * self.history_slots,
             history_slots=self.history_slots,
+            timely_bytes=1024 if self.has_small_buffers else 2**22,
         )
         return Settings(
             agreement,
