@@ -52,7 +52,6 @@ class Context:
         self.now_ms = 0
         self.timer_ms = 0
         """The clock of the view timer. It stands still while no leader could make progress."""
-        self.timeout_ms = settings.election_ms
         self.executed_slot = 0
         self.statuses: dict[int, Status] = {}
         """The last heartbeat of every peer."""
@@ -69,6 +68,8 @@ class Context:
         self.statuses = {one: status for one, status in self.statuses.items() if keys.get(one) == former_keys[one]}
         self.view = self.wanted_view = 0
         self.has_begun = True
+        # If the first leader is down, each epoch begins with a view change, and those doublings must not add up.
+        self.timeout_ms = self.settings.election_ms
         self.stable: Certificate | None = None
         """The last stable checkpoint of this epoch."""
         self.stable_slot = self.bound_slot = self.voted_slot = self.epochs.first_slot - 1

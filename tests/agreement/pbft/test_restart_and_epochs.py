@@ -220,3 +220,12 @@ def test_a_command_of_a_server_that_is_behind_reaches_all_although_its_timer_sta
     assert cell.run(500, lambda: cell[3].context.stable_slot == 4)
     cell.submit(cell.request(client="s3", command=Command(b"")), to=[3])
     assert cell.run(SETTINGS.election_ms, lambda: cell.messages(Forward, sender=3, receiver=2))
+
+
+def test_a_first_leader_that_is_down_costs_each_epoch_one_first_timeout() -> None:
+    cell = Cell()
+    cell.isolated = {0}
+    for epoch in (1, 2, 3):
+        cell.submit(cell.reconfiguration())
+        cell.run(cell.settings.election_ms)
+        assert cell.each("epoch")[1:] == [epoch] * 3

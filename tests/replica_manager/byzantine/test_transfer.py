@@ -411,3 +411,14 @@ def test_a_server_that_is_behind_does_not_continue_the_numbers_of_its_stolen_key
     cell.reconfigure(servers=(*cell.first.servers[:3], Server(3, key_of(3, 1))))
     cell[3].core.receive(0, cell[0].core.context.agreement.epochs.handovers[0], cell.now_ms)
     assert cell[3].core.context.submit_command(0, StateWanted().command).number == cell.wall_us()
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+def test_a_server_without_state_leads_a_new_epoch_without_a_view_change(mode):
+    cell = Cell(mode)
+    hold_back(cell, StateOffer)
+    lose_disk(cell[0])
+    cell.reconfigure()
+    cell.write(12)
+    assert not cell[0].core.status().has_state
+    assert [server.core.status().view for server in cell.servers] == [0] * 4
