@@ -27,6 +27,8 @@ class Settings:
     """The log keeps `history_bytes` or `history_slots`, whichever is less, for servers that are behind."""
     timely_bytes: int = 4 * 1024 * 1024
     """A correct leader orders at least this much per `election_ms`. Large requests extend the timeouts accordingly."""
+    undecided_bytes_max: int = 32 * 1024 * 1024
+    """While a backup has accepted more than this in undecided slots of a view, it accepts only the next slot."""
 
 
 class Context:

@@ -62,6 +62,8 @@ class Views:
         self._changes: dict[int, ViewChange] = {}
         """Each server's message for the highest view that this server would lead; unverified."""
         self._entered_ms = self._context.timer_ms
+        self._repeats: dict[int, tuple[int, int]] = {}
+        """When each peer may next be sent a message of this view again, and the pause before that."""
 
     def restore(self, new_view: NewView | None) -> None:
         """Continue in the stored view.
@@ -142,7 +144,7 @@ class Views:
         context.wanted_view = max(context.wanted_view, view)
         context.timeout_ms = min(2 * context.timeout_ms, TIMEOUT_FACTOR_MAX * context.settings.election_ms)
         context.save_position()
-        self._new_view, self._entered_ms = None, context.timer_ms
+        self._new_view, self._entered_ms, self._repeats = None, context.timer_ms, {}
 
     def _view_change(self) -> ViewChange:
         context = self._context
@@ -248,11 +250,19 @@ class Views:
         return checkpoint, bound
 
     def repeat_for(self, server: int, status: Status) -> None:
-        """Send a peer of the same epoch the message that it needs to begin this server's view."""
+        """Send a peer of the same epoch the message that it needs to begin this server's view.
+
+        The message may be large, and the need is only a claim, so the pauses double up to the view timeout.
+        """
         context = self._context
-        if (status.view, status.has_begun) >= (context.view, True):
+        due_ms, pause_ms = self._repeats.get(server, (context.now_ms, 0))
+        if (status.view, status.has_begun) >= (context.view, True) or context.now_ms < due_ms:
             return
         if self._new_view is not None:
             context.outbox.send_when_durable([server], self._new_view)
         elif not context.has_begun and server == context.leader:
             self._send_view_change()
+        else:
+            return
+        pause_ms = min(2 * pause_ms or context.settings.heartbeat_ms, context.timeout_ms)
+        self._repeats[server] = (context.now_ms + pause_ms, pause_ms)

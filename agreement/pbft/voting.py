@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from agreement.pbft import records
 from agreement.pbft.context import Context
-from agreement.pbft.messages import Batch, Certificate, Commit, Decided, Head, Kind, Prepare, PrePrepare
+from agreement.pbft.messages import EMPTY_BATCH, Batch, Certificate, Commit, Decided, Head, Kind, Prepare, PrePrepare
 from agreement.pbft.pending import Pending
 from agreement.pbft.records import Acceptance, Stored
 from agreement.pbft.roles import Roles
@@ -89,7 +89,7 @@ class Voting:
             return
         vote = Prepare(message.epoch, message.view, message.slot, batch.digest, message.signature)
         is_first = slot.held is None and (slot.accepted is None or slot.accepted.view < message.view)
-        if not is_first or not self._is_timely(batch):
+        if not is_first or not self._is_timely(batch) or not self._has_room_for(slot):
             self.on_prepare(sender, vote)
         elif objection := self._objection_to(vote, batch):
             context.blame(sender, f"its proposal for slot {message.slot} is invalid: {objection}")
@@ -104,6 +104,18 @@ class Voting:
         ahead_ms, skew_ms = (batch.time_us - context.wall_us()) / 1000, context.membership.rules.max_clock_skew_ms
         own_ms = batch.size * context.settings.election_ms // context.settings.timely_bytes
         return -(skew_ms + context.timeout_ms + self._pending.extra_ms + own_ms) <= ahead_ms <= skew_ms
+
+    def _has_room_for(self, slot: Slot) -> bool:
+        """Bound the batches that a faulty leader can make this server keep without having them decided.
+
+        A correct leader has few open slots, and repeats a proposal that was dropped because decisions were late.
+        """
+        context, size = self._context, 0
+        first = max(context.delivered_slot, context.stable_slot) + 1
+        for one in map(self._slots.known.get, range(first, context.voted_slot + 1)):
+            if one and one.decided is None and one.accepted and one.accepted.view == context.view:
+                size += one.batches.get(one.accepted.digest, EMPTY_BATCH).size
+        return slot.number == first or size <= context.settings.undecided_bytes_max
 
     def _objection_to(self, vote: Prepare, batch: Batch) -> str:
         context, membership = self._context, self._context.membership

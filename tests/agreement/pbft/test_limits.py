@@ -1,11 +1,13 @@
 """What a faulty peer can make a server keep, verify and send."""
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
 from agreement.pbft import certificates, voting
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.messages import Checkpoint, Commit, Fetch, Fetched, Prepare, Stable, ViewChange
+from agreement.pbft.messages import Checkpoint, Commit, Fetch, Fetched, NewView, Prepare, Stable, ViewChange
 from agreement.pbft.output import Misbehaved
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
 from tests.agreement.pbft.faulty_server import FaultyServer
@@ -33,6 +35,39 @@ def test_proposals_beyond_the_limit_are_held_up_to_a_total_size(monkeypatch: pyt
         faulty.send(faulty.proposal(faulty.batch(bytes(1000)), slot=slot), [1])
     assert [number for number, slot in cell[1].replica._slots.known.items() if slot.held] == [9, 10]
     assert cell.messages(Prepare) == []
+
+
+def test_undecided_proposals_are_accepted_up_to_a_total_size_and_for_the_next_slot() -> None:
+    cell = Cell(settings=dataclasses.replace(SETTINGS, undecided_bytes_max=1500))
+    faulty = FaultyServer(cell, 0)
+    for slot in range(8, 0, -1):
+        faulty.send(faulty.proposal(faulty.batch(bytes(1000)), slot=slot), [1])
+    assert [number for number, slot in cell[1].replica._slots.known.items() if slot.batches] == [8, 7, 1]
+
+
+def test_a_proposal_that_was_dropped_for_lack_of_room_is_accepted_when_it_is_repeated() -> None:
+    cell = Cell(settings=dataclasses.replace(SETTINGS, undecided_bytes_max=0))
+    cell.lose(Commit)
+    cell.submit(b"x")
+    cell.submit(cell.request(b"y", client="bob"))
+    assert {vote.slot for vote in cell.messages(Prepare)} == {1}
+    cell.lose()
+    assert cell.delivers(b"y")
+    assert cell.each("view") == [0] * 4
+
+
+def test_a_peer_that_claims_to_lack_the_new_view_is_sent_it_with_doubling_pauses() -> None:
+    cell = Cell()
+    faulty = FaultyServer(cell, 0)
+    cell.submit(b"x")
+    assert cell.delivers(b"x")
+    sent = []
+    for heartbeat in range(30):
+        count = len(cell.messages(NewView, sender=2))
+        faulty.send(faulty.status(), [2])
+        sent += [heartbeat] * (len(cell.messages(NewView, sender=2)) - count)
+        cell.run(SETTINGS.heartbeat_ms)
+    assert sent == [1, 2, 4, 8, 16, 28]
 
 
 def test_the_certificates_in_a_new_view_are_not_verified_unless_a_quorum_has_entered_it() -> None:

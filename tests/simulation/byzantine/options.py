@@ -122,6 +122,7 @@ class Options:
             history_bytes=4096 * self.history_slots,
             history_slots=self.history_slots,
             timely_bytes=1024 if self.has_small_buffers else 2**22,
+            undecided_bytes_max=20 if self.has_small_buffers else 2**25,
         )
         return Settings(
             agreement,
