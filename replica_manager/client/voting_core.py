@@ -68,6 +68,8 @@ class _Operation:
     votes: dict[int, tuple[Outcome, bytes]] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
     """The servers that say that they no longer have the result."""
+    bodiless: set[int] = field(default_factory=set)
+    """The servers that have repeated their digest after the body was fetched. A first one may precede that request."""
     agreed: tuple[Outcome, bytes] | None = None
     body: tuple[int, bytes, bytes] | None = None
     """One candidate for the reply, preferably the replier's: its sender, its bytes and its digest."""
@@ -320,6 +322,8 @@ class VotingCore:
         for index, result in enumerate(reply.results, reply.first):
             if (operation := flight.operations.get(index)) is None:
                 continue
+            if operation.is_fetched and server in operation.votes:
+                operation.bodiless.add(server)
             if result.outcome in (Outcome.REPLY_LOST, Outcome.UNDECIDED):
                 operation.lost.add(server)
             elif not self._count(server, flight, operation, result):
@@ -365,8 +369,8 @@ class VotingCore:
                 flight.fetch_ms = now_ms
         elif len(operation.votes) + len(operation.lost) <= self.membership.f:
             return
-        is_split = agreed is None and self.membership.is_quorum(operation.votes.keys() | operation.lost)
-        if is_split or len(operation.lost) > self.membership.f:
+        unhelpful = operation.lost.union(operation.votes if agreed is None else operation.bodiless)
+        if self.membership.is_quorum(unhelpful) or len(operation.lost) > self.membership.f:
             self._give_last_chance(flight, operation, now_ms)
 
     def _give_last_chance(self, flight: _Flight, operation: _Operation, now_ms: float) -> None:
@@ -406,6 +410,7 @@ class VotingCore:
                 for operation in flight.operations.values():
                     operation.votes.pop(retired, None)
                     operation.lost.discard(retired)
+                    operation.bodiless.discard(retired)
 
     # -- outcomes --------------------------------------------------------------------------------------------------
 

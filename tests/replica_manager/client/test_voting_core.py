@@ -226,6 +226,22 @@ def test_a_reply_is_lost_only_after_the_other_servers_have_had_their_chance() ->
     assert client.outcomes() == [Outcome.ANSWERED, Outcome.REPLY_LOST]
 
 
+@pytest.mark.parametrize(("repeating", "outcomes"), [([0, 1, 2], [Outcome.REPLY_LOST]), ([1, 3], [])])
+def test_an_agreed_reply_is_lost_soon_after_a_quorum_has_failed_to_supply_its_body(
+    repeating: list[int], outcomes: list[Outcome]
+) -> None:
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer([1, 3], request, digest(b"right"))
+    client.wait(10)
+    client.answer([0, 2], request, digest(b"right"))
+    client.answer(repeating, request, digest(b"right"))
+    client.wait(1999)
+    assert not client.outcomes()
+    client.wait(1)
+    assert client.outcomes() == outcomes
+
+
 def test_replies_that_all_differ_are_disputed() -> None:
     client = Driver()
     request = client.submit(b"a")
