@@ -115,7 +115,7 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
     from replica_manager.admin.connections import is_local
     from replica_manager.admin.members import ask_members, servers_of
     from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
-    from replica_manager.server.domains.set_aside import bytes_of, find_unused
+    from replica_manager.server.domains.disks import bytes_of, find_unused
 
     found: list[dict[str, Any]] = []
     unknown: dict[int, ControlError] = {}

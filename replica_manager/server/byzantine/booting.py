@@ -12,9 +12,8 @@ from replica_manager.config.schema import Config
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.byzantine.log import ServerLog
-from replica_manager.server.domains.disks import DomainStorage, delete_disks
+from replica_manager.server.domains.disks import DomainStorage, bytes_of, delete_disks, find_unused
 from replica_manager.server.domains.local_domains import LocalDomains
-from replica_manager.server.domains.set_aside import bytes_of, find_unused
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.storage.clean_stop import ASIDE, FORMER_CELL, aside_path
 

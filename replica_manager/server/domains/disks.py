@@ -12,16 +12,19 @@ import shutil
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of
 from replica_manager.protocol.roles import RETIRED_KEPT
 from replica_manager.server.storage import storage_marks
+from replica_manager.server.storage.clean_stop import ASIDE, DAMAGED_LOG, FORMER_CELL
 
 DISK_SUFFIX = ".qcow2"
 _OF_A_DOMAIN = re.compile(r"(s\d+\.g\d+)(?:\.qcow2(?:\.new)?|\.console)?")
 """The names of disks, unfinished disks and consoles. Any other file, such as an operator's copy, is left alone."""
+_SET_ASIDE = re.compile(rf".+\.({ASIDE}|{FORMER_CELL}|{DAMAGED_LOG})-\d{{8}}T\d+")
 FAILURES_MAX = 2
 """Failed boots after which a directory is avoided. One is not enough: boots also fail for transient reasons, and
 avoiding a directory puts two domains on one disk until the next recovery.
@@ -151,3 +154,33 @@ def delete_disks(disks: Iterable[Path]) -> list[str]:
         except OSError as error:
             objections.append(f"The disk {disk} cannot be deleted: {error.strerror}.")
     return objections
+
+
+class Unused(NamedTuple):
+    """A disk or a log that is not in use."""
+
+    path: Path
+    domain: DomainId | None = None
+    """The domain that owns the disk; None for a log, or a disk that has been renamed."""
+    is_of_former_cell: bool = False
+
+
+def find_unused(config: Config, server: int) -> list[Unused]:
+    """Return all disks of a server, including those in use, and its former logs. Blocks."""
+    storage = DomainStorage(config, server)
+    found = [Unused(disk, domain) for disk, domain in storage.disks()]
+    places = [(directory, f"s{server}.g*") for directory in storage.directories]
+    for directory, pattern in (*places, (CellPaths.of(config).state("server", server), "*log.*")):
+        with contextlib.suppress(OSError):  # the disk may have failed
+            matches = [(path, _SET_ASIDE.fullmatch(path.name)) for path in directory.glob(pattern)]
+            found += [Unused(path, None, match[1] == FORMER_CELL) for path, match in matches if match]
+    return sorted(set(found), key=lambda one: one.path)
+
+
+def bytes_of(path: Path) -> int:
+    """Return the disk space used by a file or a directory. Unreadable files count as zero. Blocks."""
+    total = 0
+    for file in (path, *(Path(top, name) for top, _, names in os.walk(path) for name in names)):
+        with contextlib.suppress(OSError):
+            total += 512 * file.lstat().st_blocks
+    return total

@@ -1,4 +1,4 @@
-"""Finds the disks and agreement logs that are no longer in use, and deletes those that are no longer needed.
+"""Deletes the disks and agreement logs that are no longer in use, once they are no longer needed.
 
 This is the only place where a server deletes a disk or a log. It always checks the rule in `core/recovery/deletion.py`
 first.
@@ -15,65 +15,28 @@ Source: docs/decisions.md, 0030.
 
 import asyncio
 import contextlib
-import os
-import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.server.domains.disks import DomainStorage, delete_disks
-from replica_manager.server.storage.clean_stop import ASIDE, DAMAGED_LOG, FORMER_CELL, aside_path
-
-if TYPE_CHECKING:
-    from replica_manager.core.manager import ManagerCore
+from replica_manager.server.domains.disks import DomainStorage, Unused, bytes_of, delete_disks, find_unused
+from replica_manager.server.storage.clean_stop import ASIDE, DAMAGED_LOG, aside_path
 
 SWEEPS_PER_MEASUREMENT = 60
 """Sizes are measured only this rarely, because adding up the files of a container's disk takes seconds."""
-_SET_ASIDE = re.compile(rf".+\.({ASIDE}|{FORMER_CELL}|{DAMAGED_LOG})-\d{{8}}T\d+")
-
-
-class Unused(NamedTuple):
-    """A disk or a log that is not in use."""
-
-    path: Path
-    domain: DomainId | None = None
-    """The domain that owns the disk; None for a log, or a disk that has been renamed."""
-    is_of_former_cell: bool = False
-
-
-def find_unused(config: Config, server: int) -> list[Unused]:
-    """Return all disks of a server, including those in use, and its former logs. Blocks."""
-    storage = DomainStorage(config, server)
-    found = [Unused(disk, domain) for disk, domain in storage.disks()]
-    places = [(directory, f"s{server}.g*") for directory in storage.directories]
-    for directory, pattern in (*places, (CellPaths.of(config).state("server", server), "*log.*")):
-        with contextlib.suppress(OSError):  # the disk may have failed
-            matches = [(path, _SET_ASIDE.fullmatch(path.name)) for path in directory.glob(pattern)]
-            found += [Unused(path, None, match[1] == FORMER_CELL) for path, match in matches if match]
-    return sorted(set(found), key=lambda one: one.path)
-
-
-def bytes_of(path: Path) -> int:
-    """Return the disk space used by a file or a directory. Unreadable files count as zero. Blocks."""
-    total = 0
-    for file in (path, *(Path(top, name) for top, _, names in os.walk(path) for name in names)):
-        with contextlib.suppress(OSError):
-            total += 512 * file.lstat().st_blocks
-    return total
 
 
 class SetAside:
     """The unused disks and logs of one running server."""
 
-    def __init__(self, config: Config, core: "ManagerCore", record: Callable[..., None]) -> None:
+    def __init__(self, config: Config, core: ManagerCore, record: Callable[..., None]) -> None:
         """`core` decides what may be deleted; `record` logs an event."""
-        self._config = config
-        self._core = core
+        self._config, self._core, self._record = config, core, record
         self._server = core.settings.server
-        self._record = record
         self._swept: object = None
         """The core's count of destroyed domains at the last sweep that left nothing behind."""
         self._reported: set[Path] = set()
@@ -103,12 +66,8 @@ class SetAside:
     async def find(self) -> list[Unused]:
         """Return the disks and logs that are currently unused."""
         found = await asyncio.to_thread(find_unused, self._config, self._server)
-        core = self._core
-        return [
-            one
-            for one in found
-            if one.domain is None or not (one.domain in core.feeds or core.cell.is_present(one.domain))
-        ]
+        feeds, cell = self._core.feeds, self._core.cell
+        return [one for one in found if one.domain is None or not (one.domain in feeds or cell.is_present(one.domain))]
 
     async def delete(self, unused: Unused, *, is_forced: bool = False) -> str:
         """Delete a disk or a log if the rule allows it. Return why it was not deleted, or an empty string."""
@@ -162,9 +121,7 @@ class SetAside:
         return {"set_aside": [await self._describe(unused) for unused in await self.find()]}
 
     async def prune(self, parameters: dict[str, Any]) -> dict[str, Any]:
-        """Delete `paths`; with `force`, also those that are normally kept. Return the reason for each one that
-        remains.
-        """
+        """Delete `paths`; with `force`, also those that are normally kept. Return why each remaining one is kept."""
         wanted, is_forced = parameters.get("paths"), parameters.get("force") is True
         found = [one for one in await self.find() if isinstance(wanted, list) and str(one.path) in wanted]
         reasons = {str(one.path): await self.delete(one, is_forced=is_forced) for one in found}

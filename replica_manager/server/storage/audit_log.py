@@ -10,8 +10,10 @@ import asyncio
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.roles import DomainRecord
 from replica_manager.records.audit.chain import End, Head, read_chain
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.audit.record import (
@@ -29,9 +31,6 @@ from replica_manager.records.audit.record import (
     encode,
 )
 from replica_manager.records.events.log import plain
-
-if TYPE_CHECKING:  # a witness does not load the core
-    from replica_manager.core.cell.state import CellState
 
 SYNC_INTERVAL_S = 1.0
 """The interval at which new records are synced."""
@@ -72,6 +71,17 @@ class _Known:
         if len(self._contents) > KNOWN_MAX:
             (forgotten, _), _ = self._contents.popitem(last=False)
             self._forgotten_through = max(self._forgotten_through, forgotten)
+
+
+class _CellRoles(Protocol):
+    """The part of the cell state that the audit log reads. Witnesses and Byzantine servers have no cell state."""
+
+    @property
+    def sequence(self) -> int: ...
+    @property
+    def domains(self) -> Mapping[DomainId, DomainRecord]: ...
+    @property
+    def live_servers(self) -> tuple[int, ...]: ...
 
 
 class AuditLog:
@@ -117,7 +127,7 @@ class AuditLog:
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def open(self, standing: str, cell: "CellState | None", *, is_loss: bool) -> None:
+    def open(self, standing: str, cell: _CellRoles | None, *, is_loss: bool) -> None:
         """Record that the server starts.
 
         Args:
@@ -167,13 +177,13 @@ class AuditLog:
             return False
         return not self._waiting
 
-    def skip_to(self, cell: "CellState") -> None:
+    def skip_to(self, cell: _CellRoles) -> None:
         """Record that a snapshot skipped the changes up to the position of `cell`, and record the resulting roles."""
         if cell.sequence > self._known.newest:
             self._read_roles(cell)
             self._write_waiting()
 
-    def _read_roles(self, cell: "CellState") -> None:
+    def _read_roles(self, cell: _CellRoles) -> None:
         roles = {record.domain: [record.role.value, record.reason] for record in cell.domains.values()}
         values = {"since": self._known.newest, "through": cell.sequence, "roles": roles}
         self._known.newest = cell.sequence
