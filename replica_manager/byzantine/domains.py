@@ -106,6 +106,8 @@ class Domains:
             self.failures += 1
 
     def _destroy(self, domain: DomainId) -> None:
+        # The caller carries out the power actions of an output before its boots.
+        self._context.output.boots[:] = [boot for boot in self._context.output.boots if boot.domain != domain]
         if domain not in self._ending:
             self._ending.add(domain)
             self._context.output.power.append((domain, PowerAction.DESTROY))

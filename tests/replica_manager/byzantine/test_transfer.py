@@ -223,7 +223,8 @@ def test_a_server_gets_the_state_although_nothing_can_be_ordered_without_it(ends
     assert cell.has_equal_states()
 
 
-def test_the_old_domain_serves_until_the_new_one_has_synced_and_the_log_knows():
+def with_slow_syncs():
+    """Return a cell, and the acknowledgements of syncs that its domains hold back."""
     held = []
 
     class SlowSync(Domain):
@@ -232,7 +233,11 @@ def test_the_old_domain_serves_until_the_new_one_has_synced_and_the_log_knows():
             held.extend(one for one in answers if isinstance(one, Synced))
             return [one for one in answers if not isinstance(one, Synced)]
 
-    cell = Cell(domain_type=SlowSync)
+    return Cell(domain_type=SlowSync), held
+
+
+def test_the_old_domain_serves_until_the_new_one_has_synced_and_the_log_knows():
+    cell, held = with_slow_syncs()
     cell.write(3)
     assert cell[1].core.recover("next") == ""
     assert "already" in cell[1].core.recover()
@@ -266,6 +271,18 @@ def test_a_restart_during_a_transfer_keeps_the_old_disk_and_reuses_no_name():
     cell[1].core.recover()
     replaced(cell, 1)
     assert set(cell[1].disks) == {"s1.g3"}
+
+
+def test_a_domain_is_not_booted_again_in_the_output_that_replaces_it():
+    cell, held = with_slow_syncs()
+    cell[1].core.recover()
+    cell.run_until(lambda: held)
+    cell[1].kill_domain("s1.g1")
+    cell[1].step()
+    cell[1].core.on_domain_frames("s1.g2", held, cell.now_ms)
+    cell.settle()
+    assert [boot.domain for boot in cell[1].boots] == ["s1.g1", "s1.g2"]
+    assert set(cell[1].disks) == {"s1.g2"}
 
 
 def test_a_roll_to_an_image_that_does_not_boot_is_abandoned():
