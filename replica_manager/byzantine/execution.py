@@ -33,7 +33,15 @@ class Execution:
         self._context, self._journal, self._replies, self._outcomes = context, context.journal, replies, outcomes
         self.update_count = 0
         """The non-empty updates since this process started."""
+        self._first_base = context.journal.base.sequence
         self._begin_after(context.journal.base.slot, context.journal.base.sequence)
+
+    def needs_sync(self, feed: Feed) -> bool:
+        """Return whether the log has passed the domain's disk, so that a power cut could lose the state.
+
+        That happens if a server is left behind, or skips slots, and its domain still reaches the new base of the log.
+        """
+        return feed.has_state and max(feed.durable, self._first_base) < self._journal.base.sequence
 
     def _begin_after(self, slot: int, sequence: int) -> None:
         self.slot, self.sequence = slot, sequence
@@ -51,16 +59,17 @@ class Execution:
             if feed.is_linked or feed.sent < journal.base.sequence:
                 context.replica.on_executed(0)
             return
+        is_safe = not self.needs_sync(feed)
         while self.slot < journal.end.slot:
             entry = journal[self.slot + 1]
             digest = self._collect(entry, feed) if entry.updates is None else self._adopt(entry, feed)
             if digest is None:
                 break
             self._begin_after(entry.slot, entry.sequence)
-            if outcome := self._outcomes.add(entry, digest):
+            if (outcome := self._outcomes.add(entry, digest)) and is_safe:
                 context.replica.on_executed(entry.slot, outcome)
-        if self.slot != context.agreement.executed_slot:
-            context.replica.on_executed(self.slot)
+        if (slot := self.slot if is_safe else 0) != context.agreement.executed_slot:
+            context.replica.on_executed(slot)
         if feed.confirmed <= self.sequence:
             feed.answers.clear()
 
@@ -128,9 +137,10 @@ class Execution:
         return body_digest(entry.delivery.head, entry.delivery.body)
 
     def _is_far_behind(self, entry: Entry, feed: Feed) -> bool:
-        if feed.confirmed >= entry.first - 1:
+        confirmed = max(feed.confirmed, self._journal.base.sequence)  # The log may pass answers that are owed.
+        if confirmed >= entry.first - 1:
             return False
-        lacking = entry.updates_before[1] - self._journal.entry_of(feed.confirmed + 1).updates_before[1]
+        lacking = entry.updates_before[1] - self._journal.entry_of(confirmed + 1).updates_before[1]
         return feed.is_held or lacking > self._context.settings.buffer_bytes_max
 
     # -- what only `BestEffort` needs ------------------------------------------------------------------------------
