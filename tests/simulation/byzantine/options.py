@@ -124,11 +124,13 @@ class Options:
             timely_bytes=1024 if self.has_small_buffers else 2**22,
             undecided_bytes_max=20 if self.has_small_buffers else 2**25,
         )
+        buffer_bytes = 20 if self.has_small_buffers else 2**20
         return Settings(
             agreement,
             is_founder,
             refresh_updates_max=self.refresh_updates,
-            buffer_bytes_max=20 if self.has_small_buffers else 2**20,
+            refresh_bytes_max=buffer_bytes,  # The configuration allows no more.
+            buffer_bytes_max=buffer_bytes,
             reply_bytes_max=1500 if self.has_small_buffers else 2**20,
             execution_limit_ms=2000,
             state_ms=2000,

@@ -28,6 +28,8 @@ class Run:
         self.cell = cell = Cell(seed, options)
         cell.trace = trace
         self._world, self._options, self._count = cell.world, options, 0
+        self._skips = 0
+        """How often servers had skipped slots when the operator last asked for a snapshot."""
         self._clients = [cell.clients[name] for name in CLIENTS]
         self._faults = Faults(cell)
 
@@ -126,13 +128,20 @@ class Run:
         for server in self.cell.correct:
             if server not in self._members:
                 server.retire()
-        client, operator, slot = self._clients[0], self._faults.operator.client, len(self.cell.order.batches)
+        client, slot = self._clients[0], len(self.cell.order.batches)
         client.submit(b"append a last")
-        operator.submit(StateWanted().command)
+        self._ask_for_snapshot()
         self._await(lambda: self._unfinished() or self._missing_offer(slot))
         require(client.calls[-1].outcome is Outcome.ANSWERED, "liveness", client.calls[-1])
 
+    def _ask_for_snapshot(self) -> None:
+        self._skips = self.cell.situations["skipped slots"]
+        self._faults.operator.client.submit(StateWanted().command)
+
     def _missing_offer(self, slot: int) -> str:
+        # With a history of a few slots, mere reordering can make a server skip the one with the request.
+        if self._skips != self.cell.situations["skipped slots"]:
+            self._ask_for_snapshot()
         for server in self._members:
             offer = server.core.offer_for(self._faults.operator.client.address)
             if offer is None or offer[1].slot <= slot:

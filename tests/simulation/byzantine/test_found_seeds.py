@@ -1,0 +1,18 @@
+"""Seeds that have failed in a campaign."""
+
+import pytest
+
+from tests.simulation.byzantine.run import run_seed
+
+FOUND = {
+    "the log is cut between what a domain has confirmed and what it was sent": 787,
+    "a server skips the slot in which the operator asks for a snapshot": 2579,
+    "a domain is replaced in the output that boots it again": 2739,
+    "a passive server's buffer fills before its refresh is due": 3599,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", FOUND)
+def test_a_seed_that_has_failed_passes(case: str) -> None:
+    run_seed(FOUND[case])
