@@ -28,6 +28,7 @@ from replica_manager.hosts.cell_file import sections, title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Survey
 from replica_manager.hosts.safety import former_host_error, needs_bootstrap
+from replica_manager.system.durable_files import replace_file
 
 AUTHORITIES = ("authority.crt", OPERATORS_AUTHORITY)
 AUTHORITY_KEY = "authority.key"
@@ -140,9 +141,16 @@ class HostKeys:
             (self._directory / ".gitignore").write_text("*\n")
         if self._is_new_membership:
             erase_server_keys(self._survey.config, self._directory)
+            self._keep_former_membership()
             ensure_membership(self._survey.config, self._directory, is_new_cell=True)
         while self._to_revoke:
             replace_member_key(self._survey.config, self._directory, self._to_revoke.pop())
+
+    def _keep_former_membership(self) -> None:
+        """The state that a bootstrap sets aside cannot be started again without it."""
+        file = self._directory / MEMBERSHIP
+        if file.exists() and any(self._survey.of(member).has_state for member in self._survey.members):
+            replace_file(file.with_suffix(f".former-{file_digest(file)[:12]}.json"), file.read_bytes())
 
     def copies(self, host: str) -> Sequence[Copy]:
         """Return the files to copy to `host`.

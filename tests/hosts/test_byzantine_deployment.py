@@ -33,10 +33,10 @@ def test_a_cell_is_deployed_and_a_live_host_is_replaced_without_sharing_a_secret
     def confirmed() -> dict[str, object]:
         return json.loads(site.run("status", "-o", "json"))["confirmed"]
 
-    def require_only_own_secrets() -> None:
+    def require_only_own_secrets(count: int = 1) -> None:
         for number, host in enumerate(site.hosts):
             found = host.run(f"cd {STATE}/keys; find . -name '*.key' -o -name operator.pem -o -name tls.pem").split()
-            assert sorted(one[:13] for one in found) == [f"./server-{number}.ke", f"./signing/s{number}/"]
+            assert sorted(one[:13] for one in found) == [f"./server-{number}.ke", *[f"./signing/s{number}/"] * count]
         assert not list(site.directory.glob("keys/signing/s[0-9]*/*.key"))
 
     # A server that misses the bootstrap joins with a new key.
@@ -69,12 +69,12 @@ def test_a_cell_is_deployed_and_a_live_host_is_replaced_without_sharing_a_secret
 
     site.file.write_text(site.file.read_text().replace('"rebft"', '"pbft"') + CHANGE.replace("lag_ms", "state_ms"))
     assert "restart server 3" in site.run("deploy")
-    assert (confirmed()["epoch"], confirmed()["mode"]) == (4, "pbft")
+    assert [confirmed()[key] for key in ("epoch", "mode", "passive")] == [4, "pbft", []]
     assert "4 domains" in site.run("checkpoint", "--timeout", "120")
     assert "verified" in site.run("backup", str(tmp_path / "backups"))
 
     assert fetch(client, "t3") == "added"
     site.run("restore", str(tmp_path / "backups"), "--fresh", "--yes", *site.options)
-    require_only_own_secrets()
+    require_only_own_secrets(2)  # one belongs to the state that was set aside
     start_proxy(site, client)
     assert fetch(client).split() == ["t1", "t2"]

@@ -189,7 +189,8 @@ def _faults_for_liveness(members: Members, sound: Collection[int]) -> int:
 def _facts(members: Members, witnesses: Sequence[Report]) -> dict[str, Any]:
     needed, current = members.f + 1, [one for one in witnesses if one.members == members]
     view, leader = confirmed(((one.view, one.leader) for one in current), needed) or (None, None)
-    passive = confirmed((one.passive for one in current), needed)
+    # Servers report the passive set of the last batch, which may be from before a change of the mode.
+    passive = confirmed((one.passive for one in current), needed) if members.mode == "rebft" else ()
     return {
         "mode": members.mode,
         "f": members.f,

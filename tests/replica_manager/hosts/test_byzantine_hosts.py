@@ -117,8 +117,9 @@ def test_a_renewal_does_not_shorten_a_certificate_that_its_server_cannot_renew(c
 
 
 def test_a_new_bootstrap_has_new_keys_and_another_cell_id(cell: Hosts) -> None:
-    former = read_membership(cell.keys)
+    former, text = read_membership(cell.keys), (cell.keys / "membership.json").read_text()
     cell.deploy(discard_state=True)
+    assert [one.read_text() for one in cell.keys.glob("membership.former-*.json")] == [text]
     new = read_membership(cell.keys)
     assert new.cell_id != former.cell_id
     assert not set(new.server_keys.values()) & set(former.server_keys.values())
