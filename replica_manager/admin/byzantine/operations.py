@@ -66,16 +66,22 @@ def roll(config: Config, images: Mapping[int, str], tell: Reporter, limit_s: flo
         try:
             replace_domain(config, server, tell, limit_s, image)
             if server in _outvoted(config, limit_s):
-                replace_domain(config, server, tell, limit_s, former.get(server, ""))
-                raise RequestRefused(
-                    "failed", "its state on the new image is not the confirmed one, so it has gone back"
-                )
+                outcome = _roll_back(config, server, former.get(server, ""), tell, limit_s)
+                raise RequestRefused("failed", f"its state on the new image is not the confirmed one, {outcome}")
         except ControlError as error:
             halted = f"server {server}: {shortened(error)}"
             break
         proved.append(server)
     rows = {"images": {str(server): image for server, image in images.items()}, "proved": proved, "left_out": {}}
     return {"number": 0, **rows, "halted": halted, "outcome": "halted" if halted else "complete"}
+
+
+def _roll_back(config: Config, server: int, image: str, tell: Reporter, limit_s: float) -> str:
+    """Return what became of the server. A program need not report its image, and no image means the present one."""
+    if not image:
+        return "and its former image is unknown: roll that out with --image and --server"
+    replace_domain(config, server, tell, limit_s, image)
+    return "so it has gone back"
 
 
 def resolve(config: Config, sequence: int, action: str) -> Mapping[str, Any]:

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from agreement.pbft.messages import AgreementState, Certificate, Handover
+from replica_manager.admin.byzantine import operations
 from replica_manager.admin.byzantine.orders import current_membership
 from replica_manager.admin.byzantine.reconfiguration import _erase_retired
 from replica_manager.admin.pki.signing_keys import create_key
@@ -172,6 +173,18 @@ def test_a_key_that_any_earlier_epoch_has_retired_is_erased(cell: FakeByzantineC
     _erase_retired(cell.config, first.successor(operator=create_key(cell.paths.keys, "operator")).successor())
     (kept,) = read_secrets(cell.paths.keys, "operator")
     assert (kept in former, len(read_secrets(cell.paths.keys, "proxy"))) == (False, 1)
+
+
+@pytest.mark.parametrize(("former", "outcome"), [("old", "has gone back"), ("", "former image is unknown")])
+def test_a_roll_out_claims_no_roll_back_to_an_unknown_image(
+    cell: FakeByzantineCell, monkeypatch: pytest.MonkeyPatch, former: str, outcome: str
+) -> None:
+    booted: list[str] = []
+    monkeypatch.setattr(operations, "replace_domain", lambda *arguments: booted.append(arguments[-1]))
+    cell.servers[0].answers["status"]["domains"][0]["image"] = former
+    cell.servers[0].manifest = manifest_of([b"other"])
+    assert outcome in operations.roll(cell.config, {0: "new", 1: "new"}, print, 60)["halted"]
+    assert booted == ["new", *filter(None, [former])]
 
 
 def test_explain_names_the_server_whose_result_differs(cell: FakeByzantineCell) -> None:
