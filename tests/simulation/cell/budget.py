@@ -51,12 +51,19 @@ class Budget:
     def free(self) -> int:
         """How many more faults may happen now."""
         self._release()
-        return 0 if self.is_poisoned else self._f - len(self.gone) - len(self._bad) - len(self._bad_images)
+        free = 0 if self.is_poisoned else self._f - len(self.gone) - len(self._bad) - len(self._bad_images)
+        return min(free, self.free_acceptors) if self._is_baseline else free
 
     @property
     def free_acceptors(self) -> int:
         """How many more acceptors may go down now."""
-        return self._f - len(self.gone) - self.witnesses_down
+        leaving = len(self._bad) if self._is_baseline else 0
+        return self._f - len(self.gone) - self.witnesses_down - leaving
+
+    @property
+    def _is_baseline(self) -> bool:
+        """Whether each server has one domain. A server that loses it leaves, and is no acceptor any more."""
+        return not self._servers[0].options.mode.has_passive_replicas
 
     def note_bad(self, domain: DomainId) -> None:
         """A domain misbehaves from now on."""
