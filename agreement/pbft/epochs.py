@@ -1,4 +1,4 @@
-"""The chain of memberships. Whoever trusts the first one can follow it without trusting any server."""
+"""The chain of memberships. A client that trusts the first one can follow it without trusting any server."""
 
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import Membership

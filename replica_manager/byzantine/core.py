@@ -320,7 +320,7 @@ class ByzantineCore:
         """Have the domain sync when that is due, and cut the log where no local domain needs it.
 
         A server that is too far behind a checkpoint which it never signed lets the log pass its domain, and then needs
-        a state transfer. Nobody relies on its state, and its memory stays bounded.
+        a state transfer. No peer relies on its state, and its memory stays bounded.
         """
         context, journal, feed = self.context, self.context.journal, self._domains.serving
         is_due = (

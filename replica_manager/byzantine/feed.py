@@ -51,7 +51,7 @@ class Feed:
         self.sync_wanted: int | None = None
         """The domain syncs as soon as it has confirmed this sequence number."""
         self.answers: dict[int, Executed | Outcome] = {}
-        """The results that nobody has taken yet."""
+        """The results that have not been taken yet."""
         self.is_streaming = False
         """Whether the domain is sending a snapshot."""
         self.silent_ms = 0

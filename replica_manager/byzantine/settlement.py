@@ -59,7 +59,7 @@ class ResultVote(Value, frozen=True, tag=130):
     epoch: Number
     first: Number
     verdicts: Annotated[tuple[Verdict | None, ...], Meta(min_length=1, max_length=VERDICTS_MAX)]
-    """None abstains: the server has no usable result, and agrees with nobody."""
+    """None abstains: the server has no usable result, and agrees with no other."""
     signature: Signature = b""
 
     def statement(self, membership: Membership) -> bytes:

@@ -93,7 +93,7 @@ class Snapshot:
         except ControlError as error:
             self._arrived.put((server, shortened(error)))
 
-    def _collect(self, count: int, limit_s: float, patience: float) -> None:
+    def _collect(self, count: int, limit_s: float, grace_scale: float) -> None:
         began_s = time.monotonic()
         deadline_s = began_s + limit_s
         for _ in range(count):
@@ -107,7 +107,7 @@ class Snapshot:
                 self.errors[server] = result
             if self.agreed:
                 now_s = time.monotonic()
-                deadline_s = min(deadline_s, now_s + patience * (GRACE_S + GRACE_FACTOR * (now_s - began_s)))
+                deadline_s = min(deadline_s, now_s + grace_scale * (GRACE_S + GRACE_FACTOR * (now_s - began_s)))
 
     def items(self, tell: Reporter, preferred: int | None) -> Iterator[Mapping[str, Any]]:
         """Yield the agreed state, in the form of a SPARE server's `send_state`. Each part is verified first.
