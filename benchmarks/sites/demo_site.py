@@ -25,6 +25,7 @@ request_bytes_max = 16_777_216
 boot_ms = 1_200_000
 stall_start_ms = 30_000
 stall_max_ms = 120_000
+unanswered_ms = 120_000  # a replica's first page is slow, and a server that is not serving cancels the drill
 """
 
 
