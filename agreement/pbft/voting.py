@@ -62,7 +62,7 @@ class Voting:
     # -- the leader ------------------------------------------------------------------------------------------------
 
     def maybe_propose(self) -> None:
-        """Propose the pending requests, if this server leads and has room."""
+        """Propose the pending requests, if this server leads and may open another slot."""
         context = self._context
         if context.leader != context.own or not context.has_begun or not context.is_voter:
             return

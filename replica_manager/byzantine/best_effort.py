@@ -90,7 +90,7 @@ class BestEffort(Execution):
             runs[-1][2].append(Result(decision.outcome, decision.reply, reply))
         for run in runs:
             self._replies.record(*run, entry.slot)
-        # A passive server needs the operations in case it must vote, and the proof because nobody vouches for the slot.
+        # A passive server needs the operations in case it must vote, and the proof as no peer vouches for the slot.
         passive = entry.delivery.head.passive
         decided = context.agreement.history.decided(entry.slot) if is_new and passive else None
         if decided is not None and is_body_sender(context, entry):

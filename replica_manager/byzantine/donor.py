@@ -152,7 +152,7 @@ class Donor:
             StateOrderError: the part was not due.
         """
         if self._taking is None or self._taking[2] != domain:
-            raise StateOrderError("it sent a part of a snapshot that nobody has asked for")
+            raise StateOrderError("it sent a snapshot part that was not requested")
         context, feed, (snapshot, reader, _) = self._context, self._domains.serving, self._taking
         reader.take(part)
         if snapshot.wanted.keeps_parts and self.snapshots.get(snapshot.client) is snapshot:

@@ -7,8 +7,8 @@ not fit the receiver's membership, it ignores everything but proofs and `Handove
 
 A certificate only admits a connection; the proof alone says who is speaking. It signs the *binding* of the TLS session,
 `SSLObject.get_channel_binding()`, which is the dialer's `Finished` message and so depends on the whole handshake. A
-signature over the own certificate would be weaker: whoever had once stolen the TLS key could replay it, even after the
-signing key was replaced.
+signature over the own certificate would be weaker: an attacker who once stole the TLS key could replay it, even after
+the signing key was replaced.
 """
 
 import struct

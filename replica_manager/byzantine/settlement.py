@@ -211,7 +211,7 @@ def verdicts_max(membership: Membership) -> int:
 
 
 def update_bytes_max(membership: Membership) -> int:
-    """Return the room for updates in one settlement. An operation with a larger update is void."""
+    """Return the bytes of updates that fit one settlement. An operation with a larger update is void."""
     vote_bytes = VOTE_BYTES + VERDICT_BYTES * verdicts_max(membership)
     return membership.rules.request_bytes_max - vote_bytes * len(membership.servers)
 

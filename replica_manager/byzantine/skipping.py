@@ -1,6 +1,6 @@
 """Skips an operation that stops the domains of a quorum. Any client may send one, so it must not stop the cell.
 
-A skip cannot be ordered through the log, because the window fills while nobody executes. Instead, a server whose domain
+A skip cannot be ordered through the log, because the window fills while execution waits. Instead, a server whose domain
 keeps stopping tells the others. It skips when a quorum is stuck at the same operation, or when `f + 1` servers have
 skipped it. A server without state counts as stuck once `f + 1` others are.
 
