@@ -95,7 +95,7 @@ def explain(config: Config, sequence: int) -> dict[str, Any]:
     found = ask_servers(
         config, lambda server, client: checked(client.call("explain", sequence=sequence), Explanation, server)
     )
-    needed = look_at_servers(config).newest.get("threshold", config.cell.f + 1)
+    needed = max(config.cell.f + 1, look_at_servers(config).newest.get("threshold", 0))
     place = confirmed(((one.slot, one.client, one.timestamp_us) for one in found.values()), needed)
     results = {server: (one.outcome, one.digest) for server, one in found.items() if one.outcome not in ("", _LOST)}
     result = confirmed(results.values(), needed)

@@ -95,6 +95,11 @@ def current_membership(config: Config) -> Membership:
     return max(ask_servers(config, follow).values(), key=lambda membership: membership.epoch)
 
 
+def needed_count(config: Config, membership: Membership) -> int:
+    """Return how many servers must agree. Faulty ones may have withheld the epoch that raised `f` to the file's."""
+    return max(config.cell.f + 1, membership.weak_count)
+
+
 def give_command(config: Config, membership: Membership, command: Command | Reconfigure) -> int:
     """Sign a command and pass it to every server. Return the request's number; the caller watches for its effect.
 
@@ -108,7 +113,7 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
         raise signing_files.SigningFileError(message, "run this command where the cell's keys were created")
     # The number must exceed the last one, even if that came from a machine whose clock is ahead.
     used = ask_servers(config, lambda server, client: checked_report(client.call("status"), server).operator_number)
-    number = max(time.time_ns() // 1000, reached(used.values(), membership.weak_count) + 1)
+    number = max(time.time_ns() // 1000, reached(used.values(), needed_count(config, membership)) + 1)
     # Separate sessions keep a scheduled backup from superseding a reconfiguration.
     unsigned = Request(OPERATOR, int(isinstance(command, Command)), number, 0, (), command)
     request = Signatures(signer).signed_request(membership, unsigned)

@@ -10,7 +10,14 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.byzantine.orders import ASK_LIMIT_S, current_membership, decoded, give_command, polls
+from replica_manager.admin.byzantine.orders import (
+    ASK_LIMIT_S,
+    current_membership,
+    decoded,
+    give_command,
+    needed_count,
+    polls,
+)
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, shortened
 from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.control_client import ControlClient
@@ -38,6 +45,7 @@ class Snapshot:
             ControlError: the command was not accepted, or fewer than `f + 1` servers have offered a snapshot in time.
         """
         self._config, self._membership = config, current_membership(config)
+        self._needed = needed_count(config, self._membership)
         self._number = give_command(config, self._membership, StateWanted(state_format, keeps_parts).command)
         self.offers: dict[int, Offer] = {}
         self.errors: dict[int, ControlError] = {}
@@ -53,7 +61,7 @@ class Snapshot:
             self._is_over = True
         late = ControlTimeout("it has not offered a snapshot in time")
         self.errors |= {server: late for server in servers if server not in (*self.offers, *self.errors)}
-        if len(self.offers) < self._membership.weak_count:
+        if len(self.offers) < self._needed:
             reasons = "; ".join(f"server {server}: {error}" for server, error in sorted(self.errors.items()))
             raise RequestRefused(
                 "export_failed", f"too few servers have taken a snapshot: {reasons}", "see `spare status`"
@@ -67,18 +75,18 @@ class Snapshot:
         """
         first = cls(config, limit_s, keeps_parts=False)
         formats = [one.state_format for one in first.offers.values()]
-        older = [one for one in formats if one < max(formats) and formats.count(one) >= first._membership.weak_count]
+        older = [one for one in formats if one < max(formats) and formats.count(one) >= first._needed]
         return cls(config, limit_s, keeps_parts=False, state_format=min(older)) if older else first
 
     @property
     def agreed(self) -> str | None:
         """The digest of the manifest that `f + 1` servers offer."""
-        return confirmed((one.manifest for one in self.offers.values()), self._membership.weak_count)
+        return confirmed((one.manifest for one in self.offers.values()), self._needed)
 
     @property
     def point(self) -> int:
         """The position that `f + 1` servers name; 0 if there is none."""
-        return confirmed((one.point for one in self.offers.values()), self._membership.weak_count) or 0
+        return confirmed((one.point for one in self.offers.values()), self._needed) or 0
 
     def _poll(self, server: int, limit_s: float) -> None:
         try:
@@ -144,7 +152,7 @@ class Snapshot:
         point, digests = manifest.sequence + 1, manifest.part_digests
         part_bytes_max = Application.of(self._membership).state_part_bytes_max
         if not progress.parts:
-            service = confirmed((one.service for one in self.offers.values()), self._membership.weak_count) or ""
+            service = confirmed((one.service for one in self.offers.values()), self._needed) or ""
             times = (time.time_ns() // 1000, manifest.time_us)
             head = StateHead(self._config.cell.name, service, manifest.state_format, part_bytes_max, point, *times)
             yield {"head": msgspec.to_builtins(head)}

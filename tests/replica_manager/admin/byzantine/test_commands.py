@@ -26,7 +26,6 @@ from tests.replica_manager.admin.byzantine.fake_servers import (
     manifest_of,
     report_of,
 )
-from tests.replica_manager.conftest import LoopThread
 
 WORKS = """
     backup, cell check, cell down, cell keep, cell reconfigure, cell supervise, cell up, checkpoint, dashboard, deploy,
@@ -48,13 +47,6 @@ ARGUMENTS = {
     "resolve --through": "2 1 --retry",
     "service run": "migrate",
 }
-
-
-@pytest.fixture
-def cell(tmp_path_factory: pytest.TempPathFactory, loop_thread: LoopThread) -> Iterator[FakeByzantineCell]:
-    it = FakeByzantineCell(tmp_path_factory.mktemp("cell"), loop_thread)
-    yield it
-    it.close()
 
 
 def document(cell: FakeByzantineCell, *words: str, code: int = 0) -> Any:
