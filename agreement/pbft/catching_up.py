@@ -39,12 +39,25 @@ class CatchingUp:
         self._lacking: set[int] = set()
         """Those of them that say that they cannot supply it."""
 
+    def _is_full_answer(self, slot: int) -> bool:
+        """Return whether the slots that were delivered after `slot` fill an answer."""
+        count, size = self._context.delivered_slot - slot, self._context.history.bytes_after(slot)
+        return count >= FETCHED_SLOTS_MAX or 2 * size >= ANSWER_BYTES
+
+    def _note_progress(self) -> None:
+        """Begin anew after a delivery. Behind a stable checkpoint, only as many slots as fill an answer count.
+
+        Otherwise a faulty peer could supply one slot per heartbeat, and keep this server from asking or skipping.
+        """
+        slot = self._context.delivered_slot
+        if slot != self._slot and (slot >= self._context.stable_slot or self._is_full_answer(self._slot)):
+            self._reset()
+
     def on_timer(self) -> None:
         """Fetch if delivery is stuck."""
         context, settings = self._context, self._context.settings
-        if self._slot != context.delivered_slot:
-            self._reset()
-        slot, now_ms, statuses = self._slot, context.now_ms, context.statuses
+        self._note_progress()
+        slot, now_ms, statuses = context.delivered_slot, context.now_ms, context.statuses
         is_decided = slot < context.stable_slot or self._has_later_decision()
         if not is_decided and not any(status.delivered_slot > slot for status in statuses.values()):
             return
@@ -65,7 +78,7 @@ class CatchingUp:
     def _has_later_decision(self) -> bool:
         context = self._context
         is_in_epoch = context.history.ledger.membership.epoch == context.epoch
-        return is_in_epoch and any(slot.decided is not None for slot in self._slots.above(self._slot))
+        return is_in_epoch and any(slot.decided is not None for slot in self._slots.above(context.delivered_slot))
 
     def _ask_next(self) -> None:
         context = self._context
@@ -76,7 +89,7 @@ class CatchingUp:
         is_hopeless = self._tried.issuperset(context.peers) and context.membership.is_quorum(
             {context.own, *self._lacking}
         )
-        if not is_hopeless or self._slot >= context.stable_slot:
+        if not is_hopeless or context.delivered_slot >= context.stable_slot:
             self._ask()
         elif context.stable is None:
             self._skip_to(context.epochs.handovers[-1].state)
@@ -97,7 +110,7 @@ class CatchingUp:
         if fetch is None or fetch.slot != answer.slot:
             return
         del self._asked[sender]
-        before, history = context.delivered_slot, context.history
+        before = context.delivered_slot
         for decided in answer.decisions:
             self._voting.on_decided(sender, decided)
         if answer.batch is not None:
@@ -105,14 +118,15 @@ class CatchingUp:
         if fetch.wants_state and answer.state is not None and answer.state.digest == fetch.digest:
             self._skip_to(answer.state)
         if context.delivered_slot == before:
-            if not fetch.wants_state and fetch.slot == self._slot + 1 and sender in self._tried:
+            if not fetch.wants_state and fetch.slot > self._slot and sender in self._tried:
                 self._lacking.add(sender)
             if sender == self._peer:
                 self._next_ms = context.now_ms + context.settings.heartbeat_ms // 2
             return
-        self._reset()
+        self._note_progress()
+        self._lacking.discard(sender)
         self._next_ms = context.now_ms
-        if context.delivered_slot - before >= FETCHED_SLOTS_MAX or 2 * history.bytes_after(before) >= ANSWER_BYTES:
+        if self._is_full_answer(before):
             self._peer = sender
             self._ask()
         elif context.delivered_slot < context.stable_slot or self._has_later_decision():
@@ -123,3 +137,4 @@ class CatchingUp:
             self._context.history.skip_to(state)
             self._pending.drop_obsolete()
             self._voting.deliver()
+            self._reset()

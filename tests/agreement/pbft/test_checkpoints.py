@@ -18,7 +18,7 @@ from agreement.pbft.messages import (
 )
 from agreement.pbft.output import Misbehaved, SlotsSkipped
 from tests.agreement.pbft.faulty_server import FaultyServer
-from tests.agreement.pbft.lockstep import SETTINGS, Cell
+from tests.agreement.pbft.lockstep import SETTINGS, TICK_MS, Cell
 
 SHORT_HISTORY = replace(SETTINGS, history_slots=4)
 
@@ -196,3 +196,22 @@ def test_false_proofs_are_reported() -> None:
     faulty.send(Stable(0, faulty.certificate(Commit, digest)))
     assert len(cell[0].reported(Misbehaved)) == 3
     assert cell.each("delivered_slot") == cell.each("stable_slot") == [0, 0, 0]
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_a_peer_that_supplies_one_slot_at_a_time_does_not_hold_a_server_back(is_cut: bool, is_asked: bool) -> None:
+    cell = Cell(settings=SHORT_HISTORY)
+    cell.isolated = {3}
+    cell.fill(40)
+    proofs = [cell[0].context.history.decided(slot) for slot in range(1, 41)]
+    if is_cut:
+        compact(cell)
+    faulty, behind = FaultyServer(cell, 0), cell[3].context
+    cell.isolated = set()
+    for _ in range(20):
+        cell.run(TICK_MS)
+        if behind.delivered_slot < 40:
+            proof, fetches = proofs[behind.delivered_slot], cell.messages(Fetch, receiver=0)
+            faulty.send(Fetched(fetches[-1].slot, (proof,)) if is_asked and fetches else proof, [3])
+    assert (behind.delivered_slot, bool(cell[3].reported(SlotsSkipped))) == (40, is_cut)
