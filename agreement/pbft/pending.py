@@ -26,6 +26,8 @@ class _Waiting:
     pause_ms: int
     ahead: dict[SessionId, int]
     """Every session's highest value in `Pending._large_ms` since `since_ms`."""
+    first_number: int
+    """The session has waited since `since_ms` for this number or a higher one."""
     is_proposed: bool = False
 
 
@@ -76,16 +78,22 @@ class Pending:
         # served, and the backups would blame the leader.
         if earlier is not None and earlier.is_proposed:
             del self._waiting[session]
-        self._wait(request, to_all=context.is_passive)
+        waiting = self._wait(request, to_all=context.is_passive)
+        # The wait goes on. Otherwise a client that gives up before the view timeout would keep a dead leader in place.
+        if earlier is not None:
+            waiting.since_ms, waiting.first_number = earlier.since_ms, earlier.first_number
+            waiting.ahead |= {one: max(ms, waiting.ahead.get(one, 0)) for one, ms in earlier.ahead.items()}
         return ""
 
-    def _wait(self, request: Request, *, to_all: bool) -> None:
+    def _wait(self, request: Request, *, to_all: bool) -> _Waiting:
         context, pause_ms = self._context, self._context.timeout_ms // 2
         self.note_size(request)
-        waiting = _Waiting(request, context.timer_ms, self._clock_ms(request) + pause_ms, pause_ms, {**self._large_ms})
+        broadcast_ms = self._clock_ms(request) + pause_ms
+        waiting = _Waiting(request, context.timer_ms, broadcast_ms, pause_ms, {**self._large_ms}, request.number)
         self._waiting[request.client, request.session] = waiting
         servers = [server for server in context.peers if to_all or server == context.leader]
         context.outbox.send(servers, Forward(context.epoch, request))
+        return waiting
 
     def _clock_ms(self, request: Request) -> int:
         # A command must reach all servers even while the view timer stands still: it may be what moves the window.
@@ -113,6 +121,9 @@ class Pending:
             if waiting is None or waiting.request.number <= summary.number:
                 self._waiting.pop(session, None)
                 self._large_ms.pop(session, None)
+            elif waiting.first_number <= summary.number:  # The leader has served the session, so its wait begins anew.
+                waiting.since_ms, waiting.ahead = self._context.timer_ms, {**self._large_ms}
+                waiting.first_number = waiting.request.number
 
     def drop_obsolete(self) -> None:
         """Drop the requests that skipped slots contain, or that a new membership makes invalid."""

@@ -209,3 +209,25 @@ def test_only_the_first_new_view_of_a_view_counts_even_after_a_restart() -> None
     cell.restart(0)
     faulty.send(faulty.new_view(1, [*changes[:2], faulty.view_change(1)]), [0])
     assert len(cell[0].reported(ViewBegan)) == 1
+
+
+def test_a_client_that_keeps_replacing_its_request_does_not_keep_a_silent_leader_in_place() -> None:
+    cell = Cell()
+    cell.isolated = {0}
+    for _ in range(3):
+        cell.submit(b"x")
+        cell.run(SETTINGS.election_ms // 2)
+    assert cell[3].reported(ViewBegan) == [ViewBegan(1, 1)]
+
+
+def test_a_client_that_is_always_one_request_ahead_does_not_depose_a_correct_leader() -> None:
+    cell = Cell()
+    cell.lose(Forward)
+    earlier = cell.request(b"x")
+    for _ in range(6):
+        request = cell.request(b"x")
+        cell.submit(request, to=[1, 2, 3])
+        cell.submit(earlier, to=[0])
+        cell.run(SETTINGS.election_ms // 3)
+        earlier = request
+    assert (len(cell[1].operations), cell.each("wanted_view")) == (6, [0] * 4)
