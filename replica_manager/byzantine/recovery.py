@@ -67,8 +67,13 @@ class Recovery:
     def needed_slot(self) -> int | None:
         """The slot after which the log must be kept for a domain that loads a snapshot, or catches up from one."""
         if self.transfer is None:
-            return None if self._replayed_slot is None else self._execution.slot
+            return None if self._replayed_slot is None else self._reached_slot
         return self.transfer.slot if self._backlog(self.transfer.slot) <= BACKLOG_MAX else None
+
+    @property
+    def _reached_slot(self) -> int:
+        """The serving domain's last slot. After an urgent promotion, the old domain's results reach further."""
+        return min(self._execution.slot, self._context.journal.slot_through(self._domains.serving.confirmed))
 
     def _backlog(self, slot: int) -> float:
         return self._context.backlog(slot, BACKLOG_SLOTS_MIN)
@@ -153,10 +158,10 @@ class Recovery:
         """Stop keeping the log for a new serving domain once it has caught up, or has fallen too far behind."""
         if self._replayed_slot is None:
             return
-        if self._backlog(self._execution.slot) > BACKLOG_MAX:
+        if self._backlog(self._reached_slot) > BACKLOG_MAX:
             self._last_failure, self._replayed_slot = OUTRUN.format(self._replayed_slot), None
             self._context.report("replacement_failed", reason=self._last_failure)
-        elif self._context.backlog(self._execution.slot) <= 0.5:
+        elif self._context.backlog(self._reached_slot) <= 0.5:
             self._replayed_slot = None
 
     # -- the fresh domain ------------------------------------------------------------------------------------------

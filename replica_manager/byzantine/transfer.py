@@ -40,7 +40,7 @@ class Transfer:
         self._dropped: set[int] = set()
         self._request: Request | None = None
         self._pause_ms = 2 * context.election_ms
-        self._ask_ms = self._asked_ms = self._moved_ms = context.now_ms
+        self._ask_ms = self._asked_ms = self._turn_ms = self._moved_ms = context.now_ms
         self._want()
 
     def _want(self) -> None:
@@ -70,7 +70,7 @@ class Transfer:
             return
         if offer.slot >= journal.base.slot:
             self._chosen, self.slot, self._moved_ms = offer, offer.slot, context.now_ms
-            self._sources = sorted(equal, key=lambda server: server != context.own)
+            self._sources, self._turn_ms = sorted(equal, key=lambda server: server != context.own), context.now_ms
             self._fetch()
         elif offer.slot > self._missed_slot:
             self._missed_slot, self._missed_count = offer.slot, self._missed_count + 1
@@ -142,7 +142,17 @@ class Transfer:
         else:
             self.failure = f"no server supplies the snapshot of slot {self.slot} any more"
 
+    @property
+    def _is_turn_over(self) -> bool:
+        """Whether to change the source although it supplies parts.
+
+        It may be slow on purpose, and the other sources delete a snapshot that is not read for `state_ms`.
+        """
+        context, count = self._context, len(self._sources)
+        return count > 1 and 2 * count * (context.now_ms - self._turn_ms) >= context.settings.state_ms
+
     def _ask_again(self) -> None:
+        self._turn_ms = self._context.now_ms
         if self.filling is not None:
             self.filling.change_sender()
         self._fetch()
@@ -174,6 +184,6 @@ class Transfer:
             self.failure = OUTRUN.format(self.slot)
         elif context.now_ms - self._moved_ms > context.settings.state_ms:
             self.failure = f"the snapshot of slot {self.slot} has made no progress for {context.settings.state_ms} ms"
-        elif context.now_ms - self._asked_ms >= context.election_ms:
+        elif context.now_ms - self._asked_ms >= context.election_ms or self._is_turn_over:
             self._sources.append(self._sources.pop(0))
             self._ask_again()
