@@ -45,7 +45,7 @@ async def importing_connector(
     async def connect_and_fill(
         spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
     ) -> tuple[DomainLink, WrapperHello]:
-        if not server.log.marks.is_importing:
+        if not server.awaits_import:
             return await connect(spec, on_frames, on_closed)
         first.add(spec.domain_id)
         try:

@@ -5,11 +5,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
+
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import Handover
+from agreement.storage import Put, Write
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from replica_manager.byzantine.client_messages import ToServer
 from replica_manager.byzantine.core import ByzantineCore
+from replica_manager.byzantine.domains import KEY as DISKS_KEY
+from replica_manager.byzantine.domains import Disks
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import Boot, Output
 from replica_manager.config.marks import mark_served
@@ -65,12 +70,14 @@ class ByzantineServer:
         self.started_s = time.monotonic()
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """Returns the progress of a state import, for the status."""
+        self.awaits_import = False
+        """Whether a domain that boots must be filled from the state file."""
         self.is_running = self._is_flush_due = self._has_answered = False
         self._loop = asyncio.get_running_loop()
 
     def begin(self) -> None:
         """Start the timer, and carry out the core's first output."""
-        self.is_running = True
+        self.is_running, self.awaits_import = True, self.log.marks.is_importing
         self.flush()
         self._on_epoch(self.core.replica.context.membership)
         self._tick()
@@ -113,7 +120,6 @@ class ByzantineServer:
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
         """See `DomainHandler`."""
         self.service = hello.service
-        self.log.marks.end_import()
         self.core.on_domain_linked(domain, hello, monotonic_ms())
         self.touch()
 
@@ -163,6 +169,10 @@ class ByzantineServer:
         output = self.core.take_output()
         if output.token is not None:
             self.worker.submit(tuple(output.writes), output.token)
+            if self.awaits_import and any(map(_records_state, output.writes)):
+                # Until that record is written, a restart would replace the disk by an empty one, and serve from it.
+                self.awaits_import = False
+                self.worker.submit_application((), self.log.marks.end_import)
         self.links.follow_epoch()
         self._send(output)
         for domain, frame in output.frames:
@@ -208,3 +218,10 @@ class ByzantineServer:
             reason = self.log.marks.former_reason or self.log.loss or "its log or its key is missing"
             text = f"this server must not vote, because {reason}; run `spare keys refresh s{self.id}`"
             self.record("memory_lost", reason=reason, text=text)
+
+
+def _records_state(write: Write) -> bool:
+    """Return whether a write says that the serving domain's disk holds the state."""
+    if not isinstance(write, Put) or write.key != DISKS_KEY:
+        return False
+    return not msgspec.msgpack.decode(write.value, type=Disks).is_clean

@@ -1,0 +1,61 @@
+"""The mark of an import stays until the log says that the disk holds a state. A restart would otherwise wipe it."""
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from agreement.pbft.certificates import Signatures
+from agreement.storage import Put, Write
+from exec_wrapper.protocol.wire import WrapperHello
+from replica_manager.byzantine import domains
+from replica_manager.byzantine.configured import settings_of
+from replica_manager.byzantine.core import ByzantineCore
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.signing_files import read_membership
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.server.byzantine.log import ServerKeys, ServerLog
+from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.system.clock import SystemClock, monotonic_ms
+from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_the_mark_is_removed_only_after_the_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_given_up: bool
+) -> None:
+    config, domain = keyed_config(tmp_path), DomainId("s0.g1")
+    log = ServerLog(config, 0, is_born=True, accepts_loss=False)
+    keys, first = ServerKeys(config, 0, log, Mock()), read_membership(CellPaths.of(config).keys)
+    keys.bootstrap(first)
+    log.marks.begin_import()
+    marked_at_record, write = [], log.storage.write
+
+    def observed_write(batch: Sequence[Write]) -> None:
+        records = [one.value for one in batch if isinstance(one, Put) and one.key == domains.KEY]
+        if records and not msgspec.msgpack.decode(records[-1], type=domains.Disks).is_clean:
+            marked_at_record.append(log.marks.is_importing)
+        write(batch)
+
+    async def link() -> None:
+        parts = (0, first, Signatures(keys.signer), settings_of(config, is_founder=True), log.storage.scan, Mock())
+        core = ByzantineCore(*parts, wall_us=SystemClock().wall_us, random=lambda: bytes(16), now_ms=monotonic_ms())
+        server = ByzantineServer(config, core, log, keys, Mock(), Mock(), Mock())
+        server.domains, server.booting = Mock(spawn=lambda work: work.close()), Mock()
+        with contextlib.closing(server.worker):
+            server.begin()
+            if is_given_up:
+                server.on_domain_gone(domain, "it has stopped")
+            server.on_domain_linked(domain, WrapperHello(bytes(16), 1, 1, False, "kv", "1", ""))
+            server.flush()
+            server.halt()
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(log.storage, "write", observed_write)
+    with contextlib.closing(log.storage):
+        asyncio.run(link())
+    assert (marked_at_record, log.marks.is_importing) == (([], True) if is_given_up else ([True], False))
