@@ -1,10 +1,12 @@
 """Has every server take a snapshot at one position, counts the offers, and verifies the parts."""
 
 import base64
+import contextlib
+import math
 import queue
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -33,6 +35,10 @@ from replica_manager.records.state_files.state_file import StateHead
 MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 GRACE_S, GRACE_FACTOR = 20.0, 4
 """Once `f + 1` offers agree, the other servers get this time, plus this multiple of the time that it has taken."""
+TURN_S, ROUND_TURNS = 10.0, 60
+"""A source sends parts for this long at a time. After this many turns, all sources are measured again."""
+RENEWALS = 4
+"""How often each server's snapshot is read within `state_ms`."""
 
 
 class Snapshot:
@@ -134,18 +140,52 @@ class Snapshot:
                 not is_local(self._config, MemberId.server(one)),
             ),
         )
-        progress = _Progress()
-        for server in sources:
+        has_ended = threading.Event()
+        try:
+            for server in sources:
+                threading.Thread(target=self._keep_alive, args=(server, has_ended), daemon=True).start()
+            yield from self._take_turns(sources, tell)
+        finally:
+            has_ended.set()
+
+    def _keep_alive(self, server: int, has_ended: threading.Event) -> None:
+        """Read a part at intervals. A server deletes a snapshot that has not been read for `state_ms`."""
+        part_bytes_max = Application.of(self._membership).state_part_bytes_max
+        while not has_ended.wait(self._config.timeouts.state_ms / 1000 / RENEWALS):
+            with (
+                contextlib.suppress(ControlError),
+                connect(self._config, MemberId.server(server), ASK_LIMIT_S) as client,
+            ):
+                self._read(server, client, 0, part_bytes_max)
+
+    def _take_turns(self, sources: Sequence[int], tell: Reporter) -> Iterator[Mapping[str, Any]]:
+        """In each round, give every source a turn, and then always the one whose last turn was the fastest."""
+        progress, shown, turn = _Progress(), None, 0
+        rates: dict[int, float] = {}
+        failed_at: dict[int, int] = {}
+        # A source that has failed may only have been late, so it counts again once another part has arrived.
+        while usable := [one for one in sources if failed_at.get(one) != progress.parts]:
+            if turn % ROUND_TURNS == 0:
+                rates = dict.fromkeys(sources, math.inf)
+            server, turn = max(usable, key=rates.__getitem__), turn + 1
+            began_s, began_bytes = time.monotonic(), progress.bytes
             try:
                 with connect(self._config, MemberId.server(server), ASK_LIMIT_S) as client:
-                    tell(f"server {server} is sending the state")
-                    yield from self._fetch(server, client, progress)
-                    return
+                    if server != shown:
+                        tell(f"server {server} is sending the state")
+                    shown = server
+                    if (yield from self._fetch(server, client, progress, began_s + TURN_S)):
+                        return
+                rates[server] = (progress.bytes - began_bytes) / (time.monotonic() - began_s)
             except ControlError as error:
+                rates[server], failed_at[server] = 0.0, progress.parts
                 tell(f"server {server} has failed: {shortened(error)}")
         raise RequestRefused("export_failed", "no server has supplied the agreed state", "see `spare events`")
 
-    def _fetch(self, server: int, client: ControlClient, progress: "_Progress") -> Iterator[Mapping[str, Any]]:
+    def _fetch(
+        self, server: int, client: ControlClient, progress: "_Progress", end_s: float
+    ) -> Generator[Mapping[str, Any], None, bool]:
+        """Yield at least one part, and more until `end_s`. Return whether the state is complete."""
         manifest = decoded(self._read(server, client, None, MANIFEST_BYTES_MAX), Manifest, server)
         if manifest.digest.hex() != self.agreed:
             raise InvalidAnswer("its manifest is not the agreed one")
@@ -163,7 +203,10 @@ class Snapshot:
             progress.parts, progress.bytes = index + 1, progress.bytes + len(data)
             yield {"data": base64.b64encode(data), "more": False, "is_last": is_last}
             yield {"parts": progress.parts, "parts_agreed": len(digests), "bytes": progress.bytes}
+            if not is_last and time.monotonic() > end_s:
+                return False
         yield {"done": {"point": point, **msgspec.structs.asdict(progress), "digest": manifest.content_digest.hex()}}
+        return True
 
     def _read(self, server: int, client: ControlClient, index: int | None, bytes_max: int) -> bytes:
         """Return a part, or the manifest. Either may be too large for one response."""

@@ -1,6 +1,6 @@
 """Four servers with `rebft` as the command line sees them: control sockets with prepared answers."""
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -59,6 +59,8 @@ class FakeServer:
 
     def __init__(self, number: int) -> None:
         self.number, self.parts, self.manifest = number, PARTS, manifest_of(PARTS)
+        self.reads: list[int | None] = []
+        self.before_read: Callable[[int | None], Awaitable[None]] | None = None
         result = {
             "slot": 4,
             "client": "proxy",
@@ -81,7 +83,9 @@ class FakeServer:
         )
 
     async def _part(self, parameters: dict[str, Any]) -> AsyncIterator[bytes]:
-        index = parameters["index"]
+        self.reads.append(index := parameters["index"])
+        if self.before_read:
+            await self.before_read(index)
         yield msgspec.msgpack.encode(self.manifest) if index is None else self.parts[index]
 
 
