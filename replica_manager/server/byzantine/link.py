@@ -57,6 +57,8 @@ class Link(PeerConnection):
         """The last proof, which is valid or unsigned."""
         self.name = ""
         """Who is speaking; empty unless the proof fits the current membership."""
+        self.must_fit = False
+        """Whether the next frame must be a proof that fits, because the certificate is shut out."""
         self.epoch = 0
         """The other end has, or was sent, the handovers up to this epoch."""
         self.frame_bytes_max = UNPROVEN_FRAME_BYTES_MAX

@@ -33,6 +33,8 @@ HANDSHAKES_MAX = 64
 """Connections per port that have sent no proof yet. One more displaces the oldest."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 60.0
 """The pause after a violation doubles with each. It is reset after `PAUSE_S_MAX` without one."""
+PROOF_BYTES_MAX = 1024
+"""The limit for the first frame under a certificate that is shut out."""
 
 _SERVER_IDS = {client_name_of(server): server for server in range(256)}
 
@@ -166,7 +168,10 @@ class Links:
                     self.on_frame(link)
                     return
         except LinkRefused as refusal:
-            self._shut_out(link, refusal)
+            if link.must_fit:
+                link.end()  # without an event, so that the pause limits those
+            else:
+                self._shut_out(link, refusal)
 
     def _decode(self, link: Link, frame: bytes) -> Any:
         try:
@@ -202,9 +207,11 @@ class Links:
             raise LinkRefused(RefusalReason.IDENTITY, f"{proof.name!r} is not expected at this end of the link")
         if link.proof is not None and proof.epoch <= link.proof.epoch:
             raise LinkRefused(RefusalReason.PROTOCOL, "a proof is repeated")
+        if link.must_fit and not (proof.signature and proof.fits(self._membership)):
+            raise LinkRefused(RefusalReason.IDENTITY, "the certificate is shut out, and the proof does not fit")
         if proof.signature and not proof.is_valid(self._membership, self._signer, link.session.binding):
             raise LinkRefused(RefusalReason.IDENTITY, "the proof is invalid; are the files membership.json equal?")
-        link.proof, link.epoch = proof, max(link.epoch, proof.epoch)
+        link.proof, link.epoch, link.must_fit = proof, max(link.epoch, proof.epoch), False
         self._send_handovers(link)
         self._judge(link)
         if not link.name and link.is_open and proof.epoch == self._membership.epoch:
@@ -299,13 +306,12 @@ class Links:
             link.end()
 
     def connection_opened(self, connection: PeerConnection) -> None:
-        """Send the first proof."""
+        """Send the first proof. A certificate that is shut out may be stolen, so its owner can still prove its key."""
         link = cast(Link, connection)
         if self.is_paused(link.session.identity):
-            link.end()
-        else:
-            self._prove(link)
-            self.flush()
+            link.must_fit, link.frame_bytes_max = True, PROOF_BYTES_MAX
+        self._prove(link)
+        self.flush()
 
     def connection_frames(self, connection: PeerConnection, frames: list[bytes]) -> None:
         """Never called: frames wait for the link's turn."""

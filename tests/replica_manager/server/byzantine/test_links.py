@@ -205,6 +205,39 @@ async def test_each_violation_closes_the_link_and_doubles_the_pause(bench: Bench
 
 
 @on_bench
+async def test_a_paused_certificate_admits_only_the_owner_of_the_current_key(bench: Bench) -> None:
+    handover = bench.replace_key(3)
+    bench.epochs.accept(handover)
+    bench.links.follow_epoch()
+    thief, current = await bench.dial("s3"), handover.state.membership
+    thief.send(Fetch(1))
+    await thief.closed()
+    (identity,) = bench.logged("link_shut_out", "name")
+    bench.links._pauses[identity] = (time.monotonic() + TIMEOUT_S, TIMEOUT_S)
+    genuine = await bench.dial("s3")
+    assert (await genuine.receive()).fits(current)
+    large = StateFetched(bytes(32), 0, data=bytes(1 << 20))
+    genuine.send(prove(current, bench.signer, "s3", genuine.binding), large)
+    await until(lambda: bench.received)
+    events = list(bench.events)
+    for first_bytes in (
+        lambda binding: frame_of(prove(bench.first, bench.signer, "s3", binding)),
+        lambda binding: frame_of(prove(current, Ed25519Signer(), "s3", binding)),
+        lambda _: frame_of(prove(current, bench.signer, "s3", genuine.binding)),
+        lambda _: frame_of(Fetch(1)),
+        lambda _: LENGTH.pack(UNPROVEN_FRAME_BYTES_MAX),
+    ):
+        thief = await bench.dial("s3")
+        thief.writer.write(first_bytes(thief.binding))
+        await thief.closed()
+    assert (bench.received, bench.events, bench.links.is_up(3)) == ([(3, large)], events, True)
+    bench.links._pauses["s3"] = bench.links._pauses[identity]
+    again = await bench.dial("s3")
+    again.send(prove(current, bench.signer, "s3", again.binding))
+    await again.closed()
+
+
+@on_bench
 async def test_a_link_without_a_fitting_proof_cannot_send_much_or_take_another_role(bench: Bench) -> None:
     silent, large, client = await bench.dial("s1"), await bench.dial("s2"), await bench.dial("proxy")
     silent.send(Fetch(1))
