@@ -67,13 +67,13 @@ def plan_steps(
     for step in steps:
         if objection := current.objection_to(step.membership):
             raise RequestRefused("bad_request", f"cannot {step.text}: {objection}", "make the change in smaller steps")
-        _require_holders(step, holding)
+        require_holders(step, holding)
         current = step.membership
         holding.update(step.admitted)
     return steps
 
 
-def _require_holders(step: Step, holders: Collection[int]) -> None:
+def require_holders(step: Step, holders: Collection[int]) -> None:
     """Raise `RequestRefused` unless these servers could run the next epoch alone."""
     if not (step.membership.is_quorum(set(holders)) and step.membership.is_weak_certificate(holders)):
         names = ", ".join(map(client_name_of, sorted(holders))) or "none"

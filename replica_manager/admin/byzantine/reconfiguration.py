@@ -4,13 +4,14 @@ A server creates its new key itself, and reveals only the public half. The keys 
 created in this machine's key directory, where a former key is erased only once a handover has retired it.
 """
 
+import contextlib
 import secrets
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from functools import cache, partial
 
 from agreement.pbft.membership import Membership, PublicKey, client_name_of
 from agreement.pbft.messages import Reconfigure
-from replica_manager.admin.byzantine.membership_plan import Step, Wanted, plan_steps
+from replica_manager.admin.byzantine.membership_plan import NewKey, Step, Wanted, plan_steps, require_holders
 from replica_manager.admin.byzantine.orders import call_server, current_membership, give_command, polls
 from replica_manager.admin.byzantine.verdict import Verdict
 from replica_manager.admin.cell_view import look_at_servers
@@ -20,7 +21,7 @@ from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Effect
 from replica_manager.records.processes import Reporter
 
@@ -31,7 +32,8 @@ LIMIT_S = 600.0
 def reconfigure(config: Config, tell: Reporter, limit_s: float = LIMIT_S, *, dry_run: bool = False) -> Sequence[str]:
     """Bring the membership in line with the file, and give new keys to servers that cannot vote. Return the steps.
 
-    Servers that the file adds must be running, except in a dry run.
+    Servers that the file adds must be running, except in a dry run. That a server cannot vote is only its own
+    claim, so a failure to bring it back is a warning, unless a step needs it for a quorum.
 
     Raises:
         ControlError: the change is refused, or a step has not finished in time.
@@ -65,16 +67,56 @@ def _change(
         _erase_retired(config, current)  # an earlier command may have ended before its epoch began
     if view.verdict is None or view.state not in SERVES:
         raise ControlUnavailable(f"cell {config.cell.name} is not confirmed to serve", "see `spare status`")
-    if wanted is not None:
-        keyless = {server for server, answer in view.answers.items() if answer["needs_key"]}
-        names = [client_name_of(server) for server in keyless & current.weights.keys()]
-    arguments = (current, wanted or Wanted.of(current), set(names), view.verdict.sound)
-    steps = plan_steps(*arguments, lambda _name: secrets.token_bytes(32))  # refuse before any key is created
-    for step in () if dry_run else plan_steps(*arguments, partial(_new_key, config, current)):
+    keyless = {server for server, answer in view.answers.items() if answer["needs_key"]} & current.weights.keys()
+    claimants = set() if wanted is None else keyless
+    wanted, holders = wanted or Wanted.of(current), set(view.verdict.sound)
+    refreshed = {*names, *map(client_name_of, claimants)}
+    # Refuse before any key is created.
+    steps = plan_steps(current, wanted, refreshed, holders, lambda _name: secrets.token_bytes(32))
+    if dry_run:
+        return [step.text for step in steps]
+    new_key = cache(partial(_new_key, config, current))
+    refreshed = {*names, *_with_usable_keys(current, claimants, holders, new_key, tell)}
+    steps = plan_steps(current, wanted, refreshed, holders, new_key)
+    for step in steps:
+        require_holders(step, holders)  # the plan has counted on the claimants
         tell(f"epoch {step.membership.epoch}: {step.text}")
-        _execute(config, current, step, tell, limit_s)
-        current = step.membership
+        _execute(config, current, step._replace(admitted=set(step.admitted) - claimants), tell, limit_s)
+        behind = _await_claimants(config, claimants.intersection(step.admitted), tell, limit_s)
+        current, holders = step.membership, holders.union(step.admitted) - behind
     return [step.text for step in steps]
+
+
+def _with_usable_keys(
+    current: Membership, claimants: Collection[int], holders: Collection[int], new_key: NewKey, tell: Reporter
+) -> list[str]:
+    """Return the names of those that supply a new key. The others may be faulty, and must not block the command."""
+    names: list[str] = []
+    for server in sorted(claimants):
+        try:
+            plan_steps(current, Wanted.of(current), [*names, client_name_of(server)], holders, new_key)
+        except ControlError as error:
+            tell(f"warning: server {server} asks for a new key, but keeps its former one: {error}")
+        else:
+            names.append(client_name_of(server))
+    return names
+
+
+def _await_claimants(config: Config, claimants: set[int], tell: Reporter, limit_s: float) -> set[int]:
+    """Wait until these servers hold the state. Warn of those that do not in time, and return them."""
+    behind = set(claimants)
+
+    def have_caught_up(verdict: Verdict) -> bool:
+        nonlocal behind
+        behind = claimants.difference(verdict.sound)
+        return not behind
+
+    if claimants:
+        with contextlib.suppress(ControlTimeout):
+            _await(config, have_caught_up, tell, limit_s)
+    for server in sorted(behind):
+        tell(f"warning: server {server} has a new key, but has not caught up after {limit_s:g} s")
+    return behind
 
 
 def _new_key(config: Config, current: Membership, name: str) -> bytes:
