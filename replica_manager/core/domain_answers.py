@@ -134,10 +134,10 @@ class DomainAnswers:
                 self._on_state_part(feed, frame, output)
             case Failed(text=text):
                 raise FeedMisuse(WRAPPER_ERROR.format(text=text))
-            case Readable(lanes=lanes, prefixes=prefixes) if self._reads is not None and not feed.read_prefixes:
-                feed.lanes, feed.read_prefixes = max(1, min(lanes, LANES_MAX)), prefixes
-            case Pong(token=token) if token == READS_TOKEN:
-                pass  # the wrapper has no reads
+            case Readable(lanes=lanes, prefixes=prefixes) if feed.owes_readable:
+                feed.lanes, feed.read_prefixes, feed.owes_readable = max(1, min(lanes, LANES_MAX)), prefixes, False
+            case Pong(token=token) if token == READS_TOKEN and feed.owes_readable:
+                feed.owes_readable = False  # the wrapper has no reads
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
             case WrapperHello() | Readable() | ReadDone():

@@ -87,7 +87,7 @@ class FeedProgress:
         """Requests sent and not yet answered, ascending."""
         self.read_prefixes: tuple[bytes, ...] = ()
         """How the requests start that the domain executes as reads, as its wrapper reports."""
-        self.lanes = 1
+        self.lanes, self.owes_readable = 1, False
         self.reads: deque[PlacedReads] = deque()
         """Reads that have not been sent, by ascending position."""
         self.reading: dict[int, tuple[Reads, int]] = {}

@@ -50,7 +50,8 @@ class DomainHandler:
             reason = STATE_FORMAT_TOO_OLD.format(number=hello.state_format, limit=core.cell.roll_outs.state_format)
             self.on_gone(domain, reason, now_ms, is_final=True)
             return
-        if core.settings.asks_for_reads:
+        feed.owes_readable = core.settings.asks_for_reads
+        if feed.owes_readable:
             core.output.frames.append((domain, Ping(READS_TOKEN)))
         core.emit("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
         if core.membership.standing is MemberState.RESTARTING:

@@ -7,11 +7,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from agreement.changes import Entry
-from exec_wrapper.protocol.wire import Executed, FromWrapper, Pong, StateSet, Synced, ToWrapper, WrapperHello
+from exec_wrapper.protocol.wire import (
+    READS_TOKEN,
+    Executed,
+    FromWrapper,
+    Pong,
+    Readable,
+    StateSet,
+    Synced,
+    ToWrapper,
+    WrapperHello,
+)
 from replica_manager.core.cell.entries import RecoveryPoint, encode_entry
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.execution.feed import PowerAction
@@ -45,6 +55,8 @@ def serves(cell: LockstepCell) -> bool:
 
 
 @given(st.lists(from_wrapper, min_size=1, max_size=8))
+@example([Pong(READS_TOKEN)])
+@example([Readable(1, ())])
 def test_frames_that_nobody_asked_for_take_the_domain_out_and_the_cell_serves_on(frames: list[FromWrapper]) -> None:
     """Containment: no sequence of well-formed frames of a domain harms its manager."""
     cell = LockstepCell(1)
