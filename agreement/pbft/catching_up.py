@@ -45,7 +45,7 @@ class CatchingUp:
         return count >= FETCHED_SLOTS_MAX or 2 * size >= ANSWER_BYTES
 
     def _note_progress(self) -> None:
-        """Begin anew after a delivery. Behind a stable checkpoint, only as many slots as fill an answer count.
+        """Restart the wait after a delivery. Behind a stable checkpoint, that takes as many slots as fill an answer.
 
         Otherwise a faulty peer could supply one slot per heartbeat, and keep this server from asking or skipping.
         """

@@ -121,7 +121,7 @@ class Pending:
             if waiting is None or waiting.request.number <= summary.number:
                 self._waiting.pop(session, None)
                 self._large_ms.pop(session, None)
-            elif waiting.first_number <= summary.number:  # The leader has served the session, so its wait begins anew.
+            elif waiting.first_number <= summary.number:  # The leader has served the session, so its wait restarts.
                 waiting.since_ms, waiting.ahead = self._context.timer_ms, {**self._large_ms}
                 waiting.first_number = waiting.request.number
 
