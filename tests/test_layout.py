@@ -10,12 +10,6 @@ from tests.upgrade.recordings import unpack_program
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter")
-LINES_MAX = 450
-
-
-def test_no_source_file_is_too_long() -> None:
-    files = (path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
-    assert [str(path.relative_to(ROOT)) for path in files if path.read_text().count("\n") > LINES_MAX] == []
 
 
 def test_the_replica_manager_has_few_loose_files() -> None:

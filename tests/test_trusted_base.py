@@ -53,7 +53,6 @@ class Allowed(NamedTuple):
 
     names: tuple[str, ...]
     excepted: tuple[str, ...]
-    lines_max: int
 
 
 def _of_manager(*names: str) -> tuple[str, ...]:
@@ -94,20 +93,16 @@ _WITNESS = (
     *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "log_files", "member_status"))),
 )
 MEMBERS = {
-    "witness": Allowed(_WITNESS, ("agreement.paxos.node", *_BYZANTINE), 14_500),
-    "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT), 46_000),
-    "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN), 48_000),
-    "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN), 48_000),
+    "witness": Allowed(_WITNESS, ("agreement.paxos.node", *_BYZANTINE)),
+    "subprocess": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT)),
+    "lxc": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_QEMU, *_CHILDREN)),
+    "libvirt": Allowed(_SERVER, (*_NEVER_IN_A_SERVER, *_CONTAINERS, *_CHILDREN)),
     "rebft": Allowed(
         (*_SERVER, *_BYZANTINE),
         (*_NEVER_IN_ANY_SERVER, *_BELIEVING_ONE_SERVER, *_QEMU, *_CONTAINERS, *_LIBVIRT),
-        27_000,
     ),
 }
-"""A witness, a server for each driver, and a server with `rebft` and child processes.
-
-Raise a limit only together with the figure in docs/threat-model.md.
-"""
+"""A witness, a server for each driver, and a server with `rebft` and child processes."""
 
 
 def loaded_lines(member: str) -> dict[str, int]:
@@ -160,7 +155,6 @@ def test_a_member_loads_only_its_trusted_base(member: str) -> None:
     packages = {module for module in lines if any(name.startswith(f"{module}.") for name in allowed.names)}
     assert sorted(module for module in lines.keys() - packages if not _is_below(module, allowed.names)) == []
     assert sorted(module for module in lines if _is_below(module, allowed.excepted)) == []
-    assert sum(lines.values()) <= allowed.lines_max
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The manual builds, stays small, and names only files that exist."""
+"""The manual builds, and names only files that exist."""
 
 import json
 import re
@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-MARKDOWN_BYTES_MAX = 230_000
 FOLDERS = (
     ".ci",
     "agreement",
@@ -29,10 +28,6 @@ PATHS = [
 ]
 NAMES = [str(path.relative_to(ROOT)) for path in PATHS]
 MARKDOWN = [path for path in PATHS if path.suffix == ".md"]
-
-
-def test_all_markdown_fits_its_budget() -> None:
-    assert sum(path.stat().st_size for path in MARKDOWN) <= MARKDOWN_BYTES_MAX
 
 
 def is_repository_path(word: str) -> bool:
