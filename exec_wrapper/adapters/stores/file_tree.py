@@ -1,12 +1,13 @@
 """Reads and writes one directory tree, and never follows a symbolic link in it."""
 
+import ctypes
 import errno
 import fnmatch
 import os
 import re
 import shutil
 import stat
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Iterable, Iterator, List, Sequence, Set, Tuple
 
@@ -38,6 +39,8 @@ _OPEN_WAL = (
 )
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _FILE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_LIBC = ctypes.CDLL(None)
+_SYNC_FILE_RANGE_WRITE = 2
 
 
 class Exclusions:
@@ -183,6 +186,13 @@ class FileTree:
                 if path not in written:
                     self.write(Edit(path, NO_ENTRY))
 
+    def sync(self, paths: Sequence[bytes]) -> None:
+        """Make files and directories durable. Writing starts for all of them first, so that they share a commit."""
+        for step in (_start_writing, os.fsync):
+            for path in paths:
+                with suppress(FileNotFoundError), closing_descriptor(self.open_file(path)) as descriptor:
+                    step(descriptor)
+
     def _open_parent(self, path: bytes) -> int:
         descriptor = os.open(self._prefix, _DIRECTORY_FLAGS)
         for name in path.split(b"/")[:-1]:
@@ -242,6 +252,10 @@ def _write_file(parent: int, name: bytes, edit: Edit) -> None:
         write_content(descriptor, edit)
         _set_permissions(descriptor, edit.entry)
         os.utime(descriptor, ns=(edit.entry.mtime_ns, edit.entry.mtime_ns))
+
+
+def _start_writing(descriptor: int) -> None:
+    _LIBC.sync_file_range(descriptor, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
 
 
 def _set_permissions(descriptor: int, entry: Entry) -> None:

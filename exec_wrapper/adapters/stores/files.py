@@ -30,6 +30,7 @@ from exec_wrapper.adapters.stores.file_edits import (
 from exec_wrapper.adapters.stores.file_shadow import Shadow
 from exec_wrapper.adapters.stores.file_tree import WAL_SUFFIX, Exclusions, FileTree, content_edits
 from exec_wrapper.adapters.stores.file_watch import CLOSED, CONTENT, FileWatch
+from exec_wrapper.adapters.stores.journal import sync_directory
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
 CHANGE_BYTES_MAX = 256 << 20
@@ -72,6 +73,8 @@ class FileStore:
         self._opened: Optional[Tuple[FileWatch, Shadow]] = None
         self._doubts: Dict[bytes, int] = {}
         """Events that were read during `apply` but not caused by it."""
+        self._unsynced: Set[bytes] = set()
+        """The paths that may have changed since the last `flush`."""
 
     def open(self) -> None:
         """Copy the current content to the shadow, and start watching for changes."""
@@ -84,8 +87,10 @@ class FileStore:
             empty_shadow = Shadow(self._shadow_directory)
             self._opened = (FileWatch(self._tree), empty_shadow)
             self._doubts = {}
+            self._unsynced = {b""}
             self._watch.add(b"")
             for path, entry in self._tree.walk():
+                self._unsynced.add(path)
                 if entry.kind == DIRECTORY:
                     self._watch.add(path)
                 is_file = entry.kind == FILE
@@ -119,6 +124,7 @@ class FileStore:
         if len(set(sources)) < len(sources) or any(self._shadow.entry(path).kind != FILE for path in sources):
             raise StoreError("store %r: an update renames a file that does not exist" % self.name)
         earlier = self._take_doubts()
+        self._unsynced.update(edit.path for edit in edits)
         with self._reporting():
             for edit in edits:
                 if edit.source:
@@ -132,6 +138,15 @@ class FileStore:
         for edit in edits:
             self._doubts.pop(edit.path, None)
         _merge(self._doubts, earlier)
+
+    def flush(self) -> None:
+        """Make everything that was captured, applied or loaded survive a power cut."""
+        paths = self._unsynced.union(map(parent_of, self._unsynced))
+        with self._reporting():
+            self._tree.sync([path for path in paths if not path or self._shadow.entry(path).kind in (FILE, DIRECTORY)])
+            if b"" in self._unsynced:
+                sync_directory(self._tree.root.resolve().parent)
+        self._unsynced.clear()
 
     def snapshot_records(self) -> Iterator[bytes]:
         """Yield a record for each directory, symbolic link and MiB of a file."""
@@ -186,6 +201,7 @@ class FileStore:
 
     def _compare(self, doubts: Mapping[bytes, int]) -> _Difference:
         live, suspects = self._read_entries(doubts)
+        self._unsynced.update(live)  # Even a path that looks unchanged may be a new file.
         difference = _Difference({}, {})
         for path, entry in live.items():
             old = self._shadow.entry(path)

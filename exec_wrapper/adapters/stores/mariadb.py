@@ -17,6 +17,7 @@ Counters move without an event (a rolled-back insert, INSERT IGNORE), so they ar
 """
 
 import base64
+import os
 import re
 from contextlib import closing, contextmanager, suppress
 from itertools import chain
@@ -27,6 +28,7 @@ import pymysql
 
 from exec_wrapper.adapters.stores import mariadb_binlog as binlog
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
+from exec_wrapper.adapters.stores.file_tree import Exclusions, FileTree
 from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, BinlogReader, Rows
 from exec_wrapper.adapters.stores.mariadb_session import Cascades, Schema, Session, quote
 from exec_wrapper.adapters.stores.sql_dumps import feed, output_of, portable_mariadb_dump, read_dump
@@ -57,6 +59,9 @@ class MariaDbStore:
         self._counters: Dict[bytes, bytes] = {}
         self._statement_count = -1
         self._unordered: Set[bytes] = set()
+        self._unsynced: Set[bytes] = set()
+        """The tables that have changed since the last `flush`."""
+        self._is_schema_unsynced = False
 
     def open(self) -> None:
         """See `Store`."""
@@ -78,8 +83,10 @@ class MariaDbStore:
             if self._unordered:
                 for table in self._unordered:
                     self._session.reorder(table)
+                self._unsynced |= self._unordered
                 self._unordered.clear()
                 self._set_counters({})
+                self.flush()  # Sorting has moved the rows to new files.
 
     def prevent_writes(self) -> None:
         """See `DatabaseStore`. The setting does not apply to `root`, and the service's account cannot change it."""
@@ -108,7 +115,7 @@ class MariaDbStore:
                     " a request ends" % self._database
                 )
             change = self._read_change()
-            self._statement_count = self._session.activity()[1]
+            self._statement_count = statement_count
             return change
 
     def apply(self, update: bytes) -> None:
@@ -120,6 +127,21 @@ class MariaDbStore:
             if any(record[0] == b"schema" for record in records):
                 self._replace_tables(records)
             self._set_counters(counters)
+
+    def flush(self) -> None:
+        """Make everything that was captured, applied or loaded survive a power cut, except rows in MEMORY tables."""
+        if not (self._unsynced or self._is_schema_unsynced):
+            return
+        tables = self._schema.tables
+        others = [name for name in self._unsynced & tables.keys() if b"\n) ENGINE=InnoDB" not in tables[name]]
+        with self._errors():
+            if others:
+                self._session.query(b"FLUSH LOCAL TABLES " + b",".join(map(quote, others)))
+            if others or self._is_schema_unsynced:
+                self._sync_files()
+            self._session.sync_redo_log()
+        self._unsynced.clear()
+        self._is_schema_unsynced = False
 
     def snapshot_records(self) -> Iterator[bytes]:
         """See `Store`."""
@@ -175,17 +197,31 @@ class MariaDbStore:
         except (pymysql.MySQLError, OSError) as error:
             raise StoreError("MariaDB database %s: %s" % (self._database, error)) from error
 
+    def _sync_files(self) -> None:
+        """Sync the files of the database. The server does not sync MyISAM tables, and seldom syncs directories."""
+        top, name = self._session.query(b"SELECT @@datadir, CAST(CONVERT(DATABASE() USING filename) AS BINARY)")[0]
+        tree = FileTree(Path(os.fsdecode(top)), Exclusions(() if self._is_schema_unsynced else ["*.frm"]))
+        tree.sync([*tree.children(name), name, b""])
+
+    def _purge_logs(self, current: Path) -> None:
+        """Delete the older files of the log. Crash recovery fails if the current file still refers to one."""
+        directory = FileTree(current.parent, Exclusions(()))
+        directory.sync([current.name.encode()])
+        self._session.query(b"PURGE BINARY LOGS TO '%s'" % current.name.encode())
+        directory.sync([current.name.encode()])
+
     def _start_capture(self) -> None:
         file, offset = self._session.query(b"SHOW MASTER STATUS")[0][:2]
         directory = Path(text(self._session.query(b"SELECT @@log_bin_basename")[0][0])).parent
         self._log = BinlogReader(directory / text(file), int(offset), self._database.encode())
-        self._session.query(b"PURGE BINARY LOGS TO '%s'" % file)
+        self._purge_logs(self._log.path)
         self._session.query(b"BINLOG '%s'" % base64.b64encode(self._log.format_description))
         self._unordered.clear()
         self._read_catalog()
         self._note_changed(self._schema.tables)
 
     def _read_catalog(self) -> None:
+        self._is_schema_unsynced = True
         self._schema = self._session.schema()
         self._cascades = self._session.cascades()
         self._counters = self._session.counters()
@@ -193,6 +229,7 @@ class MariaDbStore:
 
     def _note_changed(self, tables: Iterable[bytes]) -> None:
         for table in tables:
+            self._unsynced.add(table)
             definition = self._schema.tables.get(table)
             if definition and not (b"\n  PRIMARY KEY " in definition and b"\n) ENGINE=InnoDB" in definition):
                 self._unordered.add(table)
@@ -202,7 +239,7 @@ class MariaDbStore:
         file = self._log.path
         events = self._log.read()
         if self._log.path != file:
-            self._session.query(b"PURGE BINARY LOGS TO '%s'" % self._log.path.name.encode())
+            self._purge_logs(self._log.path)
         rows = [event for event in events if isinstance(event, Rows)]
         statements = [event for event in events if isinstance(event, bytes)]
         if statements:

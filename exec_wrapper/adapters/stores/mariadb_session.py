@@ -79,6 +79,7 @@ class Session:
             unix_socket=socket, user="root", database=database, autocommit=True, use_unicode=False, conv={}
         )
         self._columns: Dict[bytes, List[bytes]] = {}
+        self._query_count = 0
         self.query(_SETTINGS)
 
     def close(self) -> None:
@@ -88,16 +89,17 @@ class Session:
     def query(self, statement: bytes) -> List[Row]:
         """Execute a statement and return its rows."""
         with self._connection.cursor() as cursor:
+            self._query_count += 1
             cursor.execute(statement)
             return list(cursor.fetchall())
 
     def activity(self) -> Tuple[int, int]:
-        """Return the server's connection count and total statement count. This call does not count as a statement."""
+        """Return the server's connection count, and a number that grows with each statement of another connection."""
         # PyMySQL has no public method for this command; SHOW STATUS takes ten times as long.
         self._connection._execute_command(COMMAND.COM_STATISTICS, b"")
         found = re.search(rb"Threads: (\d+) +Questions: (\d+)", self._connection._read_packet().get_all_data())
         assert found is not None
-        return int(found[1]), int(found[2])
+        return int(found[1]), int(found[2]) - self._query_count
 
     def end_open_transactions(self, timeout_s: float = TRANSACTION_END_TIMEOUT_S) -> bool:
         """Close the connections whose transactions do not end in time. Return whether there were any."""
@@ -118,6 +120,12 @@ class Session:
                 raise StoreError("a MariaDB connection is still open %d s after it was killed" % _DISCONNECT_TIMEOUT_S)
             self._disconnect([row[0] for row in rows])
             time.sleep(0.001)
+
+    def sync_redo_log(self) -> None:
+        """Make the commits of InnoDB durable. The server ignores the request unless it syncs at each commit."""
+        self.query(b"SET @usual = @@innodb_flush_log_at_trx_commit, GLOBAL innodb_flush_log_at_trx_commit = 1")
+        self.query(b"FLUSH LOCAL ENGINE LOGS")
+        self.query(b"SET GLOBAL innodb_flush_log_at_trx_commit = @usual")
 
     def counters(self) -> Dict[bytes, bytes]:
         """Return the next AUTO_INCREMENT value of each table that has one."""

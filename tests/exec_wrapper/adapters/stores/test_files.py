@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.chaos.disk_faults import cut_off
 from exec_wrapper.adapters.stores.file_edits import DIRECTORY, FILE, SYMLINK, Edit, Entry, encode_edit, encode_update
 from exec_wrapper.adapters.stores.store import StoreError, UndoneChange, UnsupportedChange
-from tests.exec_wrapper.adapters.stores.contract import MakeSubject, StoreContract, content
+from tests.exec_wrapper.adapters.stores.contract import MakeSubject, StoreContract, content, power_on
 from tests.exec_wrapper.adapters.stores.file_subject import FileSubject, stamp
 
 A_FILE = Entry(FILE, 0o644, os.getuid(), os.getgid(), 0, 1)
@@ -279,3 +280,27 @@ def test_a_refused_load_or_dump_changes_nothing(pair, tmp_path: Path) -> None:
         subject.store.dump(other.root)
     assert content(subject) == before
     assert (other.root / "queue").exists()
+
+
+@pytest.mark.disk
+@pytest.mark.parametrize("way", ["capture", "apply", "take_state"])
+def test_flushed_content_survives_a_power_cut(disk: Path, tmp_path: Path, way: str) -> None:
+    source, subject = FileSubject(tmp_path / "source"), FileSubject(disk)
+    with closing(source.store), closing(subject.store):
+        source.store.open()
+        subject.store.open()
+        for seed in range(12):
+            source.change(seed)
+            update = source.store.capture().update
+            if way == "capture":
+                subject.change(seed)
+                subject.store.capture()
+            elif way == "apply":
+                subject.store.apply(update)
+            else:
+                subject.store.take_state(source.store.snapshot_records())
+            subject.store.flush()
+            assert subject.store.capture().update == b""
+        cut_off(disk)
+    power_on(disk)
+    assert content(subject) == content(source)
