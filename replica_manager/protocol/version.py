@@ -11,10 +11,11 @@ Never: guesses the meaning of a newer version.
 | 2 | 0.1.0 | `Hello` on links; the entry `VersionRaised`; the cell state and the log record their version |
 | 2 | 0.1.0 | the entry `SkipConsent`; simultaneous crashes at one request are one fault; a skip leaves `T` domains |
 | 2 | 0.1.0 | after a restart no vote depends on a server that may crash; a halted roll-out waits for joining servers |
-| 3 | unreleased | the entries with tags from 29 on, and the sections that they add to the cell state |
-| 3 | unreleased | members announce their addresses when a link opens; unordered reads |
+| 3 | 0.2.0 | the entries with tags from 29 on, and the sections that they add to the cell state |
+| 3 | 0.2.0 | members announce their addresses when a link opens; unordered reads |
+| 4 | unreleased | the entries with tags from 60 on |
 
-Version 3 may change until it is released. A released version never changes, and is recorded in
+Version 4 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
 
 See docs/decisions.md, 0026.
@@ -24,7 +25,7 @@ from typing import NamedTuple
 
 OLDEST_VERSION = 1
 """The oldest version that this release can use and read."""
-NEWEST_VERSION = 3
+NEWEST_VERSION = 4
 """The newest version that this release supports."""
 
 

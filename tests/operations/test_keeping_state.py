@@ -11,6 +11,7 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.version import NEWEST_VERSION
 from tests.operations.live_cell import TIMEOUT_S, LiveCell, SteadyClient
 from tests.operations.poisonous_service import POISON, POISONOUS_READ
 
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.slow
 def start(cell: LiveCell) -> None:
     """Start the cell, and write a value that has to survive."""
     cell.ok("cell", "up")
-    cell.wait("version 3", lambda: cell.ask(0).get("version", {}).get("cell") == 3)
+    cell.wait("the newest version", lambda: cell.ask(0).get("version", {}).get("cell") == NEWEST_VERSION)
     cell.put_and_get(b"kept", b"acknowledged")
 
 

@@ -14,6 +14,7 @@ import io
 import lzma
 import sys
 import tarfile
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -23,14 +24,18 @@ from agreement.changes import Batch, Entry, encode_batch
 from replica_manager.core.cell.entries import decode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
+from replica_manager.protocol.modes import Determinism
 from replica_manager.protocol.peer_messages import PeerMessage
 from tests.fuzz import corpus
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, draw_options
 from tests.simulation.cell.run import Run
+from tests.simulation.cell.test_fragments import FragmentingOptions
 
 PACKAGES = ("agreement", "exec_wrapper", "images", "replica_manager")
 DIGEST_EVERY = 8
 SEEDS_MAX = 400
+NOT_SIMULATED = {"Consent", "Retire"}
+"""The orders of version 1 have `Consent`. Only an operator orders `Retire`; the stored cell has one."""
 
 
 def record(directory: Path) -> None:
@@ -93,30 +98,35 @@ def messages() -> dict[str, list[bytes]]:
 def orders() -> list[dict[str, Any]]:
     """Return agreed orders that contain every kind of entry and change: what they do, and what the disks hold."""
     missing = {type(decode_entry(entry)).__name__ for entry in corpus.cell_entries()} | {"ServerLeft", "ServerJoined"}
+    missing -= NOT_SIMULATED
     recorded = []
     for seed in range(SEEDS_MAX):
         if not missing:
             break
-        run = Run(seed, draw_options(seed))
+        options = draw_options(seed)
+        if "Fragment" in missing:
+            options = FragmentingOptions(**{field.name: getattr(options, field.name) for field in fields(options)})
+        run = Run(seed, options)
         run.go()
         agreed = run.history.longest_order
         names = {type(decode_entry(one.payload) if isinstance(one, Entry) else one).__name__ for one in agreed}
         if names & missing:
             missing -= names
-            recorded.append({"seed": seed, **order(agreed, run.options.f), "disks": disks(run)})
+            recorded.append({"seed": seed, **order(agreed, options.f, options.mode.determinism), "disks": disks(run)})
+            print(f"seed {seed}; still missing: {', '.join(sorted(missing))}", flush=True)
     assert not missing, f"in {SEEDS_MAX} seeds there was no {missing}"
     return recorded
 
 
-def order(agreed: list[Any], f: int) -> dict[str, Any]:
+def order(agreed: list[Any], f: int, determinism: Determinism) -> dict[str, Any]:
     """Return one order, the digests of the cell state along it, and the state at its end."""
-    state, digests = CellState(f, CLIENT_TABLE_ENTRIES_MAX), []
+    state, digests = CellState(f, CLIENT_TABLE_ENTRIES_MAX, determinism=determinism), []
     for sequence, one in enumerate(agreed, 1):
         apply(state, sequence, one)
         if sequence % DIGEST_EVERY == 0:
             digests.append(state.digest())
     raw = [encode_batch(Batch((one,)) if isinstance(one, Entry) else Batch((), one)) for one in agreed]
-    return {"f": f, "order": raw, "digests": digests, "state": state.encode()}
+    return {"f": f, "determinism": determinism, "order": raw, "digests": digests, "state": state.encode()}
 
 
 def disks(run: Run) -> dict[str, list[tuple[bytes, bytes]]]:

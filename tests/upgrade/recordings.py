@@ -9,7 +9,7 @@ import msgspec
 
 RECORDED = Path(__file__).parent / "recorded"
 VERSIONS = tuple(sorted(int(path.name.removeprefix("version-")) for path in RECORDED.glob("version-*")))
-RELEASES = tuple(version for version in VERSIONS if version > 1)
+RELEASES = tuple(version for version in VERSIONS if (RECORDED / f"version-{version}" / "interface.xz").exists())
 """The versions that were released; `record_release` has recorded their interfaces and stored files."""
 
 

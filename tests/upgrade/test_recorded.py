@@ -36,7 +36,7 @@ from tests.simulation.fake_storage import FakeStableStorage, Put
 from tests.upgrade.recordings import VERSIONS, content
 
 DIGEST_EVERY = 8
-NEWEST_MESSAGE_TAG_RECORDED = 50
+NEWEST_MESSAGE_TAG_RECORDED = 75
 """Messages with a higher tag are sent only in a cell that speaks the newest version: older programs end the link."""
 
 versions = pytest.mark.parametrize("version", VERSIONS)
@@ -65,9 +65,13 @@ def test_entries_and_batches_are_read_and_have_the_same_bytes(version: int) -> N
     recorded = content(version, "messages")
     entries = [decode_entry(raw) for raw in recorded["entries"]]
     assert [encode_entry(entry) for entry in entries] == recorded["entries"]
-    assert len({type(entry) for entry in entries}) == NEWEST_TAG_OF_VERSION[version]
-    assert {type(entry) for entry in entries} <= set(get_args(CellEntry))
+    released = {one for one in get_args(CellEntry) if one.__struct_config__.tag <= NEWEST_TAG_OF_VERSION[version]}
+    assert {type(entry) for entry in entries} == released, "a new entry needs a tag of the newest version"
     assert [encode_batch(decode_batch(raw)) for raw in recorded["batches"]] == recorded["batches"]
+
+
+def new_state(recorded: dict[str, Any]) -> CellState:
+    return CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX, determinism=recorded.get("determinism", "strict"))
 
 
 def agreed_of(recorded: dict[str, Any]) -> list[Any]:
@@ -80,7 +84,7 @@ def test_recorded_orders_lead_to_the_recorded_states(version: int) -> None:
     """Digest by digest: a server of this program and one of that agree in every `Progress`."""
     names = set()
     for recorded in content(version, "orders"):
-        state = CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
+        state = new_state(recorded)
         digests = []
         for sequence, agreed in enumerate(agreed_of(recorded), 1):
             apply(state, sequence, agreed)
@@ -119,7 +123,7 @@ def test_what_servers_have_written_is_a_memory(version: int) -> None:
             assert (memory.standing, memory.objection) == (MemberState.RETURNING, "")
             assert memory.identity is not None
             assert memory.identity.member == own
-            cell = memory.cell or CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
+            cell = memory.cell or new_state(recorded)
             checkpoints += memory.cell is not None
             log = storage.scan(PREFIX, PREFIX_END)
             node = Node.recovered(
@@ -129,7 +133,7 @@ def test_what_servers_have_written_is_a_memory(version: int) -> None:
                 if delivery.sequence > cell.sequence:
                     apply(cell, delivery.sequence, delivery.entry)
                     deliveries += 1
-            expected = CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
+            expected = new_state(recorded)
             for sequence, agreed in enumerate(order[: cell.sequence], 1):
                 apply(expected, sequence, agreed)
             assert cell.encode() == expected.encode(), f"seed {recorded['seed']}, {name}"
@@ -156,7 +160,7 @@ def test_what_witnesses_have_written_is_a_memory(version: int) -> None:
 def test_a_changed_recording_is_noticed() -> None:
     """The comparison can fail: one entry less, one field more."""
     recorded = content(1, "orders")[0]
-    state = CellState(recorded["f"], CLIENT_TABLE_ENTRIES_MAX)
+    state = new_state(recorded)
     for sequence, agreed in enumerate(agreed_of(recorded)[:-1], 1):
         apply(state, sequence, agreed)
     assert state.encode() != recorded["state"]

@@ -225,7 +225,8 @@ def test_the_version_of_an_entry_is_seen_in_its_bytes(kind: type) -> None:
     assert msgspec.msgpack.encode([tag_of(kind)] + [0] * fields).startswith(payload)
     assert is_known_to(1, payload) == (tag_of(kind) < tag_of(VersionRaised))
     assert is_known_to(2, payload) == (tag_of(kind) <= tag_of(SkipConsent))
-    assert is_known_to(3, payload)
+    assert is_known_to(3, payload) == (tag_of(kind) < 60)
+    assert is_known_to(NEWEST_VERSION, payload)
 
 
 def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() -> None:

@@ -266,7 +266,7 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw what happens in a run. Most cells have unordered reads."""
-    drawn, draw = draw_without_reads(seed, mode_name), random.Random(f"reads {seed}")
+    drawn, draw = _draw_version_3(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
     if draw.random() >= READS_SHARE:
         return drawn
     reads = ReadOptions(
@@ -298,6 +298,14 @@ def draw_without_reads(seed: int, mode_name: ModeName = "spare") -> Options:
     if old_version == NEWEST_VERSION:
         return _draw_determinism(seed, _draw_common_cause(seed, replace(drawn, is_upgraded=True, old_servers=())))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def _draw_version_3(seed: int, drawn: Options) -> Options:
+    """Let one seed in ten start with a server of version 3, which is upgraded if it starts again."""
+    draw = random.Random(f"version 3 {seed}")
+    if drawn.old_servers or draw.randrange(8):
+        return drawn
+    return replace(drawn, old_version=3, old_servers=(draw.randrange(drawn.f + 1),))
 
 
 def _draw_spool(seed: int, drawn: Options) -> Options:

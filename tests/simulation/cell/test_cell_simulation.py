@@ -59,9 +59,8 @@ def test_the_drawn_options_are_as_promised() -> None:
 def test_each_released_version_gets_one_seed_in_ten() -> None:
     drawn = [draw_options(seed) for seed in range(1000)]
     first = Counter(options.old_version if options.old_servers else options.new_version for options in drawn)
-    assert set(first) == {1, 2, NEWEST_VERSION}
-    assert 70 < first[1] < 130
-    assert 70 < first[2] < 130
+    assert set(first) == set(range(1, NEWEST_VERSION + 1))
+    assert all(70 < first[version] < 130 for version in range(1, NEWEST_VERSION))
     assert all(options.is_upgraded for options in drawn if not options.old_servers)
 
 
