@@ -9,7 +9,7 @@ IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+
   wordpress mediawiki django
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
-.PHONY: help setup images deb demo test test-long check lint fast-tests format docs sim fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup images deb demo test test-long check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## List these targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -56,6 +56,9 @@ docs: setup  ## Regenerate the reference pages and build the manual into var/sit
 SEEDS ?= 2000
 sim: setup  ## Simulate whole cells under random faults: make sim SEEDS=2000
 	$(PYTHON_BIN)/python -m tests.simulation --seeds $(SEEDS)
+
+model-check: setup  ## Check the Spin models of the protocol rules, each also without its rules
+	$(PYTHON_BIN)/python -m tests.models
 
 fuzz: setup  ## Fuzz each parser with 1,000,000 inputs and each live port with 10,000
 	$(PYTHON_BIN)/python -m tests.fuzz
