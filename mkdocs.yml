@@ -31,6 +31,7 @@ nav:
       - best-effort.md
       - front-door.md
       - moving-a-service.md
+      - database-limits.md
       - write-an-adapter.md
   - Operating:
       - operations.md

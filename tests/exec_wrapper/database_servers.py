@@ -18,6 +18,8 @@ from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_
 DATABASE = "site"
 USER = "www-data"
 SERVERS = {"mariadb": mariadb_server, "postgresql": postgresql_server}
+_WITHOUT_SYNC = {"postgresql": {"fsync": "off", "full_page_writes": "off"}}
+"""Settings that make a server faster, and unable to survive a power cut."""
 
 
 @contextmanager
@@ -26,7 +28,7 @@ def database_server(kind: str, environment: Mapping[str, str] | None = None) -> 
     with tempfile.TemporaryDirectory(prefix="spare-sql-") as name:
         root = Path(name)
         root.chmod(0o755)
-        process, store = SERVERS[kind](DATABASE, USER, {}, f"{root}/server", f"{root}/run")
+        process, store = SERVERS[kind](DATABASE, USER, _WITHOUT_SYNC.get(kind), f"{root}/server", f"{root}/run")
         for directory in process.directories:
             Path(directory.path).mkdir(directory.mode)
             shutil.chown(directory.path, directory.user)

@@ -127,6 +127,12 @@ class PostgreSqlStore:
             self._write(records)
             self._session.query("COMMIT")
 
+    def flush(self) -> None:
+        """Make everything that is committed survive a power cut, except the rows of unlogged tables."""
+        with self._errors():
+            # A synchronous commit syncs the log up to its own record, but only if its transaction has written to it.
+            self._session.query("SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'spare', '')")
+
     def snapshot_records(self) -> Generator[bytes, None, None]:
         """See `Store`."""
         with self._errors(), closing(Session(self._socket_directory, self._database)) as session:
@@ -153,7 +159,7 @@ class PostgreSqlStore:
         return number_repeats(chain.from_iterable(map(_describe, records)))
 
     def dump(self, path: Path) -> None:
-        """See `Store`."""
+        """See `Store`. The store need not be open."""
         with self._errors(), path.open("wb") as file:
             # Only the last section keeps its closing line, by which `load` recognizes a complete dump.
             file.write(self._definitions("--section=pre-data").replace(_CLOSING_LINE, b""))

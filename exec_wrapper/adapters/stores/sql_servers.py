@@ -72,9 +72,12 @@ POSTGRESQL_DEFAULTS = {
     "huge_pages": "off",
     "jit": "off",
     "timezone": "UTC",
-    "fsync": "off",
+    # The server must recover from a power cut. A commit does not wait for the disk; the store's `flush` does.
+    "fsync": "on",
     "synchronous_commit": "off",
-    "full_page_writes": "off",
+    "full_page_writes": "on",
+    # The store replaces all objects in one transaction, which locks each of them.
+    "max_locks_per_transaction": "512",
     "wal_level": "minimal",
     "max_wal_senders": "0",
     "min_wal_size": "2MB",
