@@ -10,10 +10,7 @@ The same checkout gives the same bytes.
 """
 
 import ast
-import io
-import lzma
 import sys
-import tarfile
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -30,6 +27,7 @@ from tests.fuzz import corpus
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, draw_options
 from tests.simulation.cell.run import Run
 from tests.simulation.cell.test_fragments import FragmentingOptions
+from tests.upgrade.recordings import archive_of, packed
 
 PACKAGES = ("agreement", "exec_wrapper", "images", "replica_manager")
 DIGEST_EVERY = 8
@@ -46,21 +44,11 @@ def record(directory: Path) -> None:
     (directory / "orders.xz").write_bytes(packed(msgspec.msgpack.encode(orders())))
 
 
-def packed(data: bytes) -> bytes:
-    """Return `data`, compressed."""
-    return lzma.compress(data, preset=9 | lzma.PRESET_EXTREME)
-
-
 def program() -> bytes:
     """Return the packages that run on a host, without comments and docstrings."""
-    root, file = Path(__file__).parents[2], io.BytesIO()
-    with tarfile.open(fileobj=file, mode="w") as archive:
-        for path in sorted(path for package in PACKAGES for path in (root / package).rglob("*.py")):
-            data = bare(path.read_text()).encode()
-            member = tarfile.TarInfo(str(path.relative_to(root)))
-            member.size = len(data)
-            archive.addfile(member, io.BytesIO(data))
-    return file.getvalue()
+    root = Path(__file__).parents[2]
+    paths = sorted(path for package in PACKAGES for path in (root / package).rglob("*.py"))
+    return archive_of({str(path.relative_to(root)): bare(path.read_text()).encode() for path in paths})
 
 
 def bare(text: str) -> str:

@@ -15,8 +15,7 @@ import msgspec
 from tests.operations.live_cell import LiveCell
 from tests.upgrade.json_keys import KeyCollector, image_keys
 from tests.upgrade.python_names import public_names
-from tests.upgrade.record import packed
-from tests.upgrade.recordings import unpack
+from tests.upgrade.recordings import packed, unpack
 from tests.upgrade.stored_files import make_stored, require_every_write, restore_cell
 from tests.upgrade.vocabulary import required_inputs, vocabulary
 

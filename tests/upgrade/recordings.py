@@ -1,5 +1,6 @@
-"""What is recorded, read back."""
+"""Writes and reads the files of a recording."""
 
+import io
 import lzma
 import tarfile
 from pathlib import Path
@@ -13,6 +14,14 @@ RELEASES = tuple(version for version in VERSIONS if (RECORDED / f"version-{versi
 """The versions that were released; `record_release` has recorded their interfaces and stored files."""
 
 
+def versions_with(name: str) -> list[int]:
+    """Return the versions that have the file `name`. An earlier release lacks the feature, and so the file."""
+    found = [version for version in VERSIONS if (RECORDED / f"version-{version}" / name).exists()]
+    assert found, f"no version has {name}"
+    assert found == list(range(found[0], VERSIONS[-1] + 1)), f"a later version lacks {name}"
+    return found
+
+
 def content(version: int, name: str) -> Any:
     """Return what one of the files of a version holds."""
     return msgspec.msgpack.decode(lzma.decompress((RECORDED / f"version-{version}" / f"{name}.xz").read_bytes()))
@@ -23,12 +32,12 @@ def unpack_program(version: int, directory: Path) -> Path:
     metadata = directory / "spare-0.1.0.dist-info" / "METADATA"  # these programs read their version from it
     metadata.parent.mkdir(parents=True, exist_ok=True)
     metadata.write_text("Metadata-Version: 2.1\nName: spare\nVersion: 0.1.0\n")
-    return unpack(RECORDED / f"version-{version}" / "program.tar.xz", directory)
+    return unpack_recorded(version, "program", directory)
 
 
-def unpack_stored(version: int, directory: Path) -> Path:
-    """Unpack what the release of a version has stored; see `stored_files`."""
-    return unpack(RECORDED / f"version-{version}" / "stored.tar.xz", directory)
+def unpack_recorded(version: int, name: str, directory: Path) -> Path:
+    """Unpack one of the archives of a version into `directory`, and return that."""
+    return unpack(RECORDED / f"version-{version}" / f"{name}.tar.xz", directory)
 
 
 def unpack(path: Path, directory: Path) -> Path:
@@ -40,3 +49,19 @@ def unpack(path: Path, directory: Path) -> Path:
             (directory / member.name).parent.mkdir(parents=True, exist_ok=True)
             (directory / member.name).write_bytes(file.read())
     return directory
+
+
+def archive_of(files: dict[str, bytes]) -> bytes:
+    """Return a tar archive of plain files, given by name."""
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w") as archive:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+    return file.getvalue()
+
+
+def packed(data: bytes) -> bytes:
+    """Return `data`, compressed."""
+    return lzma.compress(data, preset=9 | lzma.PRESET_EXTREME)

@@ -10,12 +10,10 @@
 """
 
 import asyncio
-import io
 import json
 import re
 import shutil
 import sys
-import tarfile
 import tempfile
 from contextlib import closing
 from pathlib import Path
@@ -32,6 +30,7 @@ from replica_manager.server.storage.stable_log import SqliteStableStorage
 from tests.operations.live_cell import LiveCell, SteadyClient
 from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk
 from tests.upgrade.python_names import ROOT
+from tests.upgrade.recordings import archive_of
 
 CONFIGURATION = """\
 [cell]
@@ -96,7 +95,7 @@ def make_stored(cell: LiveCell) -> bytes:
     files["cell/spare.toml"] = CONFIGURATION.encode()
     catalog, facts["image"] = _approved_catalog(cell.directory / "desk")
     files |= {f"catalog/{name}": data for name, data in catalog.items()}
-    return _archive({**files, "facts.json": json.dumps(facts).encode()})
+    return archive_of({**files, "facts.json": json.dumps(facts).encode()})
 
 
 def restore_cell(cell: LiveCell, stored: Path) -> None:
@@ -174,13 +173,3 @@ def _read_all(directory: Path, *left_out: str) -> dict[str, bytes]:
         for path in paths
         if "__pycache__" not in path.parts and not any(path.is_relative_to(name) for name in left_out)
     }
-
-
-def _archive(files: dict[str, bytes]) -> bytes:
-    file = io.BytesIO()
-    with tarfile.open(fileobj=file, mode="w") as archive:
-        for name, data in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(data)
-            archive.addfile(member, io.BytesIO(data))
-    return file.getvalue()

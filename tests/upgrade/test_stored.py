@@ -24,7 +24,7 @@ from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.event_loop import run as run_event_loop
 from tests.operations.live_cell import SERVICE, LiveCell
 from tests.upgrade.json_keys import KeyCollector
-from tests.upgrade.recordings import RELEASES, content, unpack_stored
+from tests.upgrade.recordings import RELEASES, content, unpack_recorded
 from tests.upgrade.stored_files import APPENDS, KEYS, configure, require_every_write, restore_cell
 
 pytestmark = pytest.mark.parametrize("version", RELEASES)
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.parametrize("version", RELEASES)
 
 @pytest.fixture
 def stored(version: int, tmp_path: Path) -> Path:
-    return unpack_stored(version, tmp_path / "stored")
+    return unpack_recorded(version, "stored", tmp_path / "stored")
 
 
 @pytest.fixture
