@@ -18,21 +18,27 @@ from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_
 DATABASE = "site"
 USER = "www-data"
 SERVERS = {"mariadb": mariadb_server, "postgresql": postgresql_server}
-_WITHOUT_SYNC = {"postgresql": {"fsync": "off", "full_page_writes": "off"}}
+_WITHOUT_SYNC = {
+    "mariadb": {"debug-no-sync": "on", "innodb-flush-method": "nosync"},
+    "postgresql": {"fsync": "off", "full_page_writes": "off"},
+}
 """Settings that make a server faster, and unable to survive a power cut."""
 
 
 @contextmanager
-def database_server(kind: str, environment: Mapping[str, str] | None = None) -> Iterator[StoreSpec]:
+def database_server(
+    kind: str, environment: Mapping[str, str] | None = None, settings: Mapping[str, str] | None = None
+) -> Iterator[StoreSpec]:
     """Run a server of `kind` with an empty database, and give the description of its store."""
     with tempfile.TemporaryDirectory(prefix="spare-sql-") as name:
         root = Path(name)
         root.chmod(0o755)
-        process, store = SERVERS[kind](DATABASE, USER, _WITHOUT_SYNC.get(kind), f"{root}/server", f"{root}/run")
+        settings = {**_WITHOUT_SYNC[kind], **(settings or {})}
+        process, store = SERVERS[kind](DATABASE, USER, settings, f"{root}/server", f"{root}/run")
         for directory in process.directories:
             Path(directory.path).mkdir(directory.mode)
             shutil.chown(directory.path, directory.user)
-        template, kept = root / "server/template", _templates() / kind
+        template, kept = root / "server/template", _template(kind, frozenset(settings.items()))
         if kept.exists():
             subprocess.run(["cp", "-a", kept, template], check=True)
         prepared = subprocess.run(process.prepare_command, user=process.user, cwd="/", capture_output=True, text=True)
@@ -56,11 +62,11 @@ def database_server(kind: str, environment: Mapping[str, str] | None = None) -> 
 
 
 @functools.cache
-def _templates() -> Path:
-    """Initializing a server takes seconds, so it is done once for each kind."""
+def _template(kind: str, settings: frozenset[tuple[str, str]]) -> Path:
+    """Initializing a server takes seconds, so it is done once for each kind and its settings."""
     directory = tempfile.mkdtemp(prefix="spare-sql-templates-")
     atexit.register(shutil.rmtree, directory)
-    return Path(directory)
+    return Path(directory) / kind
 
 
 def _is_ready(process: Process) -> bool:

@@ -1,0 +1,253 @@
+"""Runs generated requests on a database alone, on an active store and on a passive store, and compares them.
+
+Between requests, it undoes and reapplies updates, loads snapshots, restarts from the journal, and exchanges the roles
+of the two stores. The content is read with plain queries, so the comparison does not rely on the store's snapshots.
+"""
+
+import importlib
+import random
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, ClassVar, NamedTuple, Protocol
+
+import psycopg2
+import pymysql
+
+from exec_wrapper.adapters.stores.service_state import ServiceState
+from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+from exec_wrapper.service_adapter import SequencedUpdate
+from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS, SqlSubject
+from tests.exec_wrapper.database_servers import database_server
+
+REQUESTS_PER_SEED = 150
+_PART_BYTES = 1 << 20
+
+
+class Request(NamedTuple):
+    """Statements that run on one connection. They may fail, but must do so regardless of the order of rows."""
+
+    statements: Sequence[str]
+    refusal: str | None = None
+    """A part of the message with which the store may refuse the request. Any other refusal is a difference."""
+
+
+class Workload(Protocol):
+    """Generates the requests of one seed. A request leaves no state in its session, which may be replaced."""
+
+    SETTINGS: ClassVar[Mapping[str, str]]
+    """The settings of all three servers."""
+
+    def __init__(self, source: random.Random) -> None: ...
+
+    def requests(self) -> Iterator[Request]:
+        """Yield requests without end. The first ones create the schema in an empty database."""
+        ...
+
+    def clear(self, subject: SqlSubject) -> None:
+        """Empty the database that has no store."""
+        ...
+
+    def observe(self, subject: SqlSubject) -> Mapping[str, Any]:
+        """Read the rows, counters and definitions by name, without the store and without changing anything."""
+        ...
+
+
+class Difference(AssertionError):
+    """Raised when a store fails or differs from the database alone. The store or the workload is at fault."""
+
+
+def workload_of(kind: str) -> type[Workload]:
+    """Return the generator for a kind of database."""
+    workload: type[Workload] = importlib.import_module(f"{__package__}.{kind}").WORKLOAD
+    return workload
+
+
+class _Watched:
+    """A store whose failures to apply are differences. `ServiceState` would hide a failed undo by a rebuild."""
+
+    def __init__(self, store: Any) -> None:
+        self._store = store
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def apply(self, update: bytes) -> None:
+        try:
+            self._store.apply(update)
+        except StoreError as error:
+            raise Difference(f"an update or its undo does not apply: {error}") from error
+
+
+class _Replica:
+    """A store with its journal, which starts with the state `empty`."""
+
+    def __init__(self, subject: SqlSubject, directory: Path, empty: list[bytes]) -> None:
+        self.subject, self._directory, self._empty = subject, directory, empty
+        self.state = self._start()
+
+    def restart(self) -> None:
+        self.state.sync()
+        self.close()
+        self.state = self._start()
+
+    def close(self) -> None:
+        self.subject.disconnect()
+        self.state.close()
+
+    def snapshot(self) -> list[bytes]:
+        return list(self.state.take_state(_PART_BYTES))
+
+    def _start(self) -> ServiceState:
+        store: Any = _Watched(self.subject.store)
+        store.open()
+        store.take_state(iter(self._empty))
+        state = ServiceState(self._directory, [store])
+        state.open()
+        return state
+
+
+class Comparison:
+    """Three servers, which are used for one seed after the other."""
+
+    def __init__(self, workload: type[Workload], subjects: Sequence[SqlSubject]) -> None:
+        self.counts: Counter[str] = Counter()
+        self.history: list[Request] = []
+        """The requests of the current seed."""
+        self._workload_type = workload
+        self._alone, *self.replicated = subjects
+        store = self.replicated[0].store
+        store.open()
+        self._empty = list(store.snapshot_records())
+        store.close()
+
+    def run(self, seed: int, request_count: int = REQUESTS_PER_SEED) -> None:
+        """Run one seed from an empty database, and raise `Difference` at the first difference."""
+        self._workload = self._workload_type(random.Random(seed))
+        self._source = random.Random(f"steps {seed}")
+        self.history = []
+        self._alone.disconnect()
+        self._workload.clear(self._alone)
+        with ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-differential-")))
+            replicas = []
+            for number, subject in enumerate(self.replicated):
+                replicas.append(_Replica(subject, directory / str(number), self._empty))
+                stack.callback(replicas[-1].close)
+            self._active, self._passive = replicas
+            try:
+                for _, request in zip(range(request_count), self._workload.requests(), strict=False):
+                    self.history.append(request)
+                    self._step(request)
+                self._restart()
+                self._load_snapshot()
+            except (Difference, StoreError) as error:
+                last = "\n".join(statement[:500] for statement in self.history[-1].statements)
+                raise Difference(f"seed {seed}, request {len(self.history)}: {error}\n{last}") from error
+        self.counts["seeds"] += 1
+
+    def _step(self, request: Request) -> None:
+        self._execute(request, is_undone=self._source.random() < 0.12)
+        steps: list[tuple[float, Callable[[], None]]] = [
+            (0.15, self._compare_replicas),
+            (0.1, self._exchange_roles),
+            (0.005, self._load_snapshot),
+            (0.003, self._restart),
+        ]
+        for probability, step in steps:
+            if self._source.random() < probability:
+                step()
+
+    def _execute(self, request: Request, is_undone: bool) -> None:
+        """The database alone executes last, so that it shows the content to which a refusal or an undo returns."""
+        state, subject = self._active.state, self._active.subject
+        sequence = state.cursor()
+        subject.store.begin_request(bytes(32))
+        state.check_unchanged()
+        outcomes = [_outcome(subject, statement) for statement in request.statements]
+        self.counts.update(requests=1, statements=len(outcomes))
+        try:
+            update = state.capture(sequence)
+        except UnsupportedChange as error:
+            if request.refusal is None or request.refusal not in str(error):
+                raise Difference(f"the request was refused: {error}") from error
+            self.counts["refused: " + request.refusal] += 1
+            subject.disconnect()
+            state.discard()
+            self._compare("after a refusal", subject)
+            return
+        updates = [SequencedUpdate(sequence, update)] if update else []
+        if is_undone:
+            state.rewind(sequence)
+            self._compare("after an undo", subject)
+            state.apply_updates(updates, sequence)
+            self.counts["undos"] += 1
+        for statement, outcome in zip(request.statements, outcomes, strict=True):
+            expected = _outcome(self._alone, statement)
+            if outcome != expected:
+                raise Difference(f"{statement[:500]} gives {outcome!r:.500}, but alone {expected!r:.500}")
+            self.counts["statements that the database rejects"] += isinstance(outcome, str)
+        self._passive.state.apply_updates(updates, sequence)
+        self.counts["updates"] += len(updates)
+
+    def _exchange_roles(self) -> None:
+        self._active, self._passive = self._passive, self._active
+
+    def _compare_replicas(self) -> None:
+        self._compare("on the active and the passive store", self._active.subject, self._passive.subject)
+
+    def _load_snapshot(self) -> None:
+        self._compare_replicas()
+        snapshot = self._active.snapshot()
+        if self._passive.snapshot() != snapshot:
+            raise Difference("the snapshots of the active and the passive store differ")
+        self._passive.state.set_state(self._active.state.cursor(), iter(snapshot))
+        self._compare("after loading a snapshot", self._passive.subject)
+        if self._passive.snapshot() != snapshot:
+            raise Difference("a loaded snapshot gives another snapshot")
+        self.counts["snapshots"] += 1
+
+    def _restart(self) -> None:
+        self._compare_replicas()
+        self._passive.restart()
+        self._compare("after a restart", self._passive.subject)
+        self.counts["restarts"] += 1
+
+    def _compare(self, when: str, *subjects: SqlSubject) -> None:
+        expected = self._workload.observe(self._alone)
+        for subject in subjects:
+            found = self._workload.observe(subject)
+            for name in sorted(expected.keys() | found.keys()):
+                if found.get(name) != expected.get(name):
+                    raise Difference(f"{name} differs {when}: {_contrast(found.get(name), expected.get(name))}")
+            self.counts["comparisons"] += 1
+
+
+@contextmanager
+def comparison(kind: str, workload: type[Workload] | None = None) -> Iterator[Comparison]:
+    """Start three servers of a kind. The workload defaults to that of `workload_of`."""
+    workload = workload or workload_of(kind)
+    with ExitStack() as stack:
+        servers = [stack.enter_context(database_server(kind, settings=workload.SETTINGS)) for _ in range(3)]
+        subjects = [SUBJECTS[kind](spec) for spec in servers]
+        stack.callback(subjects[0].disconnect)
+        yield Comparison(workload, subjects)
+
+
+def _outcome(subject: SqlSubject, statement: str) -> str | list[str]:
+    """Return the code of the error, or the sorted rows."""
+    try:
+        return sorted(map(repr, subject.run(statement)))
+    except psycopg2.Error as error:
+        return f"error {error.pgcode}"
+    except pymysql.MySQLError as error:
+        return f"error {error.args[0]}"
+
+
+def _contrast(found: Any, expected: Any) -> str:
+    if isinstance(found, list) and isinstance(expected, list):
+        ours, theirs = Counter(map(repr, found)), Counter(map(repr, expected))
+        found, expected = list((ours - theirs).elements()), list((theirs - ours).elements())
+    return f"{found!r:.600}, but alone {expected!r:.600}"
