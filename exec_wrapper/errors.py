@@ -33,5 +33,13 @@ class AdapterError(WrapperError):
     """
 
 
+class UpdateNotApplied(WrapperError):
+    """Raised when an adapter cannot apply an update or load a snapshot that the replicas have agreed on.
+
+    This is a defect of the adapter, and is likely to affect every replica. The wrapper sends `Failed` and exits. The
+    manager recognizes the name of this class in that frame, and raises the alarm `update_not_applied`.
+    """
+
+
 class UsageError(WrapperError):
     """Raised for an invalid command line. The message is one sentence that includes the offending value."""

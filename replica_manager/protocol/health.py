@@ -34,6 +34,7 @@ class Kind(enum.StrEnum):
     LINK_MISSING = "link_missing"
     REPLICA_MISSING = "replica_missing"
     REQUEST_UNDECIDED = "request_undecided"
+    UPDATE_NOT_APPLIED = "update_not_applied"
     VERSION_HELD_BACK = "version_held_back"
     VERSION_DEFECTS = "version_defects"
     EMULATION = "emulation"
@@ -51,6 +52,14 @@ class Condition(NamedTuple):
     kind: Kind
     text: str
     """A sentence for the operator. All servers use the same text for the same fault of the cell."""
+
+
+UNAPPLIED_UPDATE = Condition(
+    Effect.DEGRADED,
+    Kind.UPDATE_NOT_APPLIED,
+    "a replica could not apply an acknowledged update; save the data with `spare service dump`, and see"
+    " `spare events -k update_not_applied`",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,7 +117,14 @@ class HealthMonitor:
             return (core.admission.answered, core.buffer.prefix, core.cell.sequence)
         return None
 
-    def facts(self, node: AgreementNode, *, has_left: bool = False, is_paused: bool = False) -> Facts:
+    def facts(
+        self,
+        node: AgreementNode,
+        *,
+        has_left: bool = False,
+        is_paused: bool = False,
+        has_unapplied_update: bool = False,
+    ) -> Facts:
         """Return the current facts, as the input of `judge`."""
         core, cell = self._core, self._core.cell
         own, heard = MemberId.server(core.settings.server), self._heard()
@@ -146,6 +153,7 @@ class HealthMonitor:
             clean_domains=Counter(record.server for record in clean),
             lacking=tuple(sorted(set(cell.live_servers) - {one.server for one in clean if one.role is relied_on})),
             is_reboot_pending=bool(cell.revival.wanted_at) or core.rebooting.paused_ms is not None,
+            has_unapplied_update=has_unapplied_update,
             held_request=0 if held is None else held.sequence,
             undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,
             is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self.unanswered_ms,

@@ -432,5 +432,10 @@ class ReplicaServer:
     def health(self) -> Health:
         """Whether the server answers clients, how many faults the cell tolerates now, and why."""
         return judge(
-            self.monitor.facts(self.driver.core, has_left=self.agreement.has_left, is_paused=self.pause.is_paused)
+            self.monitor.facts(
+                self.driver.core,
+                has_left=self.agreement.has_left,
+                is_paused=self.pause.is_paused,
+                has_unapplied_update=self.domains.has_unapplied_update(),
+            )
         )

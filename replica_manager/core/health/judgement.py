@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from agreement.identifiers import MemberId
-from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -45,6 +45,7 @@ class Facts:
     lacking: tuple[int, ...] = ()
     """Servers without a clean passive domain; in a baseline mode, without a clean active one."""
     is_reboot_pending: bool = False
+    has_unapplied_update: bool = False
 
     held_request: int = 0
     """The quarantined request for which all later ones wait; 0: none."""
@@ -67,10 +68,11 @@ class Facts:
 def judge(facts: Facts) -> Health:
     """Return the health of the server that knows `facts`."""
     warnings = tuple(Condition(Effect.WARNING, *one) for one in _warnings(facts))
+    unapplied = (UNAPPLIED_UPDATE,) if facts.has_unapplied_update else ()
     if facts.standing is not MemberState.SERVING:
-        return Health(facts.standing.value, 0, warnings)
+        return Health(facts.standing.value, 0, unapplied + warnings)
     network = _Network(facts)
-    gaps = tuple(Condition(Effect.DEGRADED, *one) for one in _gaps(facts, network))
+    gaps = unapplied + tuple(Condition(Effect.DEGRADED, *one) for one in _gaps(facts, network))
     if facts.is_starting and not facts.has_left:
         return Health("starting", 0, gaps + warnings)
     stops = tuple(Condition(Effect.NOT_SERVING, *one) for one in _stops(facts, network))

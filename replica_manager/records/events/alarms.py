@@ -49,6 +49,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("below_threshold", "below_threshold"),
     AlarmRule("not_serving", "not_serving"),
     AlarmRule("recovery_needed", "recovery_needed"),
+    AlarmRule("update_not_applied", "update_not_applied"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
     AlarmRule("server_left", "membership_changed", lambda data: data.get("left_server") is not None),

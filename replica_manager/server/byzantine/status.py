@@ -16,7 +16,7 @@ from replica_manager.byzantine import reports
 from replica_manager.byzantine.status import CoreStatus, DomainStatus
 from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
-from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
@@ -59,6 +59,13 @@ class StatusSource:
     @property
     def health(self) -> Health:
         """The server's own judgement."""
+        health = self._judge()
+        if not self._server.domains.has_unapplied_update():
+            return health
+        state = "degraded" if health.state == "serving" else health.state
+        return Health(state, health.faults_tolerated_now, (*health.conditions, UNAPPLIED_UPDATE))
+
+    def _judge(self) -> Health:
         status, membership, following = self._server.core.status(), self._context.membership, self._following()
         is_booted = any(one.role != "starting" and one.power not in ("starting", "gone") for one in status.domains)
         if self._server.id not in membership.weights:

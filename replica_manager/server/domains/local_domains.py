@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.execution.power import PowerAction
@@ -36,6 +37,7 @@ HYPERVISOR_TIMEOUT_S = 60.0
 DESTROY_AGAIN_S = 5.0
 UNAVAILABLE_AGAIN_S = 0.5
 """The pause between attempts to reach a hypervisor whose daemon is down."""
+_NOT_APPLIED = f"{UpdateNotApplied.__name__}: "
 
 
 class DomainHandler(Protocol):
@@ -141,6 +143,8 @@ class LocalDomains:
         self.observed: Mapping[DomainId, DomainObservation] = {}
         """The result of the last `observe`."""
         self._warned: set[str] = set()
+        self._with_unapplied_update: set[DomainId] = set()
+        """The domains that existed when one of them could not apply an update. Their journals may hold it too."""
         self._is_closing = False
 
     # -- start and stop ----------------------------------------------------------------------------------------
@@ -187,6 +191,7 @@ class LocalDomains:
             raise
         except LinkError as error:
             # One bad domain must not keep the others from serving.
+            self._note_unapplied_update(domain, str(error))
             self._gone(domain, str(error))
             return False
         finally:
@@ -364,7 +369,13 @@ class LocalDomains:
     # -- events of domains; the reasons go into the agreed log -------------------------------------------------
 
     def _on_closed(self, domain: DomainId, reason: str) -> None:
+        self._note_unapplied_update(domain, reason)
         self._gone(domain, f"its channel ended: {reason}")
+
+    def _note_unapplied_update(self, domain: DomainId, reason: str) -> None:
+        if cause := reason.partition(_NOT_APPLIED)[2]:
+            self._with_unapplied_update = set(self._domains)
+            self._handler.on_domain_event("update_not_applied", domain, reason=cause)
 
     def _on_event(self, event: DomainEvent) -> None:
         record = self._domains.get(event.domain_id)
@@ -420,6 +431,13 @@ class LocalDomains:
     async def _raise_weight(self, record: _Domain) -> None:
         with contextlib.suppress(HypervisorError):  # the domain keeps its current share
             await self._set_weight(record, 1.0)
+
+    def has_unapplied_update(self) -> bool:
+        """Whether a domain could not apply an agreed update, and not all domains of that time have a successor yet."""
+        has_successor = any(record.link is not None for record in self._domains.values())
+        if has_successor and self._with_unapplied_update.isdisjoint(self._domains):
+            self._with_unapplied_update.clear()
+        return bool(self._with_unapplied_update)
 
     def disks(self) -> dict[DomainId, Path]:
         """Return the disks of the current domains."""
