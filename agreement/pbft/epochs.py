@@ -1,20 +1,39 @@
-"""The chain of memberships. A client that trusts the first one can follow it without trusting any server."""
+"""The chain of memberships. A client that trusts the first one can follow it without trusting any server.
+
+The certificate of a handover is only as good as the keys of an epoch that may have ended long ago, and an intruder can
+have stolen these one after the other. A handover therefore also needs the operator's signature, whose key no server
+holds. See rule K1 in `docs/protocol.md`.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import Membership
-from agreement.pbft.messages import Handover, Kind
+from agreement.pbft.messages import Handover, Kind, Reconfigure, SignedHandover
+
+
+class Trust(NamedTuple):
+    """What the operator has given a process besides the first membership."""
+
+    handovers: Sequence[Handover] = ()
+    """The chain up to the newest epoch that the operator has seen."""
+    accepts_unsigned: bool = False
+    """Whether later handovers may lack the operator's signature, as those of release 0.2.0 do."""
 
 
 class Epochs:
     """The first membership, and the verified handovers since."""
 
-    def __init__(self, first: Membership, signatures: Signatures) -> None:
+    def __init__(self, first: Membership, signatures: Signatures, *, accepts_unsigned: bool = False) -> None:
         self.first = first
         self.membership = first
         """The newest membership that is known."""
         self.handovers: list[Handover] = []
         """The handover at index `e` ends epoch `e`."""
-        self._signatures = signatures
+        self._signatures, self._accepts_unsigned = signatures, accepts_unsigned
 
     @property
     def first_slot(self) -> int:
@@ -22,17 +41,31 @@ class Epochs:
         return self.handovers[-1].state.slot + 1 if self.handovers else 1
 
     def is_next(self, handover: Handover) -> bool:
-        """Return whether the handover claims to end the newest epoch. Any other is useless, but proves no fault."""
-        return handover.state.membership.epoch == self.membership.epoch + 1
+        """Return whether the handover claims to end the newest epoch, in a form that this process may believe.
+
+        Any other is useless, but proves no fault.
+        """
+        is_believable = self._accepts_unsigned or isinstance(handover, SignedHandover)
+        return is_believable and handover.state.membership.epoch == self.membership.epoch + 1
 
     def accept(self, handover: Handover) -> bool:
-        """Advance to the next epoch if the current membership has certified the handover. Return whether it has."""
-        state, certificate = handover.state, handover.certificate
+        """Advance to the next epoch if the handover, which anyone may have sent, proves it. Return whether it does."""
+        return self.is_next(handover) and self.restore(handover)
+
+    def restore(self, handover: Handover) -> bool:
+        """Like `accept`, for a handover from a trusted source. It may lack the operator's signature."""
+        state, certificate, current = handover.state, handover.certificate, self.membership
         is_matching = (certificate.view, certificate.slot, certificate.digest) == (0, state.epoch_slot, state.digest)
-        if not self.is_next(handover) or not is_matching:
+        if not is_matching or current.objection_to(state.membership):
             return False
-        if not self._signatures.is_certified(self.membership, Kind.CHECKPOINT, certificate):
+        if isinstance(handover, SignedHandover) and not self._is_ordered(handover):
+            return False
+        if not self._signatures.is_certified(current, Kind.CHECKPOINT, certificate):
             return False
         self.handovers.append(handover)
         self.membership = state.membership
         return True
+
+    def _is_ordered(self, handover: SignedHandover) -> bool:
+        request = replace(handover.order, command=Reconfigure(handover.state.membership))
+        return handover.order.command is None and not self._signatures.objection_to(self.membership, request)

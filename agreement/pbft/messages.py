@@ -260,6 +260,22 @@ class Handover(Value, frozen=True, tag=107):
     certificate: Certificate
     state: AgreementState
 
+    @property
+    def unsigned(self) -> "Handover":
+        """The form that release 0.2.0 reads."""
+        return Handover(self.certificate, self.state)
+
+
+class SignedHandover(Handover, frozen=True, tag=119):
+    """A handover with the proof that the operator has ordered its membership."""
+
+    order: Request
+    """The operator's request without its command, which is `Reconfigure(state.membership)`."""
+
+
+AnyHandover = Handover | SignedHandover
+"""For decoding, which does not consider subclasses."""
+
 
 class ViewChange(Value, frozen=True, tag=108):
     """`server` has entered `view`, and will never vote in a lower one."""
@@ -337,4 +353,5 @@ Message = (
     | Status
     | Fetch
     | Fetched
+    | SignedHandover
 )

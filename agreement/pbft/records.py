@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | `p` | `Position` | never |
 | `n` | the `NewView` of the last view that began | when the epoch ends |
-| `h` epoch | `Handover` | never |
+| `h` epoch | `Handover` or `SignedHandover` | never |
 | `a` slot, `c` slot | `Acceptance`, prepared `Certificate` | at a stable checkpoint |
 | `b` slot digest | `Batch` | when the log is cut |
 | `l` slot | `Logged` | when the log is cut |
@@ -18,7 +18,7 @@ import msgspec
 
 from agreement.errors import StorageError
 from agreement.pbft.membership import Digest, Number, Value
-from agreement.pbft.messages import AgreementState, Batch, Certificate, Handover, Head, NewView
+from agreement.pbft.messages import AgreementState, AnyHandover, Batch, Certificate, Handover, Head, NewView
 from agreement.storage import DeleteRange, Put
 
 PREFIX, PREFIX_END = b"pbft/", b"pbft0"
@@ -87,7 +87,7 @@ class Stored:
         elif table == NEW_VIEW:
             self.new_view = decode(value, type=NewView)
         elif table == HANDOVER:
-            self.handovers.append(decode(value, type=Handover))
+            self.handovers.append(decode(value, type=AnyHandover))
         elif table == ACCEPTANCE:
             self.acceptances[slot] = decode(value, type=Acceptance)
         elif table == PREPARED:

@@ -1,7 +1,9 @@
 """One server's part in Byzantine agreement: the interface of this package."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import assert_never
+
+from msgspec.structs import replace
 
 from agreement.errors import StorageError
 from agreement.pbft import records
@@ -9,7 +11,7 @@ from agreement.pbft.catching_up import CatchingUp
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.checkpoints import Checkpoints
 from agreement.pbft.context import Context, Settings
-from agreement.pbft.epochs import Epochs
+from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.history import History
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import (
@@ -26,7 +28,9 @@ from agreement.pbft.messages import (
     NewView,
     Prepare,
     PrePrepare,
+    Reconfigure,
     Request,
+    SignedHandover,
     Stable,
     Status,
     ViewChange,
@@ -59,6 +63,7 @@ class Replica:
         wall_us: Callable[[], int],
         random: Callable[[], bytes],
         now_ms: int,
+        trust: Trust = Trust(),  # noqa: B008
     ) -> None:
         """Start a server, or restart it from its log.
 
@@ -71,14 +76,16 @@ class Replica:
             wall_us: returns the time in microseconds since 1970-01-01 UTC.
             random: returns 16 random bytes.
             now_ms: monotonic time, as in all other methods.
+            trust: the handovers that the operator has supplied, and which others to accept.
 
         Raises:
             StorageError: the log is damaged, or belongs to another server or cell.
         """
-        log, outbox, epochs = records.read(stored), Outbox(), Epochs(first, signatures)
+        log, outbox = records.read(stored), Outbox()
+        epochs = Epochs(first, signatures, accepts_unsigned=trust.accepts_unsigned)
         if log.position is not None and (log.position.cell_id, log.position.server) != (first.cell_id, own):
             raise StorageError(f"the agreement log belongs to server {log.position.server} or to another cell")
-        if not all(map(epochs.accept, log.handovers)):
+        if not all(map(epochs.restore, log.handovers)):
             raise StorageError(f"the agreement log has no valid handover from epoch {epochs.membership.epoch}")
         history = History(log.base or AgreementState(first), outbox)
         self.context = context = Context(own, settings, signatures, epochs, history, outbox, wall_us)
@@ -94,6 +101,17 @@ class Replica:
         self._restore(log)
         self._catching_up = CatchingUp(context, self._slots, self._pending, self._voting)
         self._supplying = Supplying(context, self._slots)
+        self._follow(trust.handovers[context.epoch :], is_new=log.position is None)
+
+    def _follow(self, handovers: Sequence[Handover], *, is_new: bool) -> None:
+        """Enter the epochs that the operator vouches for. A new log skips their slots, which former keys certify."""
+        context = self.context
+        for handover in handovers:
+            if not context.epochs.restore(handover):
+                raise StorageError(f"the trusted handover from epoch {context.epoch} does not fit the agreement log")
+            self._begin_epoch()
+        if handovers and is_new:
+            context.history.skip_to(handovers[-1].state)
 
     def _restore(self, log: records.Stored) -> None:
         context, position = self.context, log.position
@@ -250,12 +268,24 @@ class Replica:
     def _maybe_end_epoch(self) -> None:
         context, ledger = self.context, self.context.history.ledger
         if ledger.membership.epoch > context.epoch and context.stable and context.stable_slot == ledger.slot:
-            is_accepted = context.epochs.accept(Handover(context.stable, context.history.states[ledger.slot]))
-            assert is_accepted, f"the agreement state at slot {ledger.slot} differs from the certified one"
-            self._begin_epoch()
+            handover = self._with_order(Handover(context.stable, context.history.states[ledger.slot]))
+            # Without the batch, this server waits for the signed handover of a peer, so that it can pass that on.
+            if context.epochs.is_next(handover):
+                is_accepted = context.epochs.accept(handover)
+                assert is_accepted, f"the agreement state at slot {ledger.slot} differs from the certified one"
+                self._begin_epoch()
+
+    def _with_order(self, handover: Handover) -> Handover:
+        """Add the operator's signature, if this server has delivered the batch that has ended the epoch."""
+        history, state = self.context.history, handover.state
+        decided = history.decided(state.slot) if history.states.get(state.slot) == state else None
+        for request in decided.batch.requests if decided and not isinstance(handover, SignedHandover) else ():
+            if request.command == Reconfigure(state.membership):
+                return SignedHandover(handover.certificate, state, replace(request, command=None))
+        return handover
 
     def _on_handover(self, sender: int, handover: Handover) -> None:
-        epochs = self.context.epochs
+        epochs, handover = self.context.epochs, self._with_order(handover)
         if not epochs.is_next(handover):
             return
         if epochs.accept(handover):

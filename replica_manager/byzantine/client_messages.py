@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agreement.pbft.membership import Digest, Number, Value
-from agreement.pbft.messages import OPERATIONS_MAX, Handover, Request, Summary
+from agreement.pbft.messages import OPERATIONS_MAX, AnyHandover, Request, Summary
 from replica_manager.protocol.requests import Outcome
 
 
@@ -58,5 +58,5 @@ class Superseded(Value, frozen=True, tag=142):
     """The session's last number."""
 
 
-ToServer = Submit | Recall | Handover
-ToClient = Reply | Superseded | Handover
+ToServer = Submit | Recall | AnyHandover
+ToClient = Reply | Superseded | AnyHandover

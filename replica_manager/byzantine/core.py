@@ -74,9 +74,8 @@ class ByzantineCore:
             StorageError: the log is damaged, or belongs to another server or cell.
         """
         stored = scan(records.PREFIX, records.PREFIX_END)
-        self.replica = Replica(
-            own, first, signatures, settings.agreement, stored, wall_us=wall_us, random=random, now_ms=now_ms
-        )
+        parts = (own, first, signatures, settings.agreement, stored)
+        self.replica = Replica(*parts, wall_us=wall_us, random=random, now_ms=now_ms, trust=settings.trust)
         self.context = context = Context(self.replica, settings, now_ms)
         if is_best_effort := context.application.is_best_effort:
             context.journal = SettledJournal(context, scan)

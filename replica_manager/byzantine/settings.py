@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from agreement.pbft.context import Settings as AgreementSettings
+from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import OPERATOR, Membership, Value
 from exec_wrapper.adapters.operator_requests import PREFIX
 from replica_manager.intake.http_head import HeadLimits
@@ -78,3 +79,5 @@ class Settings:
     """For how long updates are collected, so that a passive server wakes and writes once for many slots."""
     dissent_interval_ms: int = 600_000
     """The least time between two replacements of a domain that is suspected. A client may be able to cause them."""
+    trust: Trust = field(default_factory=Trust)
+    """What the key directory says about the epochs after the first."""

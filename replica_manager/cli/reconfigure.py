@@ -63,7 +63,8 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
     """Replace signing keys for good (pbft, rebft).
 
     NAME is a server (s0), a client, or `operator`. A server creates its key on its host; it must be running, and may
-    have been wiped. Other keys are written to signing/NAME in the key directory: copy that to where it is used.
+    have been wiped. The other servers renew their keys with it. Other keys are written to signing/NAME in the key
+    directory: copy that to where it is used.
     """
     from replica_manager.admin.byzantine.reconfiguration import refresh_keys
 

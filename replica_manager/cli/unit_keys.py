@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from replica_manager.config.key_files import MEMBERSHIP
+from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.signing_files import SigningFileError, party_directory
 
 SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
@@ -37,4 +37,6 @@ def client_keys(client: str, usual: Path) -> Iterator[Path]:
         (own := party_directory(directory, client)).mkdir(parents=True)
         for name in (*_SHARED, "tls.pem", *signing):
             ((directory if name in _SHARED else own) / name).symlink_to(given[name])
+        if HANDOVERS in given:
+            (directory / HANDOVERS).symlink_to(given[HANDOVERS])
         yield directory

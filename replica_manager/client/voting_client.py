@@ -22,9 +22,9 @@ from typing import Self
 import msgspec
 
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.epochs import Epochs
+from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.membership import Membership, client_name_of
-from agreement.pbft.messages import Command, Handover, Reconfigure
+from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure
 from replica_manager.byzantine.client_messages import ToClient
 from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, LinkProof, frame_of, prove
 from replica_manager.byzantine.signing import Ed25519Signer
@@ -68,6 +68,7 @@ class Credentials:
     signer: Ed25519Signer
     tls: ssl.SSLContext
     directory: Path | None = None
+    trust: Trust = Trust(accepts_unsigned=True)  # noqa: RUF009
 
     @classmethod
     def read(cls, directory: Path, name: str) -> "Credentials":
@@ -90,7 +91,7 @@ class Credentials:
         except OSError as error:
             reason = "a file is damaged" if isinstance(error, ssl.SSLError) else error.strerror
             raise signing_files.SigningFileError(f"the TLS files of {name} cannot be used: {reason}", hint) from error
-        return cls(name, first, signer, tls, directory)
+        return cls(name, first, signer, tls, directory, signing_files.read_trust(directory, first))
 
     def reread_keys(self) -> None:
         """Add the signing keys that the operator has stored since. An unreadable one is as good as none."""
@@ -142,13 +143,13 @@ class VotingClient:
             addresses: the client port of each server, by id. They need not be trustworthy.
             settings: timeouts and limits.
             reply_bytes_max: the cell's `frame_bytes_max`.
-            memory: a directory for the handovers. Without one, each start trusts the keys of epoch 0 again.
+            memory: a directory for the handovers. Without one, each start begins at the key directory's epoch.
             on_note: called when a link changes state or a server misbehaves. Notes about no server have id -1.
         """
         self._credentials, self._addresses, self._on_note = credentials, dict(addresses), on_note
         self._frame_bytes_max = reply_bytes_max + UNPROVEN_FRAME_BYTES_MAX
         signatures = Signatures(credentials.signer)
-        self._epochs = Epochs(credentials.first, signatures)
+        self._epochs = Epochs(credentials.first, signatures, accepts_unsigned=credentials.trust.accepts_unsigned)
         self._memory = memory and memory / f"handovers-{credentials.first.cell_id.hex()[:16]}"
         self._load_handovers()
         self.core = VotingCore(
@@ -296,14 +297,17 @@ class VotingClient:
             self._timer = self._loop.call_later(max(0.0, due_ms - monotonic_ms()) / 1000, self._on_timer)
 
     def _load_handovers(self) -> None:
+        if not all(map(self._epochs.restore, self._credentials.trust.handovers)):
+            hint = "copy the file `handovers` again from the key directory of the operator's machine"
+            raise signing_files.SigningFileError("a handover in the key directory is not certified", hint)
         if self._memory is None or not self._memory.exists():
             return
         try:
-            handovers = msgspec.msgpack.decode(self._memory.read_bytes(), type=list[Handover])
-            if not all(map(self._epochs.accept, handovers)):
+            handovers = msgspec.msgpack.decode(self._memory.read_bytes(), type=list[AnyHandover])
+            if not all(map(self._epochs.restore, handovers[self.membership.epoch :])):
                 raise ValueError("a handover is not certified")
         except (OSError, ValueError, *_DECODE_ERRORS) as error:
-            hint = "delete it; the client then trusts the keys of epoch 0 until a server sends the handovers again"
+            hint = "delete it; the client then begins at the epoch of its key directory"
             raise signing_files.SigningFileError(f"{self._memory} cannot be used: {error}", hint) from error
 
     def _save_handovers(self) -> None:

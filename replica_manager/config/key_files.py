@@ -19,6 +19,8 @@ REVOKED = "revoked"
 """The directory with one revocation certificate per revoked key, named `<key id>.pem`."""
 MEMBERSHIP = "membership.json"
 """The first membership of a cell with `pbft` or `rebft`; see `signing_files`."""
+HANDOVERS = "handovers"
+"""The chain from that membership to the newest epoch that the operator has seen."""
 MEMBER_SERVER_NAME = "member"
 """The TLS server name with which a client of the management port announces a member's certificate."""
 

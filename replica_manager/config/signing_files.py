@@ -3,6 +3,7 @@
 | File | Content | Who has it |
 | --- | --- | --- |
 | `membership.json` | the membership of epoch 0, whose digest is the cell id; public | everyone |
+| `handovers` | the chain up to the newest epoch that the operator has seen, in msgpack; public | everyone |
 | `signing/NAME/HEX.key` | the 32 bytes of an Ed25519 private key; `HEX` is the public key | only `NAME` |
 | `signing/NAME/tls.pem` | a client's TLS key and certificate; a server uses `server-N.crt` | only `NAME` |
 | `signing/sN/bootstrapped` | the id of the cell in which the server's first key is in use | that server |
@@ -11,12 +12,15 @@
 """
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
+from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import Membership
-from replica_manager.config.key_files import MEMBERSHIP
+from agreement.pbft.messages import AnyHandover, Handover, SignedHandover
+from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
@@ -62,8 +66,44 @@ def read_membership(directory: Path) -> Membership:
 
 
 def write_membership(directory: Path, membership: Membership) -> None:
-    """Store the membership of epoch 0. Raises `SigningFileError` on failure."""
+    """Store the membership of a new cell, which has no handovers. Raises `SigningFileError` on failure."""
     _write(directory / MEMBERSHIP, msgspec.json.encode(membership) + b"\n")
+    write_handovers(directory, ())
+
+
+def read_trust(directory: Path, first: Membership) -> Trust:
+    """Return the trusted handovers of the cell that began with `first`.
+
+    The servers of release 0.2.0 pass on no signature of the operator. A key directory of that release has no file of
+    handovers, and accepts unsigned ones until the file ends with a signed one.
+
+    Raises:
+        SigningFileError: the file is unreadable or damaged.
+    """
+    file, hint = directory / HANDOVERS, "copy it again from the key directory of the operator's machine"
+    try:
+        handovers = msgspec.msgpack.decode(file.read_bytes(), type=list[AnyHandover])
+    except FileNotFoundError:
+        return Trust(accepts_unsigned=True)
+    except OSError as error:
+        raise SigningFileError(f"{file} cannot be read: {error.strerror}", hint) from error
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise SigningFileError(f"{file} is damaged: {error}", hint) from error
+    if handovers and handovers[0].state.membership.origin != first.cell_id:
+        return Trust(accepts_unsigned=True)  # Release 0.2.0 has begun a new cell here, and has left the file.
+    return Trust(handovers, bool(handovers) and not isinstance(handovers[-1], SignedHandover))
+
+
+def trusted_membership(directory: Path) -> Membership:
+    """Return the newest membership that the key directory vouches for. Raises `SigningFileError`."""
+    first = read_membership(directory)
+    handovers = read_trust(directory, first).handovers
+    return handovers[-1].state.membership if handovers else first
+
+
+def write_handovers(directory: Path, handovers: Sequence[Handover]) -> None:
+    """Store the trusted handovers. Raises `SigningFileError` on failure."""
+    _write(directory / HANDOVERS, msgspec.msgpack.encode(handovers))
 
 
 def read_secrets(directory: Path, name: str) -> list[bytes]:

@@ -2,6 +2,9 @@
 
 A server joins with weight 0, and gets its weight only once it holds the state. It leaves in the opposite order. Every
 epoch therefore has either the former weights or the wanted ones, and no mixture that the operator has not chosen.
+
+Whenever one server's key, the servers, their weights or `f` change, all servers get new keys (rule K2 in
+`docs/protocol.md`). Otherwise the keys that intruders steal in later epochs would add up in an earlier one.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -9,9 +12,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agreement.pbft.membership import OPERATOR, Client, Membership, Rules, Server, client_name_of
-from replica_manager.protocol.control_errors import RequestRefused
+from agreement.pbft.membership import OPERATOR, RETIRED_KEYS_MAX, Client, Membership, Rules, Server, client_name_of
+from replica_manager.protocol.control_errors import ControlError, RequestRefused
 
+RENEWAL = "renew the keys of the servers"
 NewKey = Callable[[str], bytes]
 """Returns a new public key for the server, client or operator with this name."""
 
@@ -40,7 +44,12 @@ class Step(NamedTuple):
 
 
 def plan_steps(
-    current: Membership, wanted: Wanted, refreshed: Collection[str], holders: Collection[int], new_key: NewKey
+    current: Membership,
+    wanted: Wanted,
+    refreshed: Collection[str],
+    holders: Collection[int],
+    new_key: NewKey,
+    renewed: Collection[str] = (),
 ) -> list[Step]:
     """Return the steps. After any prefix of them, planning again gives the rest.
 
@@ -50,6 +59,7 @@ def plan_steps(
         refreshed: the names whose keys are to be replaced.
         holders: the servers that vote and hold the state.
         new_key: creates the keys.
+        renewed: further servers that get new keys. No step waits for them.
 
     Raises:
         RequestRefused: a step is invalid, or could leave the cell without a quorum that holds the state.
@@ -63,14 +73,72 @@ def plan_steps(
         raise RequestRefused(
             "bad_request", message, "undo the change; or take a backup, and restore it into a new cell"
         )
-    steps, holding = list(_steps(current, wanted, refreshed, new_key)), set(holders)
+    steps, holding = list(_steps(current, wanted, refreshed, renewed, new_key)), set(holders)
     for step in steps:
         if objection := current.objection_to(step.membership):
             raise RequestRefused("bad_request", f"cannot {step.text}: {objection}", "make the change in smaller steps")
+        if len(step.membership.retired) > RETIRED_KEYS_MAX:
+            message = f"cannot {step.text}: a cell can replace at most {RETIRED_KEYS_MAX} keys"
+            raise RequestRefused("bad_request", message, "take a backup, and restore it into a new cell")
         require_holders(step, holding)
         current = step.membership
         holding.update(step.admitted)
     return steps
+
+
+def plan_change(
+    current: Membership,
+    wanted: Wanted,
+    names: Collection[str],
+    claimants: Collection[int],
+    holders: Collection[int],
+    new_key: NewKey,
+    warn: Callable[[str], None],
+) -> list[Step]:
+    """Like `plan_steps`, for the keys `names`, those of `claimants`, and with any server's those of all servers.
+
+    The operator has asked only for `names`. Any other server may be faulty, so it is left out with a warning if it
+    supplies no usable key. `new_key` must return the same key whenever it is called with one name.
+    """
+    refreshed, renewed = list(names), list[str]()
+    plan_steps(current, Wanted.of(current), refreshed, holders, new_key)  # These must succeed.
+
+    def supplies_key(server: int, consequence: str) -> bool:
+        try:
+            plan_steps(current, Wanted.of(current), refreshed, holders, new_key, [*renewed, client_name_of(server)])
+        except ControlError as error:
+            warn(f"warning: server {server} {consequence}: {error}")
+            return False
+        return True
+
+    for server in sorted(claimants):
+        if supplies_key(server, "needs a new key, but keeps its former one"):
+            refreshed.append(client_name_of(server))
+    others = [one for one in current.weights if client_name_of(one) not in refreshed]
+    for server in others if len(others) < len(current.weights) else ():
+        if server not in claimants and supplies_key(
+            server, "keeps its key, and counts as faulty until it has a new one"
+        ):
+            renewed.append(client_name_of(server))
+    return plan_steps(current, wanted, refreshed, holders, new_key, renewed)
+
+
+def plan_renewal(
+    memberships: Sequence[Membership], holders: Collection[int], new_key: NewKey, warn: Callable[[str], None]
+) -> list[Step]:
+    """Return the step that ends the `shared_keys`, or none. It also completes a change that was interrupted."""
+    current = memberships[-1]
+    steps = plan_change(current, Wanted.of(current), (), shared_keys(memberships), holders, new_key, warn)
+    return [Step(RENEWAL, step.membership) for step in steps]
+
+
+def shared_keys(memberships: Sequence[Membership]) -> list[int]:
+    """Return the servers whose key in the last epoch was also valid with other servers, keys, weights or `f`."""
+    last = memberships[-1]
+    earlier = {
+        key for one in memberships if (one.f, one.servers) != (last.f, last.servers) for key in one.server_keys.values()
+    }
+    return [server for server, key in last.server_keys.items() if key in earlier]
 
 
 def require_holders(step: Step, holders: Collection[int]) -> None:
@@ -81,13 +149,16 @@ def require_holders(step: Step, holders: Collection[int]) -> None:
         raise RequestRefused("not_ready", message, "repair the others first; see `spare status`")
 
 
-def _steps(now: Membership, wanted: Wanted, refreshed: Collection[str], new_key: NewKey) -> Iterator[Step]:
+def _steps(
+    now: Membership, wanted: Wanted, refreshed: Collection[str], renewed: Collection[str], new_key: NewKey
+) -> Iterator[Step]:
     # Keys come first, so that a server that never catches up cannot delay the end of a stolen key.
     keys = now.client_keys | {
-        name: new_key(name) for name in sorted({*refreshed, *(set(wanted.clients) - now.client_keys.keys())})
+        name: new_key(name) for name in sorted({*refreshed, *renewed, *(set(wanted.clients) - now.client_keys.keys())})
     }
     names = {one.name for one in now.clients}
     texts = [f"replace the key{'s' * (len(refreshed) > 1)} of {', '.join(sorted(refreshed))}"] * bool(refreshed)
+    texts += [f"renew the key{'s' * (len(renewed) > 1)} of {', '.join(sorted(renewed))}"] * bool(renewed)
     texts += [
         f"{'remove' if name in names else 'add'} the client {name}" for name in sorted(names ^ set(wanted.clients))
     ]

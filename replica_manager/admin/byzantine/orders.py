@@ -1,9 +1,10 @@
 """Learns the current membership, and gives commands with the operator's signing key."""
 
 import base64
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -11,7 +12,8 @@ from agreement.identifiers import MemberId
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership
-from agreement.pbft.messages import Command, Handover, Reconfigure, Request
+from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure, Request
+from replica_manager.admin.byzantine.trust import believed, needed_count
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, checked_report, reached, shortened
 from replica_manager.admin.cell_view import ASK_TIMEOUT_S, no_server_responds
 from replica_manager.admin.connections import connect
@@ -68,36 +70,40 @@ def polls(limit_s: float, failure: Callable[[], str], hint: str = "see `spare st
         time.sleep(POLL_S)
 
 
-def decoded(data: bytes, kind: type[ResultT], server: int) -> ResultT:
-    """Decode a value of the protocol that a server has sent. Raises `InvalidAnswer`."""
+def decoded(data: bytes, kind: type[ResultT], server: int, forms: Any = None) -> ResultT:
+    """Decode what a server has sent, as `kind` or one of the subclasses in `forms`. Raises `InvalidAnswer`."""
     try:
-        return msgspec.msgpack.decode(data, type=kind)
+        return cast(ResultT, msgspec.msgpack.decode(data, type=forms or kind))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidAnswer(f"server {server} sent an invalid {kind.__name__}") from error
 
 
 def current_membership(config: Config) -> Membership:
-    """Follow the handovers from the first membership on. Each is certified, so a server can only withhold one.
+    """Follow the handovers from the newest trusted epoch on, and trust the last one from now on.
 
     Raises:
-        ControlError: the first membership is not on this machine, or no server responds.
+        ControlError: the key directory is not on this machine or is damaged, or no server responds.
     """
-    first = signing_files.read_membership(key_directory(config))
+    directory = key_directory(config)
+    first = signing_files.read_membership(directory)
+    known = signing_files.read_trust(directory, first).handovers
+    trusted = known[-1].state.membership if known else first
 
-    def follow(server: int, client: ControlClient) -> Membership:
-        epochs = Epochs(first, Signatures(Ed25519Signer()))
-        while data := checked(client.call("handover", epoch=epochs.membership.epoch), bytes, server):
-            if not epochs.accept(decoded(data, Handover, server)):
-                hint = f"if all servers do, {key_directory(config)} is not the key directory of this cell"
+    def follow(server: int, client: ControlClient) -> list[Handover]:
+        epochs = Epochs(trusted, Signatures(Ed25519Signer()), accepts_unsigned=True)  # `believed` counts those
+        while data := checked(client.call("handover", epoch=epochs.membership.epoch, signed=True), bytes, server):
+            if not epochs.accept(decoded(data, Handover, server, AnyHandover)):
+                hint = f"if all servers do, {directory} is not the key directory of this cell"
                 raise InvalidAnswer(f"server {server} sent a handover that is not certified", hint)
-        return epochs.membership
+        return epochs.handovers
 
-    return max(ask_servers(config, follow).values(), key=lambda membership: membership.epoch)
-
-
-def needed_count(config: Config, membership: Membership) -> int:
-    """Return how many servers must agree. Faulty ones may have withheld the epoch that raised `f` to the file's."""
-    return max(config.cell.f + 1, membership.weak_count)
+    # If the cell has shrunk since the trusted epoch, all its servers together must suffice.
+    needed = min(needed_count(config.cell.f, trusted), len(config.server))
+    if not (later := believed(ask_servers(config, follow), needed)):
+        return trusted
+    if os.access(directory, os.W_OK):
+        signing_files.write_handovers(directory, [*known, *later])
+    return later[-1].state.membership
 
 
 def give_command(config: Config, membership: Membership, command: Command | Reconfigure) -> int:
@@ -113,7 +119,7 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
         raise signing_files.SigningFileError(message, "run this command where the cell's keys were created")
     # The number must exceed the last one, even if that came from a machine whose clock is ahead.
     used = ask_servers(config, lambda server, client: checked_report(client.call("status"), server).operator_number)
-    number = max(time.time_ns() // 1000, reached(used.values(), needed_count(config, membership)) + 1)
+    number = max(time.time_ns() // 1000, reached(used.values(), needed_count(config.cell.f, membership)) + 1)
     # Separate sessions keep a scheduled backup from superseding a reconfiguration.
     unsigned = Request(OPERATOR, int(isinstance(command, Command)), number, 0, (), command)
     request = Signatures(signer).signed_request(membership, unsigned)

@@ -9,19 +9,28 @@ import secrets
 from collections.abc import Callable, Collection, Sequence
 from functools import cache, partial
 
-from agreement.pbft.membership import Membership, PublicKey, client_name_of
+from agreement.pbft.membership import OPERATOR, Membership, PublicKey, client_name_of
 from agreement.pbft.messages import Reconfigure
-from replica_manager.admin.byzantine.membership_plan import NewKey, Step, Wanted, plan_steps, require_holders
+from replica_manager.admin.byzantine.membership_plan import (
+    RENEWAL,
+    Step,
+    Wanted,
+    plan_change,
+    plan_renewal,
+    require_holders,
+    shared_keys,
+)
 from replica_manager.admin.byzantine.orders import call_server, current_membership, give_command, polls
 from replica_manager.admin.byzantine.verdict import Verdict
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.pki.signing_keys import create_key, ensure_client_certificate, ensure_key
 from replica_manager.byzantine.configured import rules_of
+from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Effect
 from replica_manager.records.processes import Reporter
 
@@ -45,7 +54,10 @@ def reconfigure(config: Config, tell: Reporter, limit_s: float = LIMIT_S, *, dry
 def refresh_keys(
     config: Config, names: Collection[str], tell: Reporter, limit_s: float = LIMIT_S, *, dry_run: bool = False
 ) -> Sequence[str]:
-    """Like `reconfigure`, but only replace the keys of these servers (`sN`), clients or `operator`."""
+    """Like `reconfigure`, but only replace the keys of these servers (`sN`), clients or `operator`.
+
+    With the key of one server, the other servers renew theirs.
+    """
     return _change(config, None, names, tell, limit_s, dry_run=dry_run)
 
 
@@ -70,36 +82,29 @@ def _change(
     keyless = {server for server, answer in view.answers.items() if answer["needs_key"]} & current.weights.keys()
     claimants = set() if wanted is None else keyless
     wanted, holders = wanted or Wanted.of(current), set(view.verdict.sound)
-    refreshed = {*names, *map(client_name_of, claimants)}
     # Refuse before any key is created.
-    steps = plan_steps(current, wanted, refreshed, holders, lambda _name: secrets.token_bytes(32))
+    any_key, chain = cache(lambda _name: secrets.token_bytes(32)), _memberships(config, current)
+    steps = plan_change(current, wanted, names, claimants, holders, any_key, lambda _warning: None)
     if dry_run:
-        return [step.text for step in steps]
-    new_key = cache(partial(_new_key, config, current))
-    refreshed = {*names, *_with_usable_keys(current, claimants, holders, new_key, tell)}
-    steps = plan_steps(current, wanted, refreshed, holders, new_key)
+        chain += [step.membership for step in steps]
+        return [step.text for step in steps] + [RENEWAL] * bool(shared_keys(chain))
+    steps = plan_change(current, wanted, names, claimants, holders, cache(partial(_new_key, config, current)), tell)
     for step in steps:
         require_holders(step, holders)  # the plan has counted on the claimants
-        tell(f"epoch {step.membership.epoch}: {step.text}")
-        _execute(config, current, step._replace(admitted=set(step.admitted) - claimants), tell, limit_s)
+        _execute(config, chain[-1], step._replace(admitted=set(step.admitted) - claimants), tell, limit_s)
         behind = _await_claimants(config, claimants.intersection(step.admitted), tell, limit_s)
-        current, holders = step.membership, holders.union(step.admitted) - behind
+        chain, holders = [*chain, step.membership], holders.union(step.admitted) - behind
+    for step in plan_renewal(chain, holders, cache(partial(_new_key, config, chain[-1])), tell):
+        _execute(config, chain[-1], step, tell, limit_s)
+        steps.append(step)
     return [step.text for step in steps]
 
 
-def _with_usable_keys(
-    current: Membership, claimants: Collection[int], holders: Collection[int], new_key: NewKey, tell: Reporter
-) -> list[str]:
-    """Return the names of those that supply a new key. The others may be faulty, and must not block the command."""
-    names: list[str] = []
-    for server in sorted(claimants):
-        try:
-            plan_steps(current, Wanted.of(current), [*names, client_name_of(server)], holders, new_key)
-        except ControlError as error:
-            tell(f"warning: server {server} asks for a new key, but keeps its former one: {error}")
-        else:
-            names.append(client_name_of(server))
-    return names
+def _memberships(config: Config, current: Membership) -> list[Membership]:
+    """Return the memberships of all epochs up to `current`."""
+    first = signing_files.read_membership(key_directory(config))
+    later = [one.state.membership for one in signing_files.read_trust(key_directory(config), first).handovers]
+    return [*[first, *later][: current.epoch], current]
 
 
 def _await_claimants(config: Config, claimants: set[int], tell: Reporter, limit_s: float) -> set[int]:
@@ -133,6 +138,7 @@ def _new_key(config: Config, current: Membership, name: str) -> bytes:
 
 def _execute(config: Config, former: Membership, step: Step, tell: Reporter, limit_s: float) -> None:
     epoch = step.membership.epoch
+    tell(f"epoch {epoch}: {step.text}")
     give_command(config, former, Reconfigure(step.membership))
     for _ in polls(limit_s, lambda: f"epoch {epoch} has not begun", "it may still begin; see `spare status`"):
         if (found := current_membership(config)).epoch >= epoch:
@@ -149,10 +155,16 @@ def _execute(config: Config, former: Membership, step: Step, tell: Reporter, lim
 
 
 def _erase_retired(config: Config, membership: Membership) -> None:
-    """Erase this machine's retired keys, which a later restore would use again. A member erases its own."""
+    """Erase this machine's retired keys, which a later restore would use again. A member erases its own.
+
+    The operator's keys stay unless this machine has their successor. Without any, the cell could never change again.
+    """
     directory, retired = key_directory(config), {key.hex() for key in membership.retired}
+    kept = set(map(client_name_of, membership.weights))
+    if membership.operator not in map(public_key_of, signing_files.read_secrets(directory, OPERATOR)):
+        kept.add(OPERATOR)
     for file in list(signing_files.party_directory(directory, "").glob("*/*.key")):
-        if file.stem in retired and file.parent.name not in map(client_name_of, membership.weights):
+        if file.stem in retired and file.parent.name not in kept:
             signing_files.erase_secret(directory, file.parent.name, bytes.fromhex(file.stem))
 
 

@@ -2,7 +2,6 @@
 
 import base64
 import contextlib
-import math
 import queue
 import threading
 import time
@@ -17,9 +16,10 @@ from replica_manager.admin.byzantine.orders import (
     current_membership,
     decoded,
     give_command,
-    needed_count,
     polls,
 )
+from replica_manager.admin.byzantine.sources import Sources
+from replica_manager.admin.byzantine.trust import needed_count
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, shortened
 from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.control_client import ControlClient
@@ -35,8 +35,8 @@ from replica_manager.records.state_files.state_file import StateHead
 MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 GRACE_S, GRACE_FACTOR = 20.0, 4
 """Once `f + 1` offers agree, the other servers get this time, plus this multiple of the time that it has taken."""
-TURN_S, ROUND_TURNS = 10.0, 60
-"""A source sends parts for this long at a time. After this many turns, all sources are measured again."""
+TURN_S = 10.0
+"""A source sends parts for this long at a time."""
 RENEWALS = 4
 """How often each server's snapshot is read within `state_ms`."""
 
@@ -51,7 +51,7 @@ class Snapshot:
             ControlError: the command was not accepted, or fewer than `f + 1` servers have offered a snapshot in time.
         """
         self._config, self._membership = config, current_membership(config)
-        self._needed = needed_count(config, self._membership)
+        self._needed = needed_count(config.cell.f, self._membership)
         self._number = give_command(config, self._membership, StateWanted(state_format, keeps_parts).command)
         self.offers: dict[int, Offer] = {}
         self.errors: dict[int, ControlError] = {}
@@ -159,15 +159,8 @@ class Snapshot:
                 self._read(server, client, 0, part_bytes_max)
 
     def _take_turns(self, sources: Sequence[int], tell: Reporter) -> Iterator[Mapping[str, Any]]:
-        """In each round, give every source a turn, and then always the one whose last turn was the fastest."""
-        progress, shown, turn = _Progress(), None, 0
-        rates: dict[int, float] = {}
-        failed_at: dict[int, int] = {}
-        # A source that has failed may only have been late, so it counts again once another part has arrived.
-        while usable := [one for one in sources if failed_at.get(one) != progress.parts]:
-            if turn % ROUND_TURNS == 0:
-                rates = dict.fromkeys(sources, math.inf)
-            server, turn = max(usable, key=rates.__getitem__), turn + 1
+        progress, shown, turns = _Progress(), None, Sources(sources)
+        while (server := turns.choose(progress.parts)) is not None:
             began_s, began_bytes = time.monotonic(), progress.bytes
             try:
                 with connect(self._config, MemberId.server(server), ASK_LIMIT_S) as client:
@@ -176,9 +169,9 @@ class Snapshot:
                     shown = server
                     if (yield from self._fetch(server, client, progress, began_s + TURN_S)):
                         return
-                rates[server] = (progress.bytes - began_bytes) / (time.monotonic() - began_s)
+                turns.note_rate(server, (progress.bytes - began_bytes) / (time.monotonic() - began_s))
             except ControlError as error:
-                rates[server], failed_at[server] = 0.0, progress.parts
+                turns.note_failure(server, progress.parts)
                 tell(f"server {server} has failed: {shortened(error)}")
         raise RequestRefused("export_failed", "no server has supplied the agreed state", "see `spare events`")
 

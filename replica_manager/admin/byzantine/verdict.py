@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from agreement.pbft.membership import Membership
 from replica_manager.byzantine.reports import Members, Report
 from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.schema import Config
@@ -79,7 +80,9 @@ def reached(positions: Iterable[int], needed: int) -> int:
     return next(iter(sorted(positions, reverse=True)[needed - 1 :]), 0)
 
 
-def judge(config: Config, reports: Mapping[int, Report], absent: Mapping[int, str]) -> Verdict:
+def judge(
+    config: Config, reports: Mapping[int, Report], absent: Mapping[int, str], trusted: Membership | None = None
+) -> Verdict:
     """Return the verdict.
 
     Args:
@@ -87,11 +90,14 @@ def judge(config: Config, reports: Mapping[int, Report], absent: Mapping[int, st
         reports: the valid reports, by server.
         absent: for each other server `disagrees` if its report was invalid, `no answer` if it is known to be down, or
             else `unknown`.
+        trusted: the newest membership that this machine has verified, if it has the cell's key directory.
     """
+    # After `f` was raised, the faulty servers alone can be `f + 1` of an earlier epoch, and of an outdated file.
+    f, epoch = (config.cell.f, 0) if trusted is None else (max(config.cell.f, trusted.f), trusted.epoch)
     counts = Counter(one.members for one in reports.values())
-    supported = [one for one, count in counts.most_common() if count > max(config.cell.f, one.f)]
+    supported = [one for one, count in counts.most_common() if count > max(f, one.f) and one.epoch >= epoch]
     if (members := max(supported, key=lambda one: one.epoch, default=None)) is None:
-        return _unconfirmed(config, reports, absent)
+        return _unconfirmed(f, epoch, reports, absent)
     weights, needed = dict(members.weights), members.f + 1
     objections = dict(_objections(members, reports))
     witnesses = [one for server, one in reports.items() if server in weights and server not in objections]
@@ -120,7 +126,7 @@ def judge(config: Config, reports: Mapping[int, Report], absent: Mapping[int, st
 
 
 def judge_answers(
-    config: Config, answers: Mapping[int, object], elsewhere: Collection[int]
+    config: Config, answers: Mapping[int, object], elsewhere: Collection[int], trusted: Membership | None = None
 ) -> tuple[Verdict, dict[int, Report], dict[int, ControlError]]:
     """Return the verdict, the valid reports and the errors.
 
@@ -128,6 +134,7 @@ def judge_answers(
         config: the cell file.
         answers: what each server has answered to `status`, or the `ControlError` of the attempt.
         elsewhere: the servers whose silence proves nothing, because the fault may be in the path to them.
+        trusted: see `judge`.
     """
     reports: dict[int, Report] = {}
     errors: dict[int, ControlError] = {}
@@ -143,7 +150,7 @@ def judge_answers(
         one.id: "unknown" if one.id in elsewhere else "no answer" for one in config.server if one.id not in reports
     }
     absent |= {server: DISAGREES for server, error in errors.items() if isinstance(error, InvalidAnswer)}
-    return judge(config, reports, absent), reports, errors
+    return judge(config, reports, absent, trusted), reports, errors
 
 
 def shortened(error: ControlError) -> ControlError:
@@ -152,9 +159,10 @@ def shortened(error: ControlError) -> ControlError:
     return error
 
 
-def _unconfirmed(config: Config, reports: Mapping[int, Report], absent: Mapping[int, str]) -> Verdict:
+def _unconfirmed(f: int, epoch: int, reports: Mapping[int, Report], absent: Mapping[int, str]) -> Verdict:
     states = {**absent, **{server: one.state for server, one in reports.items()}}
-    text = f"fewer than {config.cell.f + 1} servers report the same membership, so nothing is confirmed"
+    recent = f" of epoch {epoch} or later" if epoch else ""
+    text = f"fewer than {f + 1} servers report the same membership{recent}, so nothing is confirmed"
     conditions = [Condition(Effect.WARNING, Kind.NO_QUORUM, text)] if reports else []
     return Verdict("unknown" if "unknown" in absent.values() else "not_serving", states, conditions)
 

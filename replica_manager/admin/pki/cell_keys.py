@@ -10,7 +10,14 @@ from replica_manager.admin.connections import members_of
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, key_id_of
 from replica_manager.admin.pki.pem_files import load_certificate
-from replica_manager.config.key_files import MEMBERSHIP, OPERATORS_AUTHORITY, REVOKED, member_files, member_name
+from replica_manager.config.key_files import (
+    HANDOVERS,
+    MEMBERSHIP,
+    OPERATORS_AUTHORITY,
+    REVOKED,
+    member_files,
+    member_name,
+)
 from replica_manager.config.member_addresses import management_addresses, member_hosts
 from replica_manager.config.schema import Config
 
@@ -62,6 +69,7 @@ def host_files(directory: Path, member: MemberId) -> list[Path]:
     own = member_files(directory, member)
     of_server = directory / (MEMBERSHIP if (directory / MEMBERSHIP).exists() else "authority.key")
     further = [*([of_server] if member.is_server else []), *sorted(directory.glob(f"{REVOKED}/*.pem"))]
+    further += directory.glob(HANDOVERS)
     return [own.authority, directory / OPERATORS_AUTHORITY, own.key, own.certificate, *further]
 
 

@@ -2,10 +2,10 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import signal
 from collections.abc import Mapping
-from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -21,7 +21,7 @@ from replica_manager.byzantine.settings import Application
 from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.config.signing_files import read_membership
+from replica_manager.config.signing_files import read_membership, read_trust
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
@@ -111,6 +111,7 @@ class _Assembly:
         if is_born:
             keys.bootstrap(first)
         settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
+        settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first))
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
         core = ByzantineCore(*parts, wall_us=self._wall_us, random=random, now_ms=monotonic_ms())
         audit = self._open_audit(standing, is_loss=log.has_accepted_loss)
@@ -181,7 +182,7 @@ class _Assembly:
         self._events.record(kind, **data)
 
     def _on_acceleration(self, choice: Any) -> None:
-        self._events.record("acceleration_chosen", **asdict(choice), is_fallback=choice.is_fallback)
+        self._events.record("acceleration_chosen", **dataclasses.asdict(choice), is_fallback=choice.is_fallback)
 
     def _on_storage_failure(self, error: Exception) -> None:
         self._events.record("storage_failed", reason=str(error))

@@ -3,7 +3,11 @@
 from collections.abc import Sequence
 from hashlib import blake2s, sha256
 
+from msgspec.structs import replace
+
+from agreement.pbft.certificates import Signatures, Signer, statement
 from agreement.pbft.membership import OPERATOR, Client, Membership, Rules, Server, client_name_of
+from agreement.pbft.messages import AgreementState, Certificate, Handover, Kind, Reconfigure, Request, SignedHandover
 
 RULES = Rules(checkpoint_slots=4, request_bytes_max=4096, max_clock_skew_ms=1000, has_passive_servers=False)
 
@@ -46,3 +50,15 @@ def membership_of(
     servers = tuple(Server(server, key_of(server), weight) for server, weight in enumerate(weights))
     named = tuple(Client(name, key_of(name)) for name in clients)
     return Membership(0, bytes(32), f, servers, named, key_of(OPERATOR), rules)
+
+
+def handover_of(former: Membership, successor: Membership, signer: Signer, slot: int = 1) -> Handover:
+    """Return a handover with every signature for which `signer` has the key of `former`, the operator's included."""
+    state = AgreementState(successor, epoch_slot=slot, slot=slot)
+    data = statement(former, Kind.CHECKPOINT, 0, slot, state.digest)
+    signatures = tuple((one.id, signer.sign(one.key, data)) for one in former.servers if signer.can_sign(one.key))
+    certificate = Certificate(0, slot, state.digest, signatures)
+    if not signer.can_sign(former.operator):
+        return Handover(certificate, state)
+    order = Signatures(signer).signed_request(former, Request(OPERATOR, 0, slot, 0, (), Reconfigure(successor)))
+    return SignedHandover(certificate, state, replace(order, command=None))

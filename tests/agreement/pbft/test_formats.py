@@ -37,6 +37,7 @@ MESSAGES = [
     (m.Status(1, 2, True, 3, 4, 5, 6), "38101cf39353"),
     (m.Fetch(1, DIGEST, True), "8d652e75e435"),
     (m.Fetched(1, (m.Decided(1, CERTIFICATE, BATCH),), BATCH, STATE), "1eea192957ef"),
+    (m.SignedHandover(CERTIFICATE, STATE, REQUEST), "6e2615e5ac91"),
 ]
 
 

@@ -15,9 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
-from agreement.pbft.certificates import statement
 from agreement.pbft.membership import Client, Membership, Server
-from agreement.pbft.messages import AgreementState, Certificate, Handover, Kind
+from agreement.pbft.messages import Handover
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.byzantine.client_messages import Reply, Result, Submit, ToServer
@@ -36,6 +35,7 @@ from replica_manager.lab.cell import config_text, loopback_members, write_config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system import event_loop
+from tests.agreement.pbft.fake_signer import handover_of
 from tests.replica_manager.client.test_proxy_command import refusal
 from tests.replica_manager.config.test_loader import SMALLEST
 
@@ -72,10 +72,9 @@ class FakeCell:
         return frame_of(prove(self.membership, self.signers[server], f"s{server}", binding))
 
     def hand_over(self, successor: Membership) -> Handover:
-        state = AgreementState(successor, epoch_slot=1, slot=1)
-        data = statement(self.first, Kind.CHECKPOINT, 0, 1, state.digest)
-        signatures = tuple((one, self.signers[one].sign(self.first.server_keys[one], data)) for one in range(3))
-        return Handover(Certificate(0, 1, state.digest, signatures), state)
+        names = ("s0", "s1", "s2", "operator")
+        signer = Ed25519Signer(secret for name in names for secret in read_secrets(self.keys, name))
+        return handover_of(self.first, successor, signer)
 
     def client(self, memory: Path | None = None) -> VotingClient:
         return VotingClient.of(self.config, memory=memory, on_note=self.notes.append)

@@ -54,7 +54,7 @@ def cell(tmp_path: Path) -> Hosts:
 def test_each_host_gets_the_membership_and_only_its_own_keys(cell: Hosts) -> None:
     for number, name in enumerate("abcd"):
         assert cell.secrets(name) == [f"server-{number}.key", f"signing/s{number}"]
-        public = {"authority.crt", "operator-authority.pem", "membership.json", f"server-{number}.crt"}
+        public = {"authority.crt", "operator-authority.pem", "membership.json", "handovers", f"server-{number}.crt"}
         assert {one for one in cell.hosts[name].keys if not one.endswith(".key")} == public
     assert cell.plan().steps == []
 

@@ -108,7 +108,14 @@ def test_a_new_key_votes_after_a_restart_and_the_replaced_one_is_erased(tmp_path
 def test_a_host_gets_no_key_but_its_own(tmp_path: Path) -> None:
     directory = CellPaths.of(keyed_config(tmp_path)).keys
     names = {file.name for file in host_files(directory, MemberId.server(1))}
-    assert names == {"authority.crt", "operator-authority.pem", "membership.json", "server-1.crt", "server-1.key"}
+    assert names == {
+        "authority.crt",
+        "operator-authority.pem",
+        "membership.json",
+        "handovers",
+        "server-1.crt",
+        "server-1.key",
+    }
     assert {file.stat().st_mode & 0o077 for file in (directory / "signing").rglob("*")} == {0}
 
 

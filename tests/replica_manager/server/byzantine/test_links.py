@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agreement.pbft.certificates import Signatures, statement
+from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import Membership, Server
-from agreement.pbft.messages import AgreementState, Certificate, Fetch, Handover, Kind, Request
+from agreement.pbft.messages import Fetch, Handover, Request
 from replica_manager.byzantine.client_messages import Reply, Submit
 from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, frame_of, prove
 from replica_manager.byzantine.messages import StateFetched
@@ -29,6 +29,7 @@ from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.connection import READ_BUFFER_BYTES
 from replica_manager.system import event_loop
+from tests.agreement.pbft.fake_signer import handover_of
 from tests.replica_manager.server.byzantine.keyed_cell import End, dial, keyed_config
 
 pytestmark = pytest.mark.slow
@@ -91,10 +92,7 @@ class Bench:
         """Return the handover to an epoch in which a server has a new key."""
         servers = [*self.first.servers]
         servers[server] = Server(server, self.signer.add(bytes([server]) * 32))
-        state = AgreementState(self.first.successor(servers=tuple(servers)), epoch_slot=1, slot=1)
-        data = statement(self.first, Kind.CHECKPOINT, 0, 1, state.digest)
-        signatures = tuple((one.id, self.signer.sign(one.key, data)) for one in self.first.servers)
-        return Handover(Certificate(0, 1, state.digest, signatures), state)
+        return handover_of(self.first, self.first.successor(servers=tuple(servers)), self.signer)
 
 
 async def until(condition: Callable[[], object]) -> None:
