@@ -213,6 +213,18 @@ class LogReport(_PeerMessage, frozen=True, tag=75):
     """What the sender remembers of the receiver's log."""
 
 
+class ClockReading(_PeerMessage, frozen=True, tag=76):
+    """The sender's wall clock; used only for health. A server sends it every second from version 4 on; a witness
+    replies.
+    """
+
+    wall_us: int
+    lead_us: int
+    """The receiver's clock is at least this far ahead of the sender's, according to its last reading."""
+    is_steady: bool
+    """Whether the sender knows that its clock has not stepped since it was last trusted."""
+
+
 def _require_digests(sequences: list[int], digests: bytes) -> None:
     if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
         raise ValueError(f"{len(digests)} bytes of digests for {len(sequences)} sequence numbers")

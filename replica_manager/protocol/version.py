@@ -14,6 +14,7 @@ Never: guesses the meaning of a newer version.
 | 3 | 0.2.0 | the entries with tags from 29 on, and the sections that they add to the cell state |
 | 3 | 0.2.0 | members announce their addresses when a link opens; unordered reads |
 | 4 | unreleased | the entries with tags from 60 on |
+| 4 | unreleased | members compare their clocks; an operator can set the service's time back |
 
 Version 4 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -78,5 +79,8 @@ FRAGMENTS_SINCE = 3
 
 READS_SINCE = 3
 """The first protocol version that has unordered reads."""
+
+CLOCKS_SINCE = 4
+"""The first protocol version in which members compare their clocks, and that has the entry `ClockAccepted`."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3

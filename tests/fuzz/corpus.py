@@ -162,6 +162,7 @@ def cell_entries() -> list[bytes]:
         entries.Retire("s0.g1", "retired by an operator", 41),
         entries.RebootWanted(41, 2),
         entries.Paused(42, 17),
+        entries.ClockAccepted(1_700_000_000_000_000),
         entries.AutoResolve(17, "skip", 3),
     ]
     return [entries.encode_entry(entry) for entry in made]

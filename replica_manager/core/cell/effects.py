@@ -56,6 +56,13 @@ class VersionRaisedTo(NamedTuple):
     version: int
 
 
+class ServiceTimeReleased(NamedTuple):
+    """The service's time was ahead of the clocks, and advances again from this position on."""
+
+    set_back_us: int
+    """How far it has stepped back; 0 in a cell with `clock_start_us`."""
+
+
 class MembershipChanged(NamedTuple):
     """A server has left or joined. `f'` and `T` may have changed, so the votes on all open requests are recounted."""
 
@@ -303,6 +310,7 @@ Effect = (
     | DomainSuspected
     | MembershipChanged
     | VersionRaisedTo
+    | ServiceTimeReleased
     | RoundOpened
     | RequestKilled
     | RequestHeld

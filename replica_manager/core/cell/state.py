@@ -140,6 +140,11 @@ class CellState:
         """The open snapshot position; 0 if there is none."""
         return 0 if self.state_point is None else self.state_point.point
 
+    @property
+    def newest_clock_us(self) -> int:
+        """The wall-clock time at which the service's time advances again; 0 before the first request."""
+        return self.last_timestamp_us - self.clock_offset_us
+
     def domains_in(self, role: Role) -> tuple[DomainRecord, ...]:
         """Return the domains in `role`, sorted by name."""
         return self.table.in_role(role)

@@ -32,6 +32,7 @@ from replica_manager.core.cell.effects import (
     RollOutHalted,
     RollOutRefused,
     RoundOpened,
+    ServiceTimeReleased,
     StateCompared,
     StateEnded,
     StateFormatRaised,
@@ -127,6 +128,8 @@ class EntryHandler:
             case VersionRaisedTo(version=version):
                 core.require_known_version("the agreed log", version)
                 core.emit("version_raised", version=version, sequence=sequence)
+            case ServiceTimeReleased(set_back_us=set_back_us):
+                core.emit("service_time_released", set_back_s=round(set_back_us / 1e6, 3), sequence=sequence)
             case ProgressMade():
                 core.retention.on_progress(effect)
             case DomainSuspected(domain=domain, reason=reason):

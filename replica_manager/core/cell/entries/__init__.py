@@ -51,7 +51,15 @@ from replica_manager.core.cell.entries.recovery import (
     SettleImage,
     Switch,
 )
-from replica_manager.core.cell.entries.requests import Fragment, OpenClient, Progress, Request, Settle, Void
+from replica_manager.core.cell.entries.requests import (
+    ClockAccepted,
+    Fragment,
+    OpenClient,
+    Progress,
+    Request,
+    Settle,
+    Void,
+)
 
 __all__ = [
     "DIGEST_INTERVAL",
@@ -60,6 +68,7 @@ __all__ = [
     "TAG_BYTE",
     "AutoResolve",
     "CellEntry",
+    "ClockAccepted",
     "Consent",
     "Convicted",
     "Demote",

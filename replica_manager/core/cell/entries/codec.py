@@ -34,7 +34,15 @@ from replica_manager.core.cell.entries.recovery import (
     SettleImage,
     Switch,
 )
-from replica_manager.core.cell.entries.requests import Fragment, OpenClient, Progress, Request, Settle, Void
+from replica_manager.core.cell.entries.requests import (
+    ClockAccepted,
+    Fragment,
+    OpenClient,
+    Progress,
+    Request,
+    Settle,
+    Void,
+)
 from replica_manager.protocol.large_values import LARGE_BYTES, decode_in_place
 
 CellEntry = (
@@ -75,6 +83,7 @@ CellEntry = (
     | RebootWanted
     | Paused
     | AutoResolve
+    | ClockAccepted
 )
 
 NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59, 4: 79}

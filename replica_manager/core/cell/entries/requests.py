@@ -29,6 +29,16 @@ class Request(BaseEntry, frozen=True, tag=2):
     payload: bytes
 
 
+class ClockAccepted(BaseEntry, frozen=True, tag=60):
+    """An operator vouches for the clocks. If the service's time is ahead of them, it follows them again from here on.
+
+    Source: docs/protocol.md, M9: timestamps and seeds.
+    """
+
+    timestamp_us: int
+    """The proposer's wall clock."""
+
+
 class Fragment(BaseEntry, frozen=True, tag=50):
     """A part of an entry that is too large for agreement. See `cell.fragments`."""
 

@@ -24,10 +24,12 @@ from replica_manager.core.cell.effects import (
     RequestRepeated,
     RequestResolved,
     RoleChanged,
+    ServiceTimeReleased,
 )
 from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
     CellEntry,
+    ClockAccepted,
     Consent,
     Convicted,
     Demote,
@@ -157,6 +159,8 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             return apply_reboot(cell, sequence, agreed.server, entry)
         case VersionRaised():
             return apply_raised(cell, entry)
+        case ClockAccepted():
+            return _apply_clock_accepted(cell, entry)
         case Settle() | Void():
             return cell.settlement.apply_decision(sequence, entry)
         case Resolve() | Consent() | SkipConsent():
@@ -237,6 +241,18 @@ def _apply_request(cell: CellState, sequence: int, request: Request) -> Effect:
         return RequestRepeated(client, request.number, verdict.repeats_sequence)
     outcome = Outcome.UNKNOWN_CLIENT if verdict.is_unknown else Outcome.SUPERSEDED
     return RequestRefused(client, request.number, outcome)
+
+
+def _apply_clock_accepted(cell: CellState, entry: ClockAccepted) -> tuple[Effect, ...]:
+    """Set the service's time back to the clock. With `clock_start_us` it is not real time, and continues as it is."""
+    ahead_us = cell.newest_clock_us - entry.timestamp_us
+    if ahead_us <= 0:
+        return ()
+    if cell.clock_start_us:
+        cell.clock_offset_us += ahead_us
+        return (ServiceTimeReleased(0),)
+    cell.last_timestamp_us -= ahead_us
+    return (ServiceTimeReleased(ahead_us),)
 
 
 def _apply_fragment(cell: CellState, sequence: int, agreed: Entry, fragment: Fragment) -> tuple[Effect, ...]:
