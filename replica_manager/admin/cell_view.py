@@ -21,11 +21,13 @@ from replica_manager.protocol.control_errors import (
     ControlError,
     ControlTimeout,
     ControlUnavailable,
+    MemberReplaced,
     Unreachable,
 )
 from replica_manager.protocol.health import SERVES, Effect, Kind
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.records.processes import ProcessRecords, find_supervisor
+from replica_manager.records.replacement import Replacement
 
 if TYPE_CHECKING:
     from replica_manager.admin.byzantine.verdict import Verdict
@@ -35,6 +37,7 @@ COMING = ("starting", "restarting", "returning", "learning")
 """States of a server that is not serving yet but is expected to."""
 UNKNOWN = "unknown"
 NOT_LIVE = "not live"
+REPLACED = "replaced"
 _CUT_OFF = (Kind.LEFT_CELL, Kind.NO_QUORUM, Kind.NO_LEADER)
 """A server with one of these conditions does not know what the rest of the cell does."""
 
@@ -72,7 +75,7 @@ class CellView:
             return self.verdict.state
         states = [str(answer.get("state")) for answer in self.answers.values()]
         members = [*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()]
-        is_whole = not {"no answer", "ended", NOT_LIVE}.intersection(members)
+        is_whole = not {"no answer", "ended", NOT_LIVE, REPLACED}.intersection(members)
         if states and is_whole and all(state == "serving" for state in states):
             return "serving"
         if any(state in SERVES for state in states):
@@ -102,7 +105,11 @@ class CellView:
         return [one for effect in Effect for one in found.values() if one["effect"] == effect]
 
     def state_of(self, server: int) -> str:
-        """Return the state that a server reports, or `no answer`; on another host, `not live` or `unknown`."""
+        """Return the state that a server reports, or `no answer` or `replaced`; on another host, `not live` or
+        `unknown`.
+        """
+        if isinstance(self.silent.get(server), MemberReplaced):
+            return REPLACED
         if self.verdict:
             return self.verdict.states.get(server, UNKNOWN)
         if server in self.elsewhere:
@@ -118,9 +125,12 @@ class CellView:
     def unreachable_lines(self) -> list[str]:
         """Return why members are unreachable, followed by the next steps. Members with the same error share a line."""
         names: dict[str, list[str]] = {}
-        for name, error in self.unreachable():
+        errors = [(f"s{one}", error) for one, error in self.silent.items()]
+        errors += [(f"w{one}", error) for one, error in self.witness_errors.items()]
+        shown = dict([*(pair for pair in errors if isinstance(pair[1], MemberReplaced)), *self.unreachable()])
+        for name, error in shown.items():
             names.setdefault(str(error), []).append(name)
-        hints = dict.fromkeys(error.hint for _, error in self.unreachable() if error.hint)
+        hints = dict.fromkeys(error.hint for error in shown.values() if error.hint)
         return [*(f"{', '.join(some)}: {text}" for text, some in names.items()), *(f"hint: {one}" for one in hints)]
 
     def redundancy_gaps(self) -> list[str]:
@@ -215,7 +225,7 @@ def ask_status(config: Config, member: MemberId, timeout_s: float = ASK_TIMEOUT_
         with connect(config, member, timeout_s) as client:
             answer = client.call("status")
     except ControlError as error:
-        return error
+        return (Replacement(config, member).find() if is_local(config, member) else None) or error
     return answer if isinstance(answer, dict) else ControlUnavailable(f"{member_name(member)} sent an invalid status")
 
 

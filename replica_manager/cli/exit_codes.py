@@ -16,5 +16,7 @@ class ExitCode(IntEnum):
     TIMEOUT = 5
     OUTDATED = 6
     """This release is too old for the cell or for the data on disk."""
+    REPLACED = 7
+    """The member on this host was replaced, and must stay stopped."""
     INTERRUPTED = 130
     """Ctrl-C, SIGTERM or SIGHUP. The value is the one that shells report for Ctrl-C."""

@@ -15,6 +15,7 @@ from replica_manager.protocol.control_errors import (
     ControlTimeout,
     ControlUnavailable,
     ForeignDirectory,
+    MemberReplaced,
     RefusedByOperator,
     Unreachable,
 )
@@ -70,6 +71,8 @@ def _is_ours(error: Exception) -> bool:
 def _code_of(error: Exception) -> ExitCode:
     if isinstance(error, ControlTimeout | Unreachable):
         return ExitCode.TIMEOUT
+    if isinstance(error, MemberReplaced):
+        return ExitCode.REPLACED
     if isinstance(error, AccessDenied):
         return ExitCode.ERROR
     if isinstance(error, ControlUnavailable):

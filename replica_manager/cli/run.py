@@ -5,10 +5,12 @@ Every member process loads this module, so it imports as little as possible. `te
 
 import gc
 import os
+from functools import partial
 from pathlib import Path
 
 import click
 
+from agreement.identifiers import MemberId
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.system import event_loop
 
@@ -71,7 +73,10 @@ def witness() -> None:
     "vouched",
     type=int,
     multiple=True,
-    help="Continue without this server, which must be lost and certainly not running. May be repeated.",
+    help=(
+        "Continue without this server, which must be lost and certainly not running. First check that the cell does "
+        "not serve from other hosts. May be repeated."
+    ),
 )
 @click.option(
     "--import",
@@ -109,6 +114,7 @@ def run_server_command(
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.records.state_files.fitting import ImportedState
+    from replica_manager.server.replaced_member import run_unless_replaced
 
     preload_hypervisor(config)
     # Full collections would traverse all loaded modules, and young ones every open request several times.
@@ -120,14 +126,20 @@ def run_server_command(
 
         if vouched:
             raise click.UsageError("--without does not apply in this mode: the cell serves whenever a quorum runs")
-        return event_loop.run(run_byzantine_server(config, server_id, bootstrap, accept_loss, imported))
-    from replica_manager.server.main import run_server
+        run = partial(run_byzantine_server, config, server_id, bootstrap, accept_loss, imported)
+    else:
+        from replica_manager.server.main import run_server
 
-    return event_loop.run(
-        run_server(
-            config, server_id, is_born=bootstrap, vouched=vouched, is_loss_accepted=accept_loss, imported=imported
+        run = partial(
+            run_server,
+            config,
+            server_id,
+            is_born=bootstrap,
+            vouched=vouched,
+            is_loss_accepted=accept_loss,
+            imported=imported,
         )
-    )
+    return event_loop.run(run_unless_replaced(config, MemberId.server(server_id), run, has_vouched=bool(vouched)))
 
 
 @witness.command("run")
@@ -140,9 +152,11 @@ def run_witness_command(settings: Settings, witness_id: int, bootstrap: bool, ac
     """Run one witness in the foreground until SIGTERM."""
     config = settings.load()
     _require_member([one.id for one in config.witness], "witness", witness_id)
+    from replica_manager.server.replaced_member import run_unless_replaced
     from replica_manager.server.witness import run_witness_process
 
-    return event_loop.run(run_witness_process(config, witness_id, is_born=bootstrap, is_loss_accepted=accept_loss))
+    run = partial(run_witness_process, config, witness_id, is_born=bootstrap, is_loss_accepted=accept_loss)
+    return event_loop.run(run_unless_replaced(config, MemberId.witness(witness_id), run))
 
 
 def _require_member(known: list[int], kind: str, number: int) -> None:

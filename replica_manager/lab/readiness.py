@@ -24,7 +24,7 @@ _BOOT_HINT = "a domain is still booting: see state_dir/log/DOMAIN.console, or ra
 _HINTS = {
     "returning": (
         "every server of the last configuration must start; use `spare cell up --without N` to continue without "
-        "one that is permanently lost"
+        "one that is permanently lost, after checking that the cell does not serve elsewhere"
     ),
     "restarting": "a domain has not restarted from its disk: see state_dir/log/DOMAIN.console and `spare events`",
     "learning": "no serving server can send it the state: run `spare cell down`, then `spare cell up --accept-loss`",

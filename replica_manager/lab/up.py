@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from agreement.identifiers import MemberId
 from replica_manager.config.marks import SERVED_MARK, mark_served
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
@@ -29,6 +30,7 @@ from replica_manager.lab.state_disks import attach_state_disks
 from replica_manager.lab.supervisor.process import ensure_supervisor
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
+from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
 
 START_MARGIN_S = 60.0
@@ -169,6 +171,9 @@ def _start(
         # Discard the remains of a failed first start. They contain no acknowledged requests.
         discard(plan_fresh(config))
     claim(config)
+    for server in config.server if restart.without else ():
+        if server.id not in restart.without:  # before a revoked key is exchanged for a new one
+            Replacement(config, MemberId.server(server.id)).require_current_state()
     issue_keys(config, paths.keys)
     if is_new and config.cell.is_byzantine:
         from replica_manager.admin.pki.signing_keys import ensure_membership

@@ -46,6 +46,10 @@ class NoCertificate(AccessDenied):
     """Raised by the client when this machine has no operator certificate, which is normal on a member's host."""
 
 
+class MemberReplaced(ControlUnavailable):
+    """Raised on the former host of a member whose key is revoked. The member does not run there any more."""
+
+
 class AlreadyRuns(ControlError):
     """Raised when an operator starts a second process for the same member. The first process keeps running."""
 

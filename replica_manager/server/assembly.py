@@ -30,6 +30,7 @@ from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.recording.format import RecordingHead
+from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.server.control.control_socket import require_unserved
@@ -397,6 +398,7 @@ class ServerAssembly:
 
     def _on_listening(self) -> None:
         self.server.monitor.is_listening = True
+        Replacement(self._config, MemberId.server(self._id)).forget()
 
     def release_ports(self) -> None:
         """Close the listening sockets. During a cell restart they stay open briefly, so that clients are not

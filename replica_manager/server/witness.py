@@ -163,9 +163,16 @@ async def _open_endpoints(
         stack.callback(audit.close)
         audit.open("witness", None, is_loss=False)
         spawn(tend_audit())
-        transport = witness.channel.transport
+        disconnect_keys = witness.channel.transport.disconnect_keys
         await management_socket(
-            config, own, handlers, audit=audit, transport=transport, report=report, stack=stack
+            config,
+            own,
+            handlers,
+            audit=audit,
+            disconnect_keys=disconnect_keys,
+            stop=witness.stop,
+            report=report,
+            stack=stack,
         ).open()
     except OSError as error:
         report("management_unavailable", {"reason": str(error)})

@@ -1,4 +1,4 @@
-"""Reads a certificate's expiry date and key without the `cryptography` library, which members avoid loading.
+"""Reads a certificate's validity and key without the `cryptography` library, which members avoid loading.
 
 Source: RFC 5280, 4.1; X.690 (tags and lengths).
 """
@@ -13,12 +13,24 @@ _UTC_TIME: Final = 0x17
 _VALIDITY: Final = 4
 """The index of the validity field. It follows version, serial number, algorithm and issuer."""
 _PUBLIC_KEY: Final = 6
+IGNORE_TIME: Final = 0x200000
+"""OpenSSL's verification flag X509_V_FLAG_NO_CHECK_TIME."""
 
 
 def expiry_in(der: bytes) -> datetime.datetime:
     """Return when a DER certificate expires, in UTC. Raises `ValueError` if it is not a certificate."""
-    _, (tag, last) = _field(der, _VALIDITY)
-    digits = last.decode()
+    _, last = _field(der, _VALIDITY)
+    return _time(*last)
+
+
+def start_in(der: bytes) -> datetime.datetime:
+    """Return from when a DER certificate is valid, in UTC. Raises `ValueError` if it is not a certificate."""
+    first, _ = _field(der, _VALIDITY)
+    return _time(*first)
+
+
+def _time(tag: int, content: bytes) -> datetime.datetime:
+    digits = content.decode()
     if tag == _UTC_TIME:
         digits = ("20" if digits < "50" else "19") + digits
     return datetime.datetime.strptime(digits, "%Y%m%d%H%M%SZ").replace(tzinfo=datetime.UTC)

@@ -19,6 +19,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect, key_directory, members_of
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files
 from replica_manager.config.loader import load
+from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.loopback_ports import free_port
@@ -91,6 +92,15 @@ class HostsCell:
             target = CellPaths.of(self.host(member)).keys / file.relative_to(self.keys)
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, target)
+
+    def hide_management_ports_from(self, member: MemberId) -> None:
+        """Give the member's copy of the cell file unused ports in place of the other members' management ports."""
+        file = self.host(member).path
+        text = file.read_text()
+        for other, (host, port) in management_addresses(self.config).items():
+            if other != member:
+                text = text.replace(f'"{host}:{port}"', f'"{host}:{free_port()}"')
+        file.write_text(text)
 
     def start(self, member: MemberId, *options: str) -> None:
         """Start a member without waiting for it."""

@@ -1,6 +1,7 @@
 """`PeerTransport` without sockets: frames wait in the network until the test lets them arrive."""
 
 from collections import deque
+from collections.abc import Collection
 
 from agreement.identifiers import MemberId
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -150,6 +151,9 @@ class FakePeerTransport:
         if member in self._queues:
             self._handler.on_event(PeerRefused("fake", member, reason, detail))
             self._network.break_link(self.own, member)
+
+    def disconnect_keys(self, revoked: Collection[str]) -> None:
+        """Do nothing: these links use no keys."""
 
     def is_up(self, member: MemberId) -> bool:
         """Tell whether frames to this member are sent at present."""

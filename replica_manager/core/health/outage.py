@@ -13,6 +13,11 @@ from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport
 
 _RUNBOOK = "see 'Recovery' in docs/runbook.md"
+_CHECK = (
+    "first check with `spare status` on the workstation or the other hosts that the cell does not serve elsewhere "
+    "and that this server was not replaced, or a second cell will answer with old data"
+)
+"""A server without links cannot tell lost peers from peers that have moved, or that have replaced it."""
 
 
 class Outage(NamedTuple):
@@ -46,7 +51,7 @@ class Diagnosis:
         hint = self._accepting_loss(lost)
         if absent := [server for server in wanted if server not in lost]:
             reason = f"{_causes(lost)}; no link to {_names(absent)}"
-            return Outage(reason, f"start {_names(absent)}; if permanently lost: {hint}", is_final=False)
+            return Outage(reason, _if_lost(absent, hint), is_final=False)
         return Outage(f"no server has a usable log: {_causes(lost)}", hint, is_final=True)
 
     def without_quorum(self, members: Configuration, peers: Mapping[MemberId, LogReport | None]) -> Outage | None:
@@ -70,8 +75,8 @@ class Diagnosis:
         causes = [*([_causes(lost)] if lost else []), *([f"no link to {_names(absent)}"] if absent else [])]
         reason = f"too few members with a log are left: {'; '.join(causes)}"
         if len(lost) > spare and any(member.is_server for member in lost):
-            return Outage(reason, hint, is_final=True)
-        return Outage(reason, f"start {_names(absent)}; if permanently lost: {hint}", is_final=False)
+            return Outage(reason, f"{_CHECK}; then {hint}" if absent else hint, is_final=True)
+        return Outage(reason, _if_lost(absent, hint), is_final=False)
 
     def _accepting_loss(self, lost: Mapping[MemberId, LogReport]) -> str:
         if len(lost) + len(self._vouched) == len(self._servers) and {one.loss for one in lost.values()} == {NOT_SYNCED}:
@@ -91,6 +96,10 @@ class Diagnosis:
         if not self._has_hosts:
             return f"`spare cell up {flags}` (after `spare cell down`)"
         return f"`spare server run --id {server_id} {flags}`"
+
+
+def _if_lost(absent: Iterable[MemberId], hint: str) -> str:
+    return f"start {_names(absent)}; if permanently lost: {_CHECK}; then {hint}"
 
 
 def _names(members: Iterable[MemberId]) -> str:

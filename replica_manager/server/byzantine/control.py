@@ -29,7 +29,6 @@ from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.log_files import read_log_handler
 from replica_manager.server.control.management_port import management_socket
 from replica_manager.server.lifecycle import Lifecycle
-from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.system.clock import monotonic_ms
 
 PIECE_BYTES = 1024 * 1024
@@ -57,9 +56,15 @@ async def open_endpoints(
         "set_aside": server.booting.list_all,
         "prune": server.booting.prune,
     }
-    transport = cast(PeerTransport, methods)  # the port calls only `disconnect`
     control = management_socket(
-        config, own, handlers, audit=server.audit, transport=transport, report=record, stack=stack
+        config,
+        own,
+        handlers,
+        audit=server.audit,
+        disconnect_keys=server.links.disconnect_keys,
+        stop=lifecycle.stop,
+        report=record,
+        stack=stack,
     )
     await control.open()
     lifecycle.repeat(LOOK_S, source.look)
@@ -76,10 +81,6 @@ class Methods:
 
     def __init__(self, server: ByzantineServer, source: StatusSource, lifecycle: Lifecycle) -> None:
         self._server, self._core, self._source, self._lifecycle = server, server.core, source, lifecycle
-
-    def disconnect(self, member: MemberId, _reason: object, detail: str) -> None:
-        """Close the link to a server whose certificate has been revoked."""
-        self._server.links.shut_out(str(member), detail)
 
     def stop(self, parameters: Parameters) -> dict[str, Any]:
         """Shut the process down cleanly."""

@@ -6,7 +6,7 @@ clients' repetitions recover it.
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Protocol, cast
 
 import msgspec
@@ -281,6 +281,11 @@ class Links:
         self._record("link_shut_out", name=who, address=link.address, reason=refusal.detail, pause_s=pause_s)
         self._take_name(link)
         link.end()
+
+    def disconnect_keys(self, revoked: Collection[str]) -> None:
+        """Close every connection whose certificate has a key with one of these ids."""
+        for link in [link for link in self.connections if link.key_id in revoked]:
+            link.refuse(LinkRefused(RefusalReason.IDENTITY, "its key was revoked"))
 
     def is_paused(self, who: str) -> bool:
         """Return whether a name, or the identity in a certificate, is shut out now."""

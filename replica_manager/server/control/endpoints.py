@@ -65,7 +65,8 @@ async def open_endpoints(
             "prune": set_aside.prune,
         },
         audit=audit,
-        transport=server.channel.transport,
+        disconnect_keys=server.channel.transport.disconnect_keys,
+        stop=lifecycle.stop,
         report=record,
         stack=stack,
     )

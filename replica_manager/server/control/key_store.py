@@ -11,6 +11,7 @@ import contextlib
 import re
 import ssl
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.peers.errors import LinkRefused
 from replica_manager.server.peers.tls import certificate_uri
-from replica_manager.system.certificate_fields import expiry_in, key_id
+from replica_manager.system.certificate_fields import IGNORE_TIME, expiry_in, key_id, start_in
 from replica_manager.system.durable_files import replace_file, sync_directory
 
 
@@ -67,10 +68,25 @@ class KeyStore:
         """Store `revocation`, and close the connections that use the revoked key. `holder` is for the audit log."""
         revocation, stated = str(parameters.get("revocation")), str(parameters.get("holder", ""))
         key, holder = await self._verified(self._store_revocation, revocation, stated)
+        return {"installed": self._apply(key, holder)}
+
+    async def apply_files(self) -> None:
+        """Close the connections whose keys another process has revoked by adding files to the directory.
+
+        Raises:
+            OSError: the directory cannot be read.
+        """
+        for key in sorted(revoked_keys(self.directory) - self.applied):
+            holder, text = "unknown", (self.directory / REVOKED / f"{key}.pem").read_text(errors="replace")
+            with contextlib.suppress(RequestRefused):  # the name of the file alone keeps new connections out too
+                _, holder = await self._verified(self._store_revocation, text, "")
+            self._apply(key, holder)
+
+    def _apply(self, key: str, holder: str) -> bool:
         if is_new := key not in self.applied:
             self.applied.add(key)
             self.on_revoked(holder)
-        return {"installed": is_new}
+        return is_new
 
     async def _verified(self, store: Callable[..., Any], *documents: str) -> Any:
         try:
@@ -87,7 +103,8 @@ class KeyStore:
             if text.count("-----BEGIN") != 1:
                 raise ValueError(f"{path.name} must contain exactly one certificate")
             new, old = ssl.PEM_cert_to_DER_cert(text), ssl.PEM_cert_to_DER_cert(path.read_text())
-            if key_id(new) != key_id(old) or expiry_in(new) < expiry_in(old):
+            is_postdated = start_in(old).timestamp() > time.time()  # a clock that was far ahead has issued it
+            if key_id(new) != key_id(old) or (expiry_in(new) < expiry_in(old) and not is_postdated):
                 raise ValueError(f"{path.name} has another key, or expires earlier than the present one")
         if self._identity(certificate, self._files.key, authority) != identity_uri(self._cell, self._member):
             raise ValueError("it belongs to another member")
@@ -115,6 +132,8 @@ class KeyStore:
             presenter.load_cert_chain(file.name, key, password="")
         verifier.check_hostname = False
         verifier.verify_flags |= ssl.VERIFY_X509_STRICT | _CHECK_AUTHORITY_SIGNATURE
+        if key is None:  # a revocation holds for ever, and no wrong clock may delay it
+            verifier.verify_flags |= IGNORE_TIME
         verifier.load_verify_locations(cadata=authority)
         there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
         client, server = verifier.wrap_bio(back, there), presenter.wrap_bio(there, back, server_side=True)

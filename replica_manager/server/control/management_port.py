@@ -12,33 +12,25 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from typing import Any
 
-import msgspec
-
 from agreement.identifiers import MemberId
-from replica_manager.config.key_files import MEMBER_SERVER_NAME, OPERATORS_AUTHORITY, member_name, revoked_keys
+from replica_manager.config.key_files import OPERATORS_AUTHORITY, member_name, revoked_keys
 from replica_manager.config.member_addresses import management_addresses, private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.control_messages import (
-    REQUEST_BYTES_MAX,
-    RESPONSE_BYTES_MAX,
-    Failure,
-    Request,
-    Response,
-    encode,
-)
+from replica_manager.protocol.control_messages import REQUEST_BYTES_MAX, Failure, Response, encode
 from replica_manager.protocol.control_roles import ADMIN, MEMBER, UNAUTHORIZED, VIEWER
+from replica_manager.records.replacement import Replacement
 from replica_manager.server.control.access import AccessControl, Caller
 from replica_manager.server.control.control_socket import ControlSocket, Handler, close_connection
 from replica_manager.server.control.key_store import KeyStore
+from replica_manager.server.control.revocations import FETCH_TIMEOUT_S, REVOKED_TEXT, RevocationSource
 from replica_manager.server.peers.certificate_watch import Report
-from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.server.peers.errors import LinkRefused, TransportError
 from replica_manager.server.peers.tls import PeerTls, certificate_uri, peer_credentials
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.certificate_fields import expiry_in, key_id
@@ -55,7 +47,8 @@ CONNECTIONS_MAX = 32
 """The limit per role, so that viewers cannot lock admins out. One certificate may use half of it."""
 UPKEEP_S = 30.0
 """The interval for fetching revocations from the other members, and for retrying a port that is in use."""
-FETCH_TIMEOUT_S = 3.0
+LOOK_S = 2.0
+"""The interval for reading the key directory, and for fetching while no member has answered yet."""
 
 
 def management_socket(
@@ -64,27 +57,35 @@ def management_socket(
     handlers: Mapping[str, Handler],
     *,
     audit: AuditLog,
-    transport: PeerTransport,
+    disconnect_keys: Callable[[Collection[str]], None],
+    stop: Callable[[str], None],
     report: Report,
     stack: contextlib.AsyncExitStack,
 ) -> ControlSocket:
     """Start the management port of `member`, if it has one. Return the control socket, which the caller must open.
 
-    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both.
+    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both. `disconnect_keys` closes the links to
+    peers that use one of the given keys, and `stop` ends the member when its own key is revoked.
     """
     paths, access = CellPaths.of(config), AccessControl(audit)
     keys = KeyStore(paths.keys, config.cell.name, member)
     control = ControlSocket(paths.member_socket(member), {**handlers, **keys.by_name()}, report, access)
     stack.push_async_callback(control.close)
-    port = ManagementPort(config, member, control, keys, access, report)
+    replacement = Replacement(config, member)
+
+    def stop_if_replaced() -> None:
+        if (error := replacement.find()) is not None:
+            stop(str(error))
+
+    port = ManagementPort(config, member, control, keys, access, report, stop_if_replaced)
     stack.push_async_callback(port.close)
 
     def on_revoked(holder: str) -> None:
         report("key_revoked", {"holder": holder})
         port.end_invalid()
-        for other in private_addresses(config):
-            if other != member and member_name(other) == holder:
-                transport.disconnect(other, RefusalReason.IDENTITY, "a key of this member was revoked")
+        # The key decides, not the holder's name: the holder's successor may be connected already.
+        disconnect_keys(keys.applied)
+        stop_if_replaced()
 
     keys.on_revoked = on_revoked
     port.start()
@@ -102,12 +103,13 @@ class ManagementPort:
         keys: KeyStore,
         access: AccessControl,
         report: Report,
+        on_fetched: Callable[[], None],
     ) -> None:
+        self._config, self._member, self._on_fetched = config, member, on_fetched
         self._cell, self._control, self._keys = config.cell.name, control, keys
         self._access, self._report = access, report
         self._members = {member_name(one) for one in private_addresses(config)}
-        self._others = management_addresses(config)
-        self._address = self._others.pop(member, None)
+        self._address = management_addresses(config).get(member)
         self._credentials = peer_credentials(keys.directory, self._cell, member)
         self._tasks: set[asyncio.Task[None]] = set()
         self._handshakes: dict[asyncio.Task[None], None] = {}
@@ -118,6 +120,7 @@ class ManagementPort:
 
     def start(self) -> None:
         """Start in the background. A port that cannot be opened is reported and retried, and never stops the member."""
+        self._spawn(self._watch_keys())
         if self._address is not None:
             self._tls = PeerTls(self._credentials, says_hello=False)
             self._spawn(self._keep_up(self._address))
@@ -150,9 +153,15 @@ class ManagementPort:
             self._report("management_unavailable", {"reason": repr(error)})
 
     async def _keep_up(self, address: Address) -> None:
+        source, has_answer = RevocationSource(self._config, self._member), False
         while True:
             # Fetch before listening, so that a member that was down does not admit an operator revoked meanwhile.
-            await asyncio.gather(*map(self._fetch_revocations, self._others.values()))
+            fetched = await source.fetch(self._keys.applied)
+            has_answer |= fetched.answer_count > 0
+            for revocation in fetched.revocations:
+                with contextlib.suppress(RequestRefused):
+                    await self._keys.install_revocation({"revocation": revocation})
+            self._on_fetched()
             self.end_invalid()
             problem = await self._maybe_listen(address)
             if not problem and not (self._keys.directory / OPERATORS_AUTHORITY).exists():
@@ -160,25 +169,14 @@ class ManagementPort:
             if problem and problem != self._problem:
                 self._report("management_unavailable", {"reason": problem})
             self._problem = problem
-            await asyncio.sleep(UPKEEP_S)
+            await asyncio.sleep(UPKEEP_S if has_answer else LOOK_S)
 
-    async def _fetch_revocations(self, address: Address) -> None:
-        """Store the revocations that the member at `address` has. Failures are normal: it may be down or older."""
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RequestRefused, TransportError):
-            async with asyncio.timeout(FETCH_TIMEOUT_S):
-                context = self._tls.context(is_dialer=True)
-                reader, writer = await asyncio.open_connection(
-                    *address, ssl=context, server_hostname=MEMBER_SERVER_NAME, limit=RESPONSE_BYTES_MAX
-                )
-                try:
-                    known = sorted(self._keys.applied)
-                    writer.write(encode(Request(1, "revocations", {"known": known})))
-                    line = await reader.readline()
-                finally:
-                    writer.transport.abort()
-            with contextlib.suppress(msgspec.DecodeError):
-                for revocation in msgspec.json.decode(line)["result"]["new"]:
-                    await self._keys.install_revocation({"revocation": revocation})
+    async def _watch_keys(self) -> None:
+        """Apply the revocations that another process has put into the key directory, as `spare server replace` does."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            with contextlib.suppress(OSError):  # the transport reports a key directory that cannot be read
+                await self._keys.apply_files()
 
     async def _maybe_listen(self, address: Address) -> str:
         """Open the port unless it is open. Return the reason if that fails."""
@@ -269,7 +267,7 @@ class ManagementPort:
             return Failure(UNAUTHORIZED, "the certificate names no operator of this cell")
         if caller.key_id in revoked_keys(self._keys.directory):
             hint = "get a new one with `spare keys operator add`"
-            return Failure(UNAUTHORIZED, f"the certificate of {caller.name} is revoked", hint)
+            return Failure(UNAUTHORIZED, REVOKED_TEXT.format(name=caller.name), hint)
         keys = [one.key_id for one, _ in self._callers.values() if one.role == caller.role]
         if len(keys) >= CONNECTIONS_MAX or keys.count(caller.key_id) >= CONNECTIONS_MAX // 2:
             return Failure("busy", f"too many connections with the role {caller.role}", "try again later")

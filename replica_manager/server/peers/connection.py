@@ -77,6 +77,11 @@ class PeerConnection(asyncio.BufferedProtocol):
         return self._link.member
 
     @property
+    def key_id(self) -> str:
+        """The id of the peer's key; empty until its certificate is verified."""
+        return self._link.key_id
+
+    @property
     def peer_version(self) -> PeerVersion | None:
         """The link's protocol version and the peer's release; None before its greeting."""
         hello = self._link.hello

@@ -4,7 +4,7 @@ Delivery is not reliable. A frame is lost if the link is down, or breaks while t
 agreement on its timers, and voting when a link comes up or `ResyncNeeded` is reported.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -125,6 +125,10 @@ class PeerTransport(Protocol):
 
     def disconnect(self, member: MemberId, reason: RefusalReason, detail: str) -> None:
         """Close the link to a member that sent an invalid frame, and report `PeerRefused`. It may reconnect."""
+        ...
+
+    def disconnect_keys(self, revoked: Collection[str]) -> None:
+        """Close the connections whose peers use a key with one of these ids, and report `PeerRefused`."""
         ...
 
     def is_up(self, member: MemberId) -> bool:

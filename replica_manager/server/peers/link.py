@@ -29,6 +29,7 @@ from replica_manager.server.peers.hello import (
     read_greeting,
 )
 from replica_manager.server.peers.tls import peer_identity
+from replica_manager.system.certificate_fields import key_id
 
 LENGTH = struct.Struct(">I")
 READ_BYTES = 64 * 1024
@@ -73,6 +74,8 @@ class PeerLink:
         self._is_shaken = False
         self.member: MemberId | None = None
         """The peer, known after the handshake."""
+        self.key_id = ""
+        """The id of the peer's key, known after the handshake."""
         self.is_open = False
         """Whether the peer's greeting and any announcement have arrived, so that frames may be sent."""
         self.hello: Hello | None = None
@@ -125,6 +128,7 @@ class PeerLink:
         except ssl.SSLError as error:
             raise LinkRefused(RefusalReason.TLS, tls_reason(error)) from error
         self._is_shaken = True
+        self.key_id = key_id(self._tls.getpeercert(binary_form=True) or b"")
         self._greet()
 
     def _greet(self) -> None:

@@ -16,7 +16,7 @@ import contextlib
 import itertools
 import random
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from agreement.identifiers import MemberId
@@ -178,6 +178,12 @@ class TlsPeerTransport:
         connection = self._peers[member].connection
         if connection is not None:
             connection.refuse(LinkRefused(reason, detail))
+
+    def disconnect_keys(self, revoked: Collection[str]) -> None:
+        """Close every connection, open or still greeting, whose peer uses a key with one of these ids."""
+        for connection in [*(peer.connection for peer in self._peers.values()), *self._handshakes]:
+            if connection is not None and connection.key_id in revoked:
+                connection.refuse(LinkRefused(RefusalReason.IDENTITY, "its key was revoked"))
 
     def connection_begun(self, connection: PeerConnection) -> None:
         """Track a new connection until its greeting. If there are too many, close the oldest."""

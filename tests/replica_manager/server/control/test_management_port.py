@@ -269,7 +269,10 @@ def test_a_taken_port_or_a_missing_authority_does_not_stop_a_member(hosts: Hosts
 
 
 def test_a_replaced_host_cannot_pose_as_the_member(hosts: HostsCell) -> None:
-    """Its open links close, and a renewed certificate does not help, because the key is what is revoked."""
+    """Its open links close, and a renewed certificate does not help, because the key is what is revoked.
+
+    The former host cannot reach the management ports here, so it does not learn of the revocation and keeps trying.
+    """
     files = member_files(CellPaths.of(hosts.host(W0)).keys, W0)
 
     def refusals() -> list[Any]:
@@ -277,6 +280,10 @@ def test_a_replaced_host_cannot_pose_as_the_member(hosts: HostsCell) -> None:
         return [one for one in found if "this key of spare://hosts/witness-0 is revoked" in one["text"]]
 
     assert not refusals()
+    hosts.stop(W0)
+    hosts.hide_management_ports_from(W0)
+    hosts.start(W0)
+    wait_until(lambda: is_linked(hosts.call(W0, "status")), "the witness is back")
     former = load_certificate(files.certificate)
     files.certificate.write_bytes(certificate_bytes(keys.recertify(hosts.keys, "hosts", W0, former, utc_now())))
     replace_member_key(hosts.config, hosts.keys, W0)
