@@ -44,7 +44,7 @@ _image_option = click.option("--image", metavar="NAME", default="", help="Image 
 
 @click.command("import")
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), required=False)
-@click.option("--sql", multiple=True, metavar="FILE", help="SQL dump to import, optionally compressed with gzip.")
+@click.option("--sql", multiple=True, metavar="FILE", help="SQL dump to import. It may be compressed or archived.")
 @click.option(
     "--files", multiple=True, metavar="[PATH=]DIR", help="Import DIR as the content of the state directory PATH."
 )
@@ -98,11 +98,12 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str) ->
     serving.
     """
     from replica_manager.admin.export import export_state
+    from replica_manager.admin.services.loading import running_images
     from replica_manager.admin.services.moving import require_absent, scratch_directory
 
     config = settings.load()
     require_absent(directory)
-    mover = _mover(config, image or ("" if state else _running_images(config)[0]))
+    mover = _mover(config, image or ("" if state else running_images(config)[0]))
     with scratch_directory(directory.parent) as scratch:
         if state is None:
             state = scratch / "exported.state"
@@ -149,10 +150,11 @@ def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, 
     Without --run, the management command `migrate` runs if the description has one.
     """
     from replica_manager.admin.export import export_state
+    from replica_manager.admin.services.loading import running_images
     from replica_manager.lab.paused_cell import paused, require_still_paused
 
     config = _one_machine(context.obj, "use `spare state export` and `spare service migrate`")
-    old_images, mover = _running_images(config), _mover(config)
+    old_images, mover = running_images(config), _mover(config)
     commands = commands or mover.default_commands()
     mover.require_commands(commands)
     stem = (keep_in or context.obj.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -220,15 +222,6 @@ def _mover(config: "Config", image: str = "") -> "Mover":
         )
     catalog = local_catalog(config)
     return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), progress())
-
-
-def _running_images(config: "Config") -> list[str]:
-    from replica_manager.admin.commands import order
-
-    if config.cell.is_byzantine:  # one server must not choose what this machine runs
-        return [config.service.image]
-    domains = order(config, "status").get("domains", ())
-    return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]
 
 
 def _target(config: "Config", path: Path) -> "Target":

@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
+import exec_wrapper.adapters
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, StoreSpec, parse_description
 from exec_wrapper.adapters.http_messages import encode_request
 from images.catalog import Catalog, Image
-from replica_manager.admin.services.errors import ServiceError
+from replica_manager.admin.services.errors import InstanceFailed, ServiceError
 from replica_manager.admin.services.instance import Instance
+from replica_manager.admin.services.loading import require_loads
 from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
@@ -25,6 +27,8 @@ from replica_manager.records.state_files.state_file import IMPORT_POINT, StateHe
 DEFAULT_MIGRATION: Final = "migrate"
 _MOUNT: Final = "/run/spare-moving"
 _ADAPTER: Final = ("python3", "-m", "exec_wrapper.adapters")
+_DUMP_READER: Final = "/opt/spare/exec_wrapper/adapters/dumps"
+_NOTE_PREFIX: Final = "exec_wrapper.adapters.dumps: "
 _START_TIMEOUT_S: Final = 24 * 3600.0
 """Generous, because starting the service restores the whole state, which may be large."""
 _OUTPUT_LINES: Final = 12
@@ -57,6 +61,7 @@ class Mover:
         self.image_id = image.image_id
         with Instance(catalog, image) as instance:
             self.description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
+            self._has_dump_reader = instance.run(["test", "-d", _DUMP_READER], check=False).returncode == 0
 
     def import_site(self, sources: Mapping[str, Path], commands: Commands, target: Target) -> str:
         """Write a state file from the SQL dumps and directories in `sources`, and return its digest.
@@ -67,10 +72,17 @@ class Mover:
         binds = {path: f"{_MOUNT}/{name}" for name, path in sources.items()}
         if len(binds) < len(sources):
             raise ServiceError("One path is given for two stores.", "Give each state directory its own source.")
+        # An image of release 0.2.0 filters a dump by lines, which can alter its content. It gets this release's reader.
+        lends_reader = not self._has_dump_reader and any(
+            store.name in sources and not _is_directory(store) for store in self.description.stores
+        )
+        if lends_reader:
+            binds[Path(exec_wrapper.adapters.__file__).with_name("dumps")] = _DUMP_READER
+        program = ("python3", "-B", "-m", "exec_wrapper.adapters.dumps.old_images") if lends_reader else _ADAPTER
         with _writer(target) as writer, Instance(self._catalog, self._image, binds=binds) as instance:
             for store in self.description.stores:
                 self._tell(f"{label(store)}: {sources.get(store.name, 'not given; keeping the content of the image')}")
-            _run(instance, "Loading", "load", _MOUNT)
+            _run(instance, "Loading", "load", _MOUNT, program=program, tell=self._tell)
             return self._finish(instance, commands, writer, target, service_time_us=0)
 
     def migrate(self, state: Path, commands: Commands, target: Target) -> str:
@@ -143,8 +155,20 @@ class Mover:
             part = following
         writer.add(part, is_last=True)
         self._check_pages(wrapper, instance)
-        writer.finish()
+        instance.kill()
+        writer.finish(self._require_loads)
         return writer.content_digest.hex()
+
+    def _require_loads(self, path: Path) -> None:
+        self._tell("loading the state file into a fresh instance")
+        with OpenStateFile(path) as file, Instance(self._catalog, self._image) as instance:
+            state = file.verify()
+            wrapper = instance.start().connect(_START_TIMEOUT_S, part_bytes_max=state.head.part_bytes_max)
+            try:
+                require_loads(wrapper, state)
+            except InstanceFailed as error:
+                hint = "No file was written. Rebuild the image with this release, and see docs/moving-a-service.md."
+                raise ServiceError(f"The new state does not load into a fresh instance. {error}", hint) from error
 
     def _check_pages(self, wrapper: WrapperClient, instance: Instance) -> None:
         """Request the warm-up pages as a sanity check. Their writes are discarded with the instance."""
@@ -181,7 +205,8 @@ def find_sources(
         if directory is not None:
             sources.setdefault(store.name, directory / ordinary_path(store))
         source = sources.get(store.name)
-        if source is not None and not (source.is_dir() if _is_directory(store) else source.is_file()):
+        # An SQL dump may be a directory too: `pg_dump --format=directory` writes one.
+        if source is not None and not (source.is_dir() or (source.is_file() and not _is_directory(store))):
             kind = "directory" if _is_directory(store) else "file"
             raise ServiceError(f"{source} is not a {kind}.", f"It should hold the content of {label(store)}.")
     return {name: path.resolve() for name, path in sources.items()}
@@ -238,18 +263,31 @@ def _writer(target: Target) -> Iterator[StateFileWriter]:
         yield writer
 
 
-def _run(instance: Instance, what: str, *arguments: str) -> str:
-    """Run an offline operation of the adapter; return its standard output."""
-    done = instance.run([*_ADAPTER, *arguments], check=False, timeout_s=None)
+def _run(
+    instance: Instance,
+    what: str,
+    *arguments: str,
+    program: Sequence[str] = _ADAPTER,
+    tell: Callable[[str], None] = lambda _note: None,
+) -> str:
+    """Run an offline operation of the adapter; return its standard output. `tell` receives the notes about a dump."""
+    done = instance.run([*program, *arguments], check=False, timeout_s=None)
     output, log = (_printable(stream) for stream in (done.stdout, done.stderr))
+    for note in _lines_after(_NOTE_PREFIX, log):
+        tell(f"  note: {note}")
     if done.returncode:
-        causes = [line.removeprefix("E: ") for line in log.splitlines() if line.startswith("E: ")]
+        causes, hints = _lines_after("E: ", log), _lines_after("hint: ", log)
         cause = causes[-1] if causes else f"exit code {done.returncode}"
         shows_output = arguments[0] == "run" or not causes
+        hint = hints[-1] if hints else "docs/moving-a-service.md lists what a state can hold."
         raise ServiceError(
-            f"{what} failed: {cause}", f"The output ends:\n{_tail(output + log)}" if shows_output else ""
+            f"{what} failed: {cause}", f"The output ends:\n{_tail(output + log)}" if shows_output else hint
         )
     return output
+
+
+def _lines_after(prefix: str, log: str) -> list[str]:
+    return [line.removeprefix(prefix) for line in log.splitlines() if line.startswith(prefix)]
 
 
 def _printable(data: bytes) -> str:

@@ -65,9 +65,10 @@ class WrapperClient:
         self.send(wire.ApplyUpdates(self.cursor - 1, last if up_to is None else up_to, changes))
         self.cursor = self.receive(wire.Applied).up_to + 1
 
-    def take_state(self) -> Iterator[bytes]:
+    def take_state(self, state_format: int | None = None) -> Iterator[bytes]:
         """Yield the parts of a snapshot at `cursor`. Consume all parts before calling another method."""
-        self.send(wire.TakeState(self.cursor - 1, self.cursor, self.hello.state_format))
+        wanted = self.hello.state_format if state_format is None else state_format
+        self.send(wire.TakeState(self.cursor - 1, self.cursor, wanted))
         while True:
             self.send(wire.NextPart(1))
             part = self.receive(wire.StatePart)

@@ -1,15 +1,12 @@
 """Derives the specification of a domain from the configuration."""
 
-import os
-import re
-from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import exec_wrapper
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config, ServerSection
 from replica_manager.hypervisor.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command
+from replica_manager.hypervisor.command import with_program, wrapper_environment
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.server.domains.disks import disk_name
@@ -56,8 +53,8 @@ class DomainSpecs:
                 channel_path=channel,
                 disk_path=storage / domain,
                 console_path=console,
-                command=tuple(_with_program(self._config.service.command, program)),
-                environment=_wrapper_environment(self._config.service.command, runtime),
+                command=tuple(with_program(self._config.service.command, program)),
+                environment=wrapper_environment(self._config.service.command, runtime),
                 reuse_disk=reuse_disk,
                 lanes=self._lanes,
             )
@@ -103,26 +100,3 @@ class DomainSpecs:
             reuse_disk=reuse_disk,
             lanes=self._lanes,
         )
-
-
-def _wrapper_environment(command: Sequence[str], runtime: Path) -> dict[str, str]:
-    """Return the environment in which `python3 -m exec_wrapper` finds this release's wrapper.
-
-    The path added to `PYTHONPATH` contains only the wrapper, not the other packages of the server.
-    """
-    if not re.match(r"python[0-9.]* -m exec_wrapper\b", " ".join(command)):
-        return {}
-    link = runtime / "lib" / "exec_wrapper"
-    link.parent.mkdir(parents=True, exist_ok=True)
-    target = Path(exec_wrapper.__file__).parent
-    if link.resolve() != target.resolve():
-        link.unlink(missing_ok=True)
-        link.symlink_to(target)
-    return {"PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(link.parent))))}
-
-
-def _with_program(command: Iterable[str], program: "Program | None") -> Iterator[str]:
-    """Yield the words of a command, with `{program}` replaced by the directory of the program image."""
-    directory = "" if program is None else str(program.directory)
-    for word in command:
-        yield word.replace("{program}", directory)
