@@ -26,12 +26,14 @@ from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Set, 
 
 import pymysql
 
+from exec_wrapper.adapters.dumps.mariadb import load_dump
+from exec_wrapper.adapters.dumps.mariadb_script import portable
 from exec_wrapper.adapters.stores import mariadb_binlog as binlog
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.file_tree import Exclusions, FileTree
 from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, BinlogReader, Rows
 from exec_wrapper.adapters.stores.mariadb_session import Cascades, Schema, Session, quote
-from exec_wrapper.adapters.stores.sql_dumps import feed, output_of, portable_mariadb_dump, read_dump
+from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, net_effect, number_repeats, text
 from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
 
@@ -170,14 +172,13 @@ class MariaDbStore:
         """See `Store`."""
         options = ["--routines", "--hex-blob", "--skip-dump-date", "--order-by-primary", "--single-transaction"]
         with self._errors(), path.open("wb") as file:
-            file.writelines(portable_mariadb_dump(output_of(self._client("mariadb-dump", "root", *options))))
+            file.writelines(portable(output_of(self._client("mariadb-dump", "root", *options))))
 
     def load(self, path: Path) -> None:
-        """See `Store`. The dump may be compressed with gzip. It runs with the rights of the service's account."""
+        """See `Store`. The dump runs with the rights of the service's account."""
         with self._errors():
             self._session.clear(self._database.encode())
-            client = self._client("mariadb", self._user, "--binary-mode", "--local-infile=0")
-            feed(client, portable_mariadb_dump(read_dump(path)))
+            load_dump(path, self._socket, self._database, self._user)
             self._start_capture()
 
     @property
