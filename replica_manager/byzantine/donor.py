@@ -132,7 +132,8 @@ class Donor:
         # A death during a snapshot is blamed on no operation, so all earlier ones must have been answered.
         if self._taking is not None or feed.power is not Power.RUNNING or feed.hello is None or feed.confirmed < limit:
             return False
-        if not feed.drop_tentative():
+        # Like a reply, a snapshot shows results, so its slot must be in the log (rule B1).
+        if snapshot.position.slot > context.agreement.history.logged_slot or not feed.drop_tentative():
             return False
         self._waiting.popleft()
         # A format that the service does not support stops the domain, so a server's wish alone does not suffice.

@@ -1,5 +1,6 @@
 """Strict execution: turns the serving domain's answers into replies, updates and checkpoints, slot by slot."""
 
+from functools import partial
 from hashlib import sha256
 
 import msgspec
@@ -93,7 +94,9 @@ class Execution:
         body = _encode(Body(entry.marks, tuple(self._updates)))
         digest = body_digest(entry.delivery.head, body, self._folded)
         if entry.delivery.head.passive and entry.slot > self._context.restart_slot:
-            send_update(self._context, entry, digest, body if self._folded == NOTHING_FOLDED else b"")
+            # No result leaves before its slot is in the log, or a restarted server could promise a skip (rule B1).
+            send = partial(send_update, self._context, entry, digest, body if self._folded == NOTHING_FOLDED else b"")
+            self._context.agreement.outbox.when_durable(send)
         return digest
 
     def _results(self, sequences: range, answers: dict[int, Executed | Outcome]) -> list[Result]:

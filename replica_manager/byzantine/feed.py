@@ -22,7 +22,7 @@ from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.journal import Entry
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import Power, PowerAction
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.protocol.reasons import SYNC_OUT_OF_RANGE, WRONG_ANSWER
 from replica_manager.protocol.requests import Outcome
 
@@ -62,6 +62,8 @@ class Feed:
         """The oldest unanswered sequence number when it last stopped, and how often it has stopped there."""
         self.is_held = False
         """Whether `deadly` is not sent again for now."""
+        self.has_hung = False
+        """Whether it last stopped because it had used up the execution limit."""
         self._probe_through = self._refresh_through = self._owed_bytes = 0
         self._owed: deque[tuple[int, int, Outcome | None]] = deque()
         """For each unanswered frame: its last sequence number, its size, and its outcome (None for updates)."""
@@ -76,6 +78,13 @@ class Feed:
     def has_state(self) -> bool:
         """Whether the domain runs, and the journal continues its state without a gap."""
         return self.is_linked and self.is_filled and self.sent >= self._journal.base.sequence
+
+    def may_have_executed(self, sequence: int) -> bool:
+        """Return whether the domain's disk may hold the effect of an operation, even if no answer came.
+
+        A domain can stop after it has written the effect. Only its cursor at the next boot shows whether it has.
+        """
+        return self.sent >= sequence or (self.hello is None and generation_of(self.domain) > 0)
 
     @property
     def is_owing(self) -> bool:
@@ -104,6 +113,7 @@ class Feed:
             position = self.confirmed + 1
             self.deadly, self.deaths = position, self.deaths + 1 if position == self.deadly else 1
             self._probe_through, self.is_held = max(self._probe_through, self.sent), self.deaths >= DEATHS_MAX
+            self.has_hung = self.silent_ms > self._context.settings.execution_limit_ms
         self.power, self.is_streaming, self._syncing, self._owed_bytes = Power.GONE, False, None, 0
         self._owed.clear()
 
@@ -153,11 +163,23 @@ class Feed:
         if not is_lazy or self._is_refresh_due():
             self._refresh_through = limit
         limit = min(limit, self._refresh_through)
+        if self._journal.barred:
+            limit = self._stop_at_barred(limit)
         if self.is_held:
             limit = min(limit, self.deadly - 1)
         if self.power is Power.RUNNING:
             self._send_through(limit)
         self._plan_power(needs_cpu=not is_lazy or self.sent < limit or self.is_owing or self.sync_wanted is not None)
+
+    def _stop_at_barred(self, limit: int) -> int:
+        """Lower the limit below the next barred operation, and hold that one once the domain has reached it."""
+        journal = self._journal
+        for sequence in sorted(journal.barred - journal.skipped):
+            if self.sent < sequence <= limit and journal.entry_of(sequence).updates is None:
+                if self.confirmed == sequence - 1:
+                    self.deadly, self.deaths, self.is_held = sequence, DEATHS_MAX, True
+                return sequence - 1
+        return limit
 
     def drop_tentative(self) -> bool:
         """Have the domain undo what it has executed beyond `sent`. Return whether nothing is left to undo."""

@@ -49,7 +49,9 @@ class Journal:
 
     def __init__(self, base: AgreementState) -> None:
         self.skipped: set[int] = set()
-        """The operations that no domain of this server executes."""
+        """The operations that every domain of this server passes over."""
+        self.barred: set[int] = set()
+        """The operations that this server has promised never to execute. A domain waits there for the skip."""
         self.last_to_execute = 0
         """The last sequence number in an entry without `updates`."""
         self._update_totals = (0, 0)

@@ -112,7 +112,11 @@ class StateFetched(Value, frozen=True, tag=124):
 
 
 class Stuck(Value, frozen=True, tag=125):
-    """The operation with this sequence number keeps stopping the sender's domain."""
+    """The operation with this sequence number keeps stopping the sender's domain, or the sender cannot try it.
+
+    With both flags, the sender has not skipped it yet, but promises never to execute it. Release 0.2.0 reads that as a
+    skip, which it would make in that situation anyway.
+    """
 
     sequence: Number
     is_skipped: bool = False

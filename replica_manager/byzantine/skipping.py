@@ -1,47 +1,67 @@
-"""Skips an operation that stops the domains of a quorum. Any client may send one, so it must not stop the cell.
+"""Skips an operation that stops the domains of all servers, without ever taking back an answer.
 
-A skip cannot be ordered through the log, because the window fills while execution waits. Instead, a server whose domain
-keeps stopping tells the others. It skips when a quorum is stuck at the same operation, or when `f + 1` servers have
-skipped it. A server without state counts as stuck once `f + 1` others are.
+A client believes `f + 1` equal replies, and `f` of them may come from faulty servers. The result of a single correct
+server can therefore be an answer, and the others cannot tell whether a silent server has one. So a quorum does not
+suffice for a skip: every server must consent.
 
-Faulty servers alone can therefore skip nothing, and neither can a skip reach only some of the servers of a
-deterministic service. If the operation stops only some correct domains, the others differ from then on, and are
-replaced as after any other nondeterministic request.
+A skip cannot be ordered through the log, because the window fills while execution waits. It takes three steps instead:
 
-A replay can stop every domain too, for example on full disks after a power cut, and its operations may have been
-answered. A skip therefore needs the operator's consent, unless `f + 1` servers know that they never had a result.
+1. A server whose domain keeps stopping tells the others, and says whether it knows that it has never had a result. A
+   server that cannot try the operation joins `f + 1` such claims. A claim binds nobody, and the operation is retried.
+2. A server that has this claim from every server promises, on disk, never to execute the operation. Without this step,
+   a retry could succeed and be answered while an earlier claim is still on its way.
+3. A server skips the operation when every server has promised, or when `f + 1` servers have skipped it.
+
+The first correct server that skips thus has the promise of every correct one. None of them has executed the operation
+or ever will, so no reply, update or snapshot that `f + 1` servers vouch for contains its effect. A server that has
+promised in vain gets past the operation by a state transfer.
+
+If a server is silent, or has restarted since it delivered the operation, only the operator can have it skipped. That
+needs no promises, and gives up any answer that a client may have.
+
+This is rule B1 of `docs/protocol.md`; `tests/models/byzantine_skip.pml` checks it.
 """
 
-import math
+from collections.abc import Callable
 
 from agreement.storage import DeleteRange, Put
 from replica_manager.byzantine.context import Context, Scan
-from replica_manager.byzantine.feed import Feed
+from replica_manager.byzantine.feed import DEATHS_MAX, Feed
 from replica_manager.byzantine.messages import Stuck
 
-PREFIX, PREFIX_END = b"core/k", b"core/l"
+SKIPPED, PROMISED = b"core/k", b"core/p"
+"""The prefixes of the records. The sequence number follows."""
 RETRY_FACTOR = 4
 """A held operation is tried again after this many election timeouts, and after twice as many the next time."""
 RETRY_DOUBLINGS_MAX = 6
+CLAIMS_MAX = 8
+"""What is kept of each peer's messages. A correct one speaks of few operations at a time."""
 
 
 class Skipping:
     """Decides what happens to the operation that the serving domain's feed holds back."""
 
     def __init__(self, context: Context, scan: Scan) -> None:
-        self._context, self._skipped = context, context.journal.skipped
-        self._skipped.update(int.from_bytes(key[len(PREFIX) :]) for key, _ in scan(PREFIX, PREFIX_END))
-        self.claims: dict[int, tuple[Stuck, int]] = {}
-        """Each peer's last message, and when it came."""
+        self._context, self._skipped, self._barred = context, context.journal.skipped, context.journal.barred
+        for prefix, sequences in ((SKIPPED, self._skipped), (PROMISED, self._barred)):
+            sequences.update(int.from_bytes(key[len(prefix) :]) for key, _ in scan(prefix, prefix + b"\xff"))
+        self._promised = set(self._barred)
+        """The barred operations whose record is durable."""
+        self.claims: dict[int, dict[Stuck, int]] = {}
+        """Each peer's last messages, and when they came."""
         self.held_ms: int | None = None
         """Since when the operation is held."""
         self._allowed = self._skipping = 0
 
     def on_stuck(self, sender: int, stuck: Stuck) -> None:
-        """Note a peer's claim, and tell the peer if this server has skipped the operation."""
-        self.claims[sender] = (stuck, self._context.now_ms)
-        if not stuck.is_skipped and stuck.sequence in self._skipped:
-            self._context.send([sender], Stuck(stuck.sequence, is_skipped=True))
+        """Note a peer's message. If it is a claim, answer with this server's skip or promise."""
+        claims, sequence = self.claims.setdefault(sender, {}), stuck.sequence
+        claims.pop(stuck, None)
+        claims[stuck] = self._context.now_ms
+        if len(claims) > CLAIMS_MAX:
+            del claims[next(iter(claims))]
+        if not stuck.is_skipped and (sequence in self._skipped or sequence in self._promised):
+            self._context.send([sender], Stuck(sequence, True, is_unanswered=sequence not in self._skipped))
 
     def resolve(self, feed: Feed, sequence: int, *, skip: bool) -> str:
         """See `ByzantineCore.resolve`."""
@@ -49,6 +69,8 @@ class Skipping:
             return f"operation {sequence} does not stop the domain of server {self._context.own}"
         if skip:
             self._allowed = sequence
+        elif sequence in self._barred:
+            return f"server {self._context.own} has promised never to execute operation {sequence}; use --skip"
         else:
             feed.is_held, self.held_ms = False, None
         return ""
@@ -56,59 +78,105 @@ class Skipping:
     def on_heartbeat(self, feed: Feed, executed: int) -> None:
         """Report, skip or retry the held operation. `executed` is the last sequence number with a result."""
         context, journal, sequence = self._context, self._context.journal, feed.deadly
-        if obsolete := {one for one in self._skipped if one <= journal.base.sequence}:
-            self._skipped -= obsolete
-            context.write(DeleteRange(PREFIX, PREFIX + (max(obsolete) + 1).to_bytes(8)))
+        self._forget_through(journal.base.sequence)
         if not feed.is_held or sequence <= journal.base.sequence:
             self.held_ms = None
-            self._second(math.inf if feed.has_state else executed)
+            self._second(feed, executed)
             return
         if self.held_ms is None:
             self.held_ms = context.now_ms
             context.report("request_held", sequence=sequence, domains=[feed.domain])
-        entry = journal.entry_of(sequence)
-        is_unanswered = sequence > executed and entry.slot > max(context.agreement.stable_slot, context.restart_slot)
-        if entry.updates is None and sequence != self._skipping:
-            context.send(context.agreement.peers, own := Stuck(sequence, is_unanswered=is_unanswered))
-            if self._may_skip(own):
+        if sequence == self._skipping:
+            return
+        if journal.entry_of(sequence).updates is None:
+            self._claim(sequence, feed, executed)
+            if self._may_skip(sequence):
                 self._skipping = sequence
-                context.write(Put(PREFIX + sequence.to_bytes(8), b""), lambda: self._skip(feed, sequence))
+                context.write(Put(SKIPPED + sequence.to_bytes(8), b""), lambda: self._skip(feed, sequence))
                 return
-        pause_ms = RETRY_FACTOR * context.election_ms << min(feed.deaths - 2, RETRY_DOUBLINGS_MAX)
-        if context.now_ms - self.held_ms >= pause_ms and sequence != self._skipping:
+        if sequence not in self._barred and context.now_ms - self.held_ms >= self._pause_ms(feed):
             feed.is_held, self.held_ms = False, None
 
-    def _second(self, executed: float) -> None:
-        """Join `f + 1` servers that are stuck above `executed`, or tell all that an operation was skipped here.
+    def _forget_through(self, last: int) -> None:
+        for prefix, sequences in ((SKIPPED, self._skipped), (PROMISED, self._barred)):
+            if obsolete := {one for one in sequences if one <= last}:
+                sequences -= obsolete
+                self._context.write(DeleteRange(prefix, prefix + (max(obsolete) + 1).to_bytes(8)))
+        self._promised &= self._barred
 
-        The quorum may need a server that gets no state until the others skip. That server must hear of every claim.
-        """
-        agreement = self._context.agreement
-        for sequence in sorted({stuck.sequence for stuck, _ in self.claims.values() if not stuck.is_skipped}):
-            claims = self._claims_on(sequence)
-            if sequence in self._skipped and not all(one.is_skipped for one in claims.values()):
-                self._context.send(agreement.peers, Stuck(sequence, is_skipped=True))
-            elif sequence > executed and agreement.membership.is_weak_certificate(claims):
-                self._context.send(agreement.peers, Stuck(sequence))
-
-    def _claims_on(self, sequence: int) -> dict[int, Stuck]:
+    def _pause_ms(self, feed: Feed) -> int:
+        """Return how long the operation stays held. A retry that hangs would miss a server that began later."""
         context = self._context
+        pause_ms = RETRY_FACTOR * context.election_ms << min(feed.deaths - DEATHS_MAX, RETRY_DOUBLINGS_MAX)
+        if feed.has_hung and context.agreement.membership.is_quorum(self._speakers(feed.deadly) | {context.own}):
+            pause_ms += DEATHS_MAX * context.settings.execution_limit_ms
+        return pause_ms
+
+    # -- claims and promises ---------------------------------------------------------------------------------------
+
+    def _speakers(self, sequence: int, says: Callable[[Stuck], bool] = lambda _: True) -> set[int]:
+        """Return the peers that have recently sent such a message about an operation."""
+        since_ms = self._context.now_ms - self._context.election_ms
         return {
-            server: stuck
-            for server, (stuck, heard_ms) in self.claims.items()
-            if stuck.sequence == sequence and context.now_ms - heard_ms <= context.election_ms
+            server
+            for server, claims in self.claims.items()
+            if any(one.sequence == sequence and heard_ms >= since_ms and says(one) for one, heard_ms in claims.items())
         }
 
-    def _may_skip(self, own: Stuck) -> bool:
-        context, membership = self._context, self._context.agreement.membership
-        claims = self._claims_on(own.sequence) | {context.own: own}
-        if membership.is_weak_certificate([server for server, one in claims.items() if one.is_skipped]):
+    def _second(self, feed: Feed, executed: int) -> None:
+        """Join `f + 1` servers that are stuck at an operation which this server cannot try.
+
+        It may have no state until the others skip, or it may be passive, and not have the operation.
+        """
+        context = self._context
+        for sequence in sorted({one.sequence for claims in self.claims.values() for one in claims}):
+            is_unable = sequence > (context.journal.end.sequence if feed.has_state else executed)
+            stuck = self._speakers(sequence, lambda one: not one.is_skipped)
+            decided = self._speakers(sequence, lambda one: one.is_skipped)
+            if is_unable and stuck and context.agreement.membership.is_weak_certificate(stuck | decided):
+                self._claim(sequence, feed, executed)
+
+    def _claim(self, sequence: int, feed: Feed, executed: int) -> None:
+        """Tell the peers that this server is stuck, and promise if all of them are and none has a result."""
+        context, peers = self._context, self._context.agreement.peers
+        is_unanswered = sequence in self._barred or self._is_unanswered(sequence, feed, executed)
+        context.send(peers, Stuck(sequence, is_unanswered=is_unanswered))
+        willing = self._speakers(sequence, lambda one: one.is_unanswered or one.is_skipped)
+        may_promise = is_unanswered and context.settings.skips_automatically and willing.issuperset(peers)
+        if may_promise and sequence not in self._barred:
+            self._barred.add(sequence)
+            context.write(Put(PROMISED + sequence.to_bytes(8), b""), lambda: self._promise(sequence))
+
+    def _promise(self, sequence: int) -> None:
+        self._promised.add(sequence)
+        self._context.send(self._context.agreement.peers, Stuck(sequence, is_skipped=True, is_unanswered=True))
+
+    def _is_unanswered(self, sequence: int, feed: Feed, executed: int) -> bool:
+        """Return whether this server knows that it has never had a result, and that its domain has no effect."""
+        context, agreement, journal = self._context, self._context.agreement, self._context.journal
+        key = agreement.membership.server_keys.get(context.own)
+        if key is None or not agreement.signatures.signer.can_sign(key):
+            return False  # Its log may lack slots that it has answered.
+        if sequence <= max(executed, journal.base.sequence) or feed.may_have_executed(sequence):
+            return False
+        if sequence > journal.end.sequence:
             return True
-        # A faulty server may have helped only one peer to skip. That peer must go on counting for the others.
-        sure = [server for server, one in claims.items() if one.is_unanswered or one.is_skipped]
-        is_automatic = context.settings.skips_automatically and membership.is_weak_certificate(sure)
-        is_allowed = is_automatic or own.sequence == self._allowed
-        return is_allowed and membership.is_quorum(claims)
+        entry = journal.entry_of(sequence)
+        return entry.updates is None and entry.slot > max(agreement.stable_slot, context.restart_slot)
+
+    # -- skipping --------------------------------------------------------------------------------------------------
+
+    def _may_skip(self, sequence: int) -> bool:
+        context, agreement = self._context, self._context.agreement
+        skipped = self._speakers(sequence, lambda one: one.is_skipped and not one.is_unanswered)
+        if agreement.membership.is_weak_certificate(skipped):
+            return True
+        # Below a stable checkpoint, the operation may belong to an epoch with other servers.
+        is_open = context.journal.entry_of(sequence).slot > agreement.stable_slot
+        promised = self._speakers(sequence, lambda one: one.is_skipped)
+        if is_open and sequence in self._promised and promised.issuperset(agreement.peers):
+            return True
+        return sequence == self._allowed and agreement.membership.is_quorum(self._speakers(sequence) | {context.own})
 
     def _skip(self, feed: Feed, sequence: int) -> None:
         self._skipped.add(sequence)

@@ -286,7 +286,8 @@ class VotingCore:
             self._output.append(Noted("silent", flight.replier, f"server {self._replier} now sends the replies"))
 
     def _expire(self, flight: _Flight, now_ms: float) -> None:
-        is_executed = len(flight.confirmed) > self.membership.f and self._settings.is_delivery_final
+        # Delivery executes a command. An operation may still be skipped, refused or void, so it needs results.
+        is_executed = len(flight.confirmed) > self.membership.f and flight.summary.command is not None
         for index, operation in list(flight.operations.items()):
             if operation.deadline_ms > now_ms:
                 continue

@@ -26,4 +26,4 @@ class VotingSettings:
     unverified_bytes_max: int = 32 * MIB
     """Per server, the bodies that are kept while they await their digests. A single body may be larger."""
     is_delivery_final: bool = True
-    """Whether a delivered operation is certain to be executed. Under best-effort determinism it may become void."""
+    """Has no effect: a delivered operation counts as executed only when `f + 1` servers have a result for it."""

@@ -10,7 +10,7 @@ REPLY_HEAD_BYTES_MAX = 64 * 1024
 NOT_EXECUTED = (503, "not executed; try again")
 REFUSALS = {
     Outcome.TOO_LARGE: (413, "the request is too large"),
-    Outcome.SKIPPED: (500, "an operator skipped this request; it changed nothing"),
+    Outcome.SKIPPED: (500, "the cell skipped this request; it changed nothing"),
     Outcome.MALFORMED: (400, "the servers refused the request because it is not exactly one valid HTTP request"),
     Outcome.REPLY_LOST: (502, "executed, but its reply is no longer kept"),
     Outcome.VOID: (502, "not executed: the replicas did not agree on its effects"),

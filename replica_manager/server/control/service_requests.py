@@ -30,7 +30,7 @@ _ADAPTER_MODULE = "exec_wrapper.adapters"
 _FAILURES: Mapping[Outcome, str] = {
     Outcome.UNAVAILABLE: "it was not executed: the cell cannot accept requests now",
     Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",
-    Outcome.SKIPPED: "it was not executed: an operator skipped it",
+    Outcome.SKIPPED: "it was not executed: the cell skipped it",
     Outcome.VOID: "it was not executed: the replicas did not agree on its effects",
     Outcome.DISPUTED: "it was executed, but the replicas disagree on its output",
 }

@@ -1,12 +1,15 @@
 """Domains that stop or hang, and operations that stop every domain."""
 
+import itertools
+
 import pytest
 
-from exec_wrapper.protocol.wire import Execute, Failed
-from replica_manager.byzantine.messages import Stuck
+from exec_wrapper.protocol.wire import Execute, Failed, Sync
+from replica_manager.byzantine.messages import StateOffer, Stuck
 from replica_manager.protocol.requests import Outcome
-from tests.replica_manager.byzantine.lockstep import Cell, Domain
+from tests.replica_manager.byzantine.lockstep import TICK_MS, Cell, Domain
 from tests.simulation.fake_domain import DomainDied
+from tests.simulation.fake_storage import FakeStableStorage
 
 
 def dying_on(payload, *servers):
@@ -81,10 +84,23 @@ def test_a_server_that_alone_cannot_execute_an_operation_takes_the_state_of_the_
     assert not cell[2].seen("request_skipped")
 
 
-def test_a_server_that_comes_late_follows_the_skip():
+def test_a_skip_waits_for_a_server_that_is_down():
     cell = Cell()
     cell[3].is_up = False
-    cell.call(b"die")
+    request = cell.submit(b"die")
+    cell.run(3000)
+    assert not cell.results(request)
+    cell[3].start()
+    cell.run_until(lambda: len(cell.results(request)) == 4)
+
+
+def test_a_server_that_comes_late_follows_the_skip_of_the_operator():
+    cell = Cell()
+    cell[3].is_up = False
+    request = cell.submit(b"die")
+    cell.run(500)
+    assert [cell[number].core.resolve(1, skip=True) for number in range(3)] == [""] * 3
+    cell.run_until(lambda: cell.is_answered(request))
     cell[3].start()
     cell.run_until(lambda: cell[3].seen("request_skipped"))
     assert not cell[3].seen("replacement_began")
@@ -128,11 +144,142 @@ def test_after_a_restart_of_the_cell_only_the_operator_can_give_up_an_operation(
     assert cell.results(cell.call(b"get a"))[0].reply == b""
 
 
-def test_a_server_without_state_completes_the_quorum_for_a_skip():
+@pytest.mark.parametrize("is_one_down", [False, True])
+def test_a_server_without_state_counts_towards_a_skip(is_one_down):
     cell = Cell()
-    cell[1].is_up = False
+    cell[1].is_up = not is_one_down
     cell[3].disks.clear()
     cell[3].kill_domain("s3.g1")
-    cell.call(b"die", b"set a 1")
-    cell.run_until(lambda: cell[3].seen("domain_replaced"))
+    request = cell.submit(b"die", b"set a 1")
+    cell.run(500)
+    if is_one_down:
+        assert [cell[number].core.resolve(1, skip=True) for number in (0, 2)] == ["", ""]
+    cell.run_until(lambda: cell.is_answered(request, 1) and cell[3].seen("domain_replaced"))
     assert cell.states(0, 2, 3) == [{b"a": b"1"}] * 3
+
+
+# -- no answer is taken back ---------------------------------------------------------------------------------------
+
+WRITE = b"set a 1"
+CLAIM, PROMISE, SKIP = Stuck(1, is_unanswered=True), Stuck(1, True, True), Stuck(1, is_skipped=True)
+
+
+def run_with_liar(cell, duration_ms, *lies):
+    """Server 3 sends these messages instead of its own claims."""
+    for _ in range(0, duration_ms, TICK_MS):
+        for server, lie in itertools.product(range(3), lies):
+            cell[server].core.receive(3, lie, cell.now_ms)
+        cell.run(TICK_MS)
+
+
+def without_claims_of_3(sender, _receiver, message):
+    return None if sender == 3 and isinstance(message, Stuck) else message
+
+
+def skippers(cell):
+    return [server.id for server in cell.servers if server.seen("request_skipped")]
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+@pytest.mark.parametrize("fate", ["runs", "is down", "restarts", "loses its disk", "dies of the replay", "is wiped"])
+def test_an_answer_of_one_correct_server_is_never_taken_back(mode, fate):
+    """Servers 0 and 3 answer, and the domains of the others die. Then something happens to server 0."""
+    cell = Cell(mode, domain_type=dying_on(WRITE, 1, 2))
+    cell.network = lambda sender, _, message: None if isinstance(message, StateOffer) else message
+    cell.call(WRITE)
+    if fate != "runs":
+        cell[0].cut_power()
+    if fate in ("loses its disk", "is wiped"):
+        cell[0].disks.clear()
+    if fate == "is wiped":
+        cell[0].storage = FakeStableStorage()
+        cell[0].signer.can_sign = lambda _: False
+    if fate in ("dies of the replay", "is wiped"):
+        cell.domain_type = dying_on(WRITE, 0, 1, 2)
+    if fate not in ("runs", "is down"):
+        cell[0].start()
+    run_with_liar(cell, 2000, CLAIM, PROMISE, SKIP)
+    assert not skippers(cell)
+
+    cell.domain_type, cell.network = Domain, lambda _sender, _receiver, message: message
+    if fate == "is down":
+        cell[0].start()
+    for number in (1, 2):
+        cell[number].kill_domain(cell[number].domain.name)
+    cell.run_until(lambda: all(cell[number].core.status().executed_sequence for number in (1, 2)))
+    assert cell.states(1, 2) == [{b"a": b"1"}] * 2
+
+
+def test_a_claim_that_arrives_after_a_successful_retry_skips_nothing():
+    cell = Cell(domain_type=dying_on(WRITE, 0, 1, 2))
+    cell.network = lambda _sender, _receiver, message: None if isinstance(message, Stuck | StateOffer) else message
+    request = cell.submit(WRITE)
+    cell.domain_type = dying_on(WRITE, 1, 2)
+    cell.run_until(lambda: cell.is_answered(request))
+    cell.network = lambda sender, _, message: None if sender == 3 else message
+    for _ in range(60):
+        for server in (1, 2):
+            cell[server].core.receive(0, CLAIM, cell.now_ms)
+        run_with_liar(cell, TICK_MS, CLAIM, PROMISE)
+    assert not skippers(cell)
+    assert "has promised never to execute" in cell[1].core.resolve(1, skip=False)
+
+    cell.network = lambda _sender, _receiver, message: message
+    cell.run_until(lambda: all(cell[number].seen("domain_replaced") for number in (1, 2)))
+    assert cell.states() == [{b"a": b"1"}] * 4
+
+
+def test_a_promise_outlasts_a_restart():
+    cell = Cell(domain_type=dying_on(WRITE, 0, 1, 2))
+    cell.network = without_claims_of_3
+    request = cell.submit(WRITE)
+    run_with_liar(cell, 500, CLAIM)
+    cell.domain_type = Domain
+    for number in range(3):
+        cell[number].cut_power()
+        cell[number].start()
+    cell.run(3000)
+    assert set(cell.results(request)) == {3}
+    run_with_liar(cell, 500, PROMISE)
+    assert skippers(cell) == [0, 1, 2]
+
+
+def test_a_domain_that_stops_after_writing_the_effect_prevents_the_skip():
+    class DyingLate(dying_on(WRITE, 0, 1, 2, 3)):
+        def receive(self, frame):
+            if self.name == "s0.g1" and isinstance(frame, Execute) and len(cell[0].boots) == 2:
+                Domain.receive(self, frame)
+                Domain.receive(self, Sync())
+                cell[0]._boot = boots.append
+            return super().receive(frame)
+
+    cell, boots = Cell(domain_type=DyingLate), []
+    cell.submit(WRITE)
+    cell.run(1000)
+    del cell[0]._boot
+    cell[0]._boot(boots[-1])
+    cell.run(1000)
+    assert (cell[0].domain.rows, skippers(cell)) == ({b"a": b"1"}, [])
+
+
+def test_a_hanging_operation_is_skipped_although_one_server_tries_it_later():
+    cell = Cell(execution_limit_ms=10_000)
+    cell[3].is_up = False
+    request = cell.submit(b"hang")
+    cell.run(5000)
+    cell[3].start()
+    cell.run_until(lambda: cell.is_answered(request), 23_000)
+
+
+def test_a_server_follows_the_messages_of_release_0_2_0():
+    """That release never promises. It skips once a quorum is stuck, and says so only in answer to a claim."""
+    cell = Cell()
+    cell[3].is_up = False
+
+    def answer_as_released(sender, receiver, message):
+        if receiver == 3 and isinstance(message, Stuck) and not message.is_skipped:
+            cell[sender].core.receive(3, SKIP, cell.now_ms)
+        return message
+
+    cell.network = answer_as_released
+    cell.call(b"die")

@@ -202,14 +202,16 @@ def test_a_new_link_is_sent_the_open_requests() -> None:
 
 
 @pytest.mark.parametrize(
-    ("confirming", "is_final", "outcome"),
-    [([3], True, Outcome.UNDECIDED), ([0, 3], True, Outcome.REPLY_LOST), ([0, 3], False, Outcome.UNDECIDED)],
+    ("executing", "outcome"), [([], Outcome.UNDECIDED), ([3], Outcome.UNDECIDED), ([0, 3], Outcome.REPLY_LOST)]
 )
-def test_at_the_deadline_only_a_confirmed_request_counts_as_executed(
-    confirming: list[int], is_final: bool, outcome: Outcome
+def test_at_the_deadline_a_delivered_request_counts_as_executed_only_with_results(
+    executing: list[int], outcome: Outcome
 ) -> None:
-    client = Driver(is_delivery_final=is_final)
-    client.answer(confirming, client.submit(b"a"))
+    client = Driver()
+    request = client.submit(b"a")
+    client.answer(range(4), request)
+    for server in executing:
+        client.answer([server], request, digest(b"reply of %d" % server))
     client.wait(DEADLINE_MS)
     assert client.outcomes() == [outcome]
     client.take(Send)
@@ -223,7 +225,7 @@ def test_a_reply_is_lost_only_after_the_other_servers_have_had_their_chance() ->
     client.wait(1999)
     client.answer([0, 1], request, whole(b"A"))
     client.wait(1)
-    assert client.outcomes() == [Outcome.ANSWERED, Outcome.REPLY_LOST]
+    assert client.outcomes() == [Outcome.ANSWERED, Outcome.UNDECIDED], "the forgotten result may have been a skip"
 
 
 @pytest.mark.parametrize(("repeating", "outcomes"), [([0, 1, 2], [Outcome.REPLY_LOST]), ([1, 3], [])])
