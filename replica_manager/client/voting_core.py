@@ -26,6 +26,9 @@ from replica_manager.client.voting_settings import VotingSettings as VotingSetti
 from replica_manager.protocol.requests import Outcome
 
 NEVER = float("inf")
+RESEND_ROUNDS = 4
+"""Only one in this many repetitions of a large request goes to the servers that have been sent it. A link loses nothing
+unless it breaks or its queue is full."""
 _EMPTY_DIGEST = sha256().digest()
 
 
@@ -93,6 +96,9 @@ class _Flight:
     fetch_ms: float = NEVER
     confirmed: set[int] = field(default_factory=set)
     superseded: dict[int, int] = field(default_factory=dict)
+    holders: set[int] = field(default_factory=set)
+    """The servers that were recently sent the request, if it is large."""
+    rounds: int = 0
 
 
 class VotingCore:
@@ -212,7 +218,7 @@ class VotingCore:
             operation.payloads = ()
         self._undelivered[session] = 0 if len(operations) == OPERATIONS_MAX else len(operations)
         pause_ms = self._settings.stall_ms
-        self._flights[unsigned.digest] = _Flight(
+        self._flights[unsigned.digest] = flight = _Flight(
             request,
             unsigned.summary,
             replier,
@@ -222,10 +228,14 @@ class VotingCore:
             repeat_ms=now_ms + pause_ms + self._transfer_ms(request),
             deadline_ms=operations[0].deadline_ms,
         )
-        self._send([leader] if leader in self.connected else self.connected, Submit(request))
+        self._repeat(flight, {leader} if leader in self.connected else self.connected)
 
     def _transfer_ms(self, request: Request | None) -> int:
-        return 0 if request is None else request.size // MIB * self._settings.ms_per_mib
+        """Return the extra time for a large request. The other undelivered ones share the links, and count half."""
+        if request is None or request.size < self._settings.large_bytes:
+            return 0
+        others = [one.request.size for one in self._flights.values() if one.request and one.request is not request]
+        return (request.size + sum(others) // 2) * self._settings.ms_per_mib // MIB
 
     def _send(self, servers: Iterable[int], message: ToServer) -> None:
         self._output += [Send(server, message) for server in sorted(servers)]
@@ -237,6 +247,7 @@ class VotingCore:
         if server in self.membership.weights:
             self.connected.add(server)
             for flight in self._flights.values():
+                flight.holders.discard(server)
                 self._repeat(flight, {server})
 
     def on_lost(self, server: int, now_ms: float) -> None:
@@ -260,16 +271,23 @@ class VotingCore:
             if flight.operations and flight.fetch_ms <= now_ms:
                 self._fetch(flight)
             if flight.operations and flight.repeat_ms <= now_ms:
-                self.repeated += 1
+                self.repeated, flight.rounds = self.repeated + 1, flight.rounds + 1
+                if flight.rounds % RESEND_ROUNDS == 0:
+                    flight.holders.clear()
                 self._repeat(flight, self.connected)
                 flight.pause_ms = min(2 * flight.pause_ms, self._settings.pause_ms_max)
                 flight.repeat_ms = now_ms + flight.pause_ms + self._transfer_ms(flight.request)
 
     def _repeat(self, flight: _Flight, servers: set[int]) -> None:
-        if flight.request is not None:
-            self._send(servers - flight.confirmed, Submit(flight.request))
-        else:
+        if flight.request is None:
             self._send(servers, Recall(flight.summary, _missing_bodies(flight)))
+            return
+        servers = servers - flight.confirmed
+        self._send(servers - flight.holders, Submit(flight.request))
+        if asked := servers & flight.holders:  # Their confirmation may have been lost.
+            self._send(asked, Recall(flight.summary, ()))
+        if flight.request.size >= self._settings.large_bytes:
+            flight.holders |= servers
 
     def _fetch(self, flight: _Flight) -> None:
         """Ask all servers for the bodies that the replier owes, and choose the next server that voted as replier."""

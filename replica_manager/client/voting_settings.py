@@ -15,7 +15,7 @@ class VotingSettings:
     """The first pause before a request is repeated. It doubles up to `pause_ms_max`."""
     pause_ms_max: int = 2_000
     ms_per_mib: int = 500
-    """Each pause is this much longer per full MiB of an undelivered request, since a repetition sends all of it."""
+    """Each pause is this much longer per MiB of a large undelivered request, since a repetition sends all of it."""
     body_ms: int = 10
     """How long at least the replier's body may lag behind the digests before the other servers are asked for it."""
     last_chance_ms: int = 2_000
@@ -27,3 +27,5 @@ class VotingSettings:
     """Per server, the bodies that are kept while they await their digests. A single body may be larger."""
     is_delivery_final: bool = True
     """Has no effect: a delivered operation counts as executed only when `f + 1` servers have a result for it."""
+    large_bytes: int = 64 * 1024
+    """From this size on, a request is repeated later, and seldom to a server that has been sent it."""

@@ -7,14 +7,14 @@ from typing import Any, TypeVar
 import pytest
 from msgspec.structs import replace
 
-from agreement.pbft.certificates import Signatures, statement
+from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership, Server
-from agreement.pbft.messages import AgreementState, Certificate, Command, Handover, Kind, Request
+from agreement.pbft.messages import Command, Handover, Request
 from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded
 from replica_manager.client.voting_core import NEVER, Action, Decided, Noted, Send, VotingCore, VotingSettings
 from replica_manager.protocol.requests import Outcome
-from tests.agreement.pbft.fake_signer import FakeSigner, key_of, membership_of
+from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
 
 ActionT = TypeVar("ActionT")
 FIRST = membership_of()
@@ -23,10 +23,7 @@ DEADLINE_MS = VotingSettings().deadline_ms
 
 
 def handover_to(successor: Membership, signers: Iterable[int] = (0, 1, 2)) -> Handover:
-    state = AgreementState(successor, epoch_slot=5, slot=5)
-    data = statement(FIRST, Kind.CHECKPOINT, 0, 5, state.digest)
-    signatures = tuple((one, FakeSigner(key_of(one)).sign(key_of(one), data)) for one in signers)
-    return Handover(Certificate(0, 5, state.digest, signatures), state)
+    return handover_of(FIRST, successor, FakeSigner(key_of(OPERATOR), *map(key_of, signers)), slot=5)
 
 
 class Driver:
@@ -192,6 +189,34 @@ def test_requests_go_to_the_leader_that_two_servers_name_or_to_all_if_it_is_lost
     client.core.on_lost(1, 0)
     client.wait(0)
     assert [send.server for send in client.take(Send)] == [0, 2, 3]
+
+
+def submits(client: Driver) -> list[int]:
+    return [server for server, message in client.take(Send) if isinstance(message, Submit)]
+
+
+def test_a_large_request_waits_for_those_ahead_of_it_before_it_is_repeated() -> None:
+    client = Driver(large_bytes=1024, ms_per_mib=1024 * 100)
+    client.submit(bytes(4096))
+    client.submit(bytes(4096))
+    client.wait(250 + 399)
+    assert submits(client) == []
+    client.wait(200)
+    assert submits(client) == [1, 2, 3]
+    client.wait(1)
+    assert submits(client) == [1, 2, 3]
+
+
+def test_a_large_request_is_seldom_sent_twice_over_one_link() -> None:
+    client = Driver(large_bytes=1024, ms_per_mib=0)
+    client.submit(bytes(4096))
+    client.wait(250 + 500 + 1000)
+    assert submits(client) == [1, 2, 3]
+    client.core.on_lost(2, client.now_ms)
+    client.core.on_connected(2, client.now_ms)
+    assert submits(client) == [2]
+    client.wait(2000)
+    assert submits(client) == [0, 1, 2, 3]
 
 
 def test_a_new_link_is_sent_the_open_requests() -> None:
