@@ -46,6 +46,7 @@ COMMANDS: Mapping[str, _Lazy] = {
     "retire": _Lazy(".commands", "retire", "Replace a domain with a fresh one."),
     "disks": _Lazy(".disks", "disks", "List and prune disks and logs that are set aside."),
     "recover": _Lazy(".recover", "recover", "Start a proactive recovery."),
+    "clock": _Lazy(".clock", "clock", "Recover from wrong clocks."),
     "drill": _Lazy(".drill", "drill", "Make a domain lie, hang or crash, and see it masked."),
     "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains."),
     "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),

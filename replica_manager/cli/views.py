@@ -10,7 +10,7 @@ from replica_manager.admin.recovery import merged_recovery, recovery_text
 from replica_manager.admin.rollout import roll_out_text
 from replica_manager.admin.version_view import version_lines, version_of
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
-from replica_manager.protocol.health import Kind
+from replica_manager.protocol.health import Kind, offset_text
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import display_reason
 
@@ -21,6 +21,8 @@ SERVER_COLUMNS = (
 DOMAIN_COLUMNS = ("DOMAIN", "SERVER", "ROLE", "POWER", "CURSOR", "WAITING", "CPU", "MEMORY", "SUSPENDED", "IMAGE")
 CONVICTIONS_SHOWN = 3
 """`--all` shows the others."""
+OWN_CLOCK_TOLERANCE_US = 60_000_000
+"""Longer than it takes to collect the status. Hosts that are all wrong alike cannot find that out by themselves."""
 _ALL_ACTIVE = "all execute until the first request, and for calm_slots after a fault or delay"
 NUMBERS = frozenset(
     ("DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "CLIENTS", "CPU", "MEMORY", "CURSOR", "WAITING", "SUSPENDED")
@@ -110,7 +112,7 @@ def _kind_text(view: CellView) -> str:
 
 def trouble_lines(view: CellView) -> list[str]:
     """Return one line for each current problem and each operation in progress."""
-    newest = view.newest
+    newest, now_us = view.newest, time.time_ns() // 1000
     versions = version_lines(view)  # these name the members that hold the version back
     shown = [one for one in view.conditions() if not (versions and one["kind"] == Kind.VERSION_HELD_BACK)]
     lines = [f"{one['effect'].replace('_', ' ')}: {one['text']}" for one in shown]
@@ -128,6 +130,8 @@ def trouble_lines(view: CellView) -> list[str]:
         certificate = answer.get("certificate")
         if certificate and certificate["warning"]:
             lines.append(f"server {server}: {certificate['warning']}")
+        if (clock := answer.get("clock")) and abs(lead_us := clock["now_us"] - now_us) > OWN_CLOCK_TOLERANCE_US:
+            lines.append(f"warning: the clock of server {server} is {offset_text(lead_us)} that of this machine")
         if answer.get("repair"):
             lines.append(f"server {server} repairs: {repair_text(answer['repair'])}")
         if answer.get("export"):

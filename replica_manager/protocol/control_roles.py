@@ -43,6 +43,7 @@ RULES: Final = {
     "explain": Rule(VIEWER, ("sequence",), "hourly"),
     "disputes": Rule(VIEWER, audit="hourly"),
     "dispute": Rule(VIEWER, ("sequence",), "hourly"),
+    "accept_clock": Rule(ADMIN),
     "activate": Rule(ADMIN, ("domain",)),
     "add_approval": Rule(ADMIN, ("content",)),
     "checkpoint": Rule(ADMIN),

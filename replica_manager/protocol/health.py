@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 
 SERVES = ("serving", "degraded")
 """The states in which the server answers clients."""
+_UNITS = (("days", 2 * 86_400, 86_400), ("h", 2 * 3_600, 3_600), ("min", 120, 60))
+"""The name of a unit, the number of seconds from which it is used, and its length in seconds."""
 
 
 class Effect(enum.StrEnum):
@@ -39,6 +41,9 @@ class Kind(enum.StrEnum):
     VERSION_DEFECTS = "version_defects"
     EMULATION = "emulation"
     HOST_WARNING = "host_warning"
+    CLOCK_SKEW = "clock_skew"
+    CLOCK_JUMPED = "clock_jumped"
+    SERVICE_TIME_AHEAD = "service_time_ahead"
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))
@@ -95,3 +100,15 @@ class Health:
 def takes_commands(status: Mapping[str, Any]) -> bool:
     """Read `Health.takes_commands` from the status of a server of any release."""
     return bool(status.get("takes_commands", status.get("state") in SERVES))
+
+
+def offset_text(offset_us: int) -> str:
+    """Return words such as `5 min ahead of` or `24 h behind`."""
+    return f"{span_text(offset_us)} {'ahead of' if offset_us > 0 else 'behind'}"
+
+
+def span_text(span_us: int) -> str:
+    """Return the length of a period, rounded so that servers which measure the same one use the same words."""
+    span_s = abs(span_us) / 1e6
+    rounded = (f"{span_s / length_s:.0f} {unit}" for unit, from_s, length_s in _UNITS if span_s >= from_s)
+    return next(rounded, f"{span_s:.0f} s" if span_s >= 10 else f"{span_s:.2g} s")

@@ -224,6 +224,10 @@ class ClockReading(_PeerMessage, frozen=True, tag=76):
     is_steady: bool
     """Whether the sender knows that its clock has not stepped since it was last trusted."""
 
+    def answered_at(self, wall_us: int) -> "ClockReading":
+        """Return a witness's reply. A witness does not watch its clock for steps, so it vouches for none."""
+        return ClockReading(wall_us, self.wall_us - wall_us, is_steady=False)
+
 
 def _require_digests(sequences: list[int], digests: bytes) -> None:
     if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
@@ -248,4 +252,4 @@ ManagerMessage = (
     | Reads
     | ReadVotes
 )
-PeerMessage = AgreementMessage | ManagerMessage | Links
+PeerMessage = AgreementMessage | ManagerMessage | Links | ClockReading

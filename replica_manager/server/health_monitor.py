@@ -11,8 +11,9 @@ from replica_manager.core.execution.feed import Power
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.health import Condition
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import LINKS_SINCE, Links
+from replica_manager.protocol.peer_messages import LINKS_SINCE, ClockReading, Links
 from replica_manager.protocol.roles import Role
 
 LOOK_MS = 250
@@ -45,6 +46,8 @@ class HealthMonitor:
         """Whether the public port for clients is open."""
         self.emulation_reason = ""
         self.host_warnings: tuple[str, ...] = ()
+        self.clock_conditions: tuple[Condition, ...] = ()
+        self.on_clock_reading: Callable[[MemberId, ClockReading], None] = lambda _member, _reading: None
         self._peers: dict[MemberId, _Peer] = {}
         self._clock_ms = 0
         self._looked_ms: int | None = None
@@ -163,4 +166,5 @@ class HealthMonitor:
             version_max=core.settings.newest_version,
             emulation_reason=self.emulation_reason,
             host_warnings=self.host_warnings,
+            clock_conditions=self.clock_conditions,
         )

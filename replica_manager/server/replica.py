@@ -16,6 +16,7 @@ from agreement.identifiers import MemberId
 from agreement.output import Delivery, Event
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from replica_manager.core.cell.effects import RequestResolved
+from replica_manager.core.cell.entries import CellEntry
 from replica_manager.core.execution.feed import PowerAction
 from replica_manager.core.health.judgement import judge
 from replica_manager.core.manager import ManagerCore
@@ -396,6 +397,11 @@ class ReplicaServer:
     def halt_roll_out(self, reason: str) -> None:
         """Order the current roll-out to stop and roll back."""
         self.core.halt_roll_out(reason)
+        self._touch()
+
+    def order(self, entry: CellEntry) -> None:
+        """Propose an entry that needs no answer."""
+        self.core.propose(entry)
         self._touch()
 
     def order_activation(self, domain: DomainId) -> None:

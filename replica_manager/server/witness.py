@@ -25,7 +25,7 @@ from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
-from replica_manager.protocol.peer_messages import NOT_SYNCED, Links, LogReport
+from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.file import EventFile
@@ -233,8 +233,8 @@ class WitnessServer:
             raise
         addresses, lookup = private_addresses(config), AddressLookup(config, own, directory, is_born=is_born)
         self._others = sorted(set(addresses) - {own})
-        self.channel: PeerChannel[Message | Links] = PeerChannel(
-            Message | Links | LogReport,
+        self.channel: PeerChannel[Message | Links | ClockReading] = PeerChannel(
+            Message | Links | ClockReading | LogReport,
             self._exchange.guard(
                 ChannelHandler(
                     on_messages=self._on_messages,
@@ -322,10 +322,12 @@ class WitnessServer:
         self.has_failed = True
         self.end(reason)
 
-    def _on_messages(self, member: MemberId, messages: list[Message | Links]) -> None:
+    def _on_messages(self, member: MemberId, messages: list[Message | Links | ClockReading]) -> None:
         try:
             for message in messages:
-                if not isinstance(message, Links):
+                if isinstance(message, ClockReading):
+                    self.channel.post(member, message.answered_at(time.time_ns() // 1000))
+                elif not isinstance(message, Links):
                     self.driver.receive(member, message)
                 elif member.is_server:
                     heard = list(filter(self.channel.transport.is_up, self._others))

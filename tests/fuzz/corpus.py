@@ -34,6 +34,7 @@ from exec_wrapper.session import Session
 from replica_manager.core.cell import entries
 from replica_manager.protocol import control_messages, framed_messages
 from replica_manager.protocol.peer_messages import (
+    ClockReading,
     FetchPart,
     FetchResult,
     Links,
@@ -202,6 +203,7 @@ def peer_messages() -> list[PeerMessage]:
         ReadVotes(bytes(16), 1000, "s1.g2", [0, 1], [digest, b"d"]),
         ResultPart(1, 7, 2, 9, 0, b"part"),
         ResultReceived(1, 4),
+        ClockReading(1_700_000_000_000_000, -250, is_steady=True),
         Links(1, [MemberId.server(1), MemberId.witness(0)]),
     ]
 

@@ -47,7 +47,7 @@ HAVE_THEIR_OWN_TESTS = {
     *("image approve", "image revoke"),  # approvals need a driver that boots images
     *("deploy", "server replace", "witness replace"),  # these need SSH
     *("cell reconfigure", "keys refresh"),  # these need `pbft` or `rebft`
-    *("dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
+    *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
 }
 ALTERNATIVES = {
     "cell up": "spare deploy",

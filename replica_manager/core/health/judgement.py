@@ -63,11 +63,13 @@ class Facts:
     """Why guests are emulated although KVM was preferred; empty if they are not."""
     host_warnings: tuple[str, ...] = ()
     """The hypervisor driver's warnings about features that this host does not provide for its domains."""
+    clock_conditions: tuple[Condition, ...] = ()
+    """The warnings of `clocks.ClockWatch`."""
 
 
 def judge(facts: Facts) -> Health:
     """Return the health of the server that knows `facts`."""
-    warnings = tuple(Condition(Effect.WARNING, *one) for one in _warnings(facts))
+    warnings = facts.clock_conditions + tuple(Condition(Effect.WARNING, *one) for one in _warnings(facts))
     unapplied = (UNAPPLIED_UPDATE,) if facts.has_unapplied_update else ()
     if facts.standing is not MemberState.SERVING:
         return Health(facts.standing.value, 0, unapplied + warnings)

@@ -35,6 +35,11 @@ def _is_expired(data: Data) -> bool:
     return data.get("reason") == "tls" and "expired" in str(data.get("detail", "")).lower()
 
 
+def _is_postdated(data: Data) -> bool:
+    """Match a certificate whose validity has not begun: this clock is far behind, or the issuer's was far ahead."""
+    return data.get("reason") == "tls" and "not yet valid" in str(data.get("detail", ""))
+
+
 RULES: Sequence[AlarmRule] = (
     # Replies are in doubt or are being withheld.
     AlarmRule("vote_exceeded", "vote_exceeded"),
@@ -69,6 +74,9 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("fencing_failed", "fencing_failed"),
     AlarmRule("certificate_expires", "certificate_expires"),
     AlarmRule("certificate_expires", "peer_refused", _is_expired),
+    AlarmRule("clock_wrong", "clock_wrong"),
+    AlarmRule("clock_wrong", "peer_refused", _is_postdated),
+    AlarmRule("member_replaced", "member_replaced"),
     AlarmRule("site_certificate_refused", "site_certificate_refused"),
     # The infrastructure or the server software has failed.
     AlarmRule("storage_failed", "storage_failed"),

@@ -28,6 +28,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("degraded", "The cell tolerates fewer faults than configured."),
         Entry("below_threshold not_serving", "No request is answered, for lack of voters or for another reason."),
         Entry("internal_error", "An invariant is broken; the process exits."),
+        Entry("member_replaced", "This member's key is revoked; the process exits.", "hint"),
         Entry("program_too_old", "This release is too old; the process exits."),
     ),
     "Members": (
@@ -158,6 +159,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("storage_failed", "The agreement log failed; the process exits."),
         Entry("audit_failed event_file_failed", "The audit log or the event file cannot be written."),
         Entry("recording_began recording_full recording_failed", "A recording started, is full, or failed."),
+        Entry("clock_wrong clock_right", "A clock is wrong, or none is any more.", "condition clock_of"),
+        Entry("service_time_released", "The service's time was ahead, and follows the clocks again.", "set_back_s"),
         Entry("limit_reached", "A limit was reached.", "limit detail"),
         Entry("clock_stepped domain_struck boot_image_changed", "A fault was injected."),
         Entry(

@@ -7,7 +7,10 @@ from typing import Any
 from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.core.health.clocks import LOOK_S
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.server.clock_exchange import ClockExchange
+from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.health_http import AdminServer
@@ -37,7 +40,10 @@ async def open_endpoints(
     stack: contextlib.AsyncExitStack,
     audit: AuditLog,
 ) -> None:
-    """Open the endpoints of `server` and start its periodic jobs. `stack` closes the endpoints."""
+    """Open the endpoints of `server` and start its periodic jobs and the check of its clock.
+
+    `stack` closes the endpoints.
+    """
     server_id = server.core.settings.server
 
     def record(kind: str, data: Mapping[str, Any]) -> None:
@@ -47,7 +53,11 @@ async def open_endpoints(
         lifecycle.begin_leaving()
         server.leave_cell()
 
-    handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop)
+    clocks = ClockMonitor(config, MemberId.server(server_id), clock.wall_us, server.events.record)
+    exchange = ClockExchange(clocks, server, config.cell.max_clock_skew_ms)
+    server.monitor.on_clock_reading = exchange.on_reading
+    lifecycle.repeat(LOOK_S, exchange.tick)
+    handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop, clocks)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
     control = management_socket(
@@ -58,6 +68,7 @@ async def open_endpoints(
         | _drill_handlers(config, server, lifecycle)
         | image_handlers(config, server_id)
         | {
+            "accept_clock": exchange.accept,
             "run_command": service.run_command,
             "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
             "inject": _inject_handler(config, server, clock, specs),

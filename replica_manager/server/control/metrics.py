@@ -99,6 +99,14 @@ _SERVER_MEASURES = (
         "Unix time of the last complete recovery since this server started.",
         ("recoveries_ended", "last_complete_s"),
     ),
+    _Measure("spare_clock_timestamp_seconds", "Unix time on the server's clock.", ("clock", "now_us"), False, 1e-6),
+    _Measure(
+        "spare_service_time_ahead_seconds",
+        "How long the service's time will stand still, because it is ahead of the server's clock.",
+        ("clock", "service_ahead_us"),
+        False,
+        1e-6,
+    ),
     _Measure("spare_last_backup_timestamp_seconds", "Unix time of the last verified backup.", ("last_backup_s",)),
     _Measure("spare_backup_interval_seconds", "Configured time between backups; 0 if none.", ("backup_interval_s",)),
 )

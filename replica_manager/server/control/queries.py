@@ -10,6 +10,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
+from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
@@ -31,10 +32,11 @@ class ServerHandlers:
         storage: SqliteStableStorage,
         transport: PeerTransport,
         stop: Callable[[str], None],
+        clocks: ClockMonitor,
     ) -> None:
         """`stop` ends the server's process."""
         self._config, self._server, self._storage = config, server, storage
-        self._transport, self._stop = transport, stop
+        self._transport, self._stop, self._clocks = transport, stop, clocks
         self._own = MemberId.server(server.core.settings.server)
         self._backups = BackupMark(config, self._own.number)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
@@ -72,6 +74,7 @@ class ServerHandlers:
             "version": self._version(),
             "emulation_reason": server.monitor.emulation_reason or None,
             "certificate": certificate_report(self._key_files),
+            "clock": self._clocks.report(),
             "export": server.exports.report(),
             "import": server.importing(),
             "outage": server.outage(),

@@ -8,6 +8,7 @@ from agreement.interface import Message
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.peer_messages import (
+    ClockReading,
     FetchPart,
     FetchResult,
     Links,
@@ -73,6 +74,8 @@ class PeerMessaging:
             for message in messages:
                 if isinstance(message, Links):
                     self._monitor.on_links(member, message)
+                elif isinstance(message, ClockReading):
+                    self._monitor.on_clock_reading(member, message)
                 elif not isinstance(message, MANAGER_MESSAGES):
                     self._receive(member, message)
                 elif member.is_server:
