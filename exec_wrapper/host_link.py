@@ -7,13 +7,15 @@ the reads of an adapter with several lanes. A lock serializes the writes.
 import logging
 import threading
 import time
+from contextlib import closing, suppress
 from typing import Callable, Optional
 
-from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted
+from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted, UpdateNotApplied
+from exec_wrapper.inbox import Inbox
 from exec_wrapper.lane_pool import LanePool
 from exec_wrapper.links import Channel, Link
 from exec_wrapper.protocol.encoding import bounded_text, encode_frame
-from exec_wrapper.protocol.wire import Failed
+from exec_wrapper.protocol.wire import Failed, Hello, WrapperHello
 from exec_wrapper.service_adapter import ServiceAdapter
 from exec_wrapper.session import Session
 from exec_wrapper.state_stream import PartReader, StateStream, ThreadStream
@@ -166,4 +168,21 @@ class HostLink:
 
 def failure_text(error: BaseException) -> str:
     """Return the text of the `Failed` frame for an exception: its type and message, truncated, without a traceback."""
-    return bounded_text("%s: %s" % (type(error).__name__, error))
+    kind = UpdateNotApplied if isinstance(error, UpdateNotApplied) else type(error)
+    return bounded_text("%s: %s" % (kind.__name__, error))
+
+
+def report_failed_start(link: Link, error: BaseException) -> None:
+    """Wait for the manager, and answer its `Hello` with the reason why the service has not started."""
+    has_answered = False
+    while not has_answered:
+        inbox = Inbox()
+        with closing(link.open_channel()) as channel, suppress(LinkClosed):
+            # Read until the manager disconnects. If the domain stopped earlier, the answer could be lost.
+            for data in iter(channel.read, b""):
+                inbox.feed(data)
+                hello = inbox.messages[0] if inbox.messages else None
+                if isinstance(hello, Hello) and not has_answered:
+                    greeting = WrapperHello(hello.epoch, 1, 0, False, "", "", "")
+                    channel.write(encode_frame(greeting) + encode_frame(Failed(failure_text(error))))
+                    has_answered = True

@@ -10,8 +10,8 @@ from typing import Optional, Sequence
 from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.adapter import GenericAdapter
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
-from exec_wrapper.errors import UsageError, WrapperError
-from exec_wrapper.host_link import HostLink
+from exec_wrapper.errors import UpdateNotApplied, UsageError, WrapperError
+from exec_wrapper.host_link import HostLink, report_failed_start
 from exec_wrapper.links import open_link
 from exec_wrapper.main import USAGE_EXIT_CODE
 
@@ -29,7 +29,13 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 
 
 def _serve(description: Description, options: argparse.Namespace) -> int:
-    with closing(GenericAdapter(description)) as adapter:
+    try:
+        started = GenericAdapter(description)
+    except UpdateNotApplied as error:
+        logging.getLogger(__package__).error("the stores cannot be rebuilt: %s", error)
+        report_failed_start(open_link(options.link), error)
+        raise
+    with closing(started) as adapter:
         return HostLink(adapter, open_link(options.link), options.image, adapter.prepare_next_request).serve()
 
 
@@ -62,6 +68,11 @@ def _parser() -> argparse.ArgumentParser:
     action = actions.add_parser("dump", help="write each store as an SQL dump or a directory")
     action.add_argument("directory", type=Path)
     action.set_defaults(action=lambda description, args: offline.dump(description, args.directory))
+
+    action = actions.add_parser("rescue", help="like dump, for files that were copied from the disk of a domain")
+    action.add_argument("found", type=Path)
+    action.add_argument("directory", type=Path)
+    action.set_defaults(action=lambda description, args: offline.rescue(description, args.found, args.directory))
 
     action = actions.add_parser("load", help="replace the content of stores with SQL dumps or directories")
     action.add_argument("directory", type=Path)

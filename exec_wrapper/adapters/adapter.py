@@ -12,16 +12,22 @@ import os
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
+from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import DESCRIPTION_PATH, NO_READS_VARIABLE, Description, read_description
+from exec_wrapper.adapters.description import (
+    DESCRIPTION_PATH,
+    NO_READS_VARIABLE,
+    Description,
+    live_directories,
+    read_description,
+)
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, WorkerCrashed
 from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.shim import LANES_MAX
-from exec_wrapper.adapters.stores.service_state import ServiceState, make_store
+from exec_wrapper.adapters.stores.service_state import RestartNeeded, ServiceState, make_store
 from exec_wrapper.adapters.stores.store import UnsupportedChange
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
@@ -45,14 +51,14 @@ class GenericAdapter:
         self._result_bytes_max = 2**31
         self._are_caches_stale = False
         self._last_write: Optional[RequestContext] = None
-        self._state = make_state(description)
+        self._state = make_state(description, live_directories(description))
         self._service = Service(description)
         prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
         self.lanes = min(configured_lanes(), LANES_MAX)
         self._lanes = Lanes(description, self._service, self._state.stores.values(), self.lanes)
         try:
-            self._service.start_databases()
+            self._state.start_databases(self._service.start_databases)
             self._state.open()
             self._service.start_application()
             self._warm_up()
@@ -179,7 +185,7 @@ class GenericAdapter:
         if isinstance(error, RequestTimeout):
             self._service.kill_databases()  # A statement keeps running after its client dies, and could commit later.
         if not self._revive_databases():
-            self._state.discard()
+            self._discard()
         self._service.start_application()
         if isinstance(error, UnsupportedChange):
             return http.UNSUPPORTED
@@ -193,14 +199,23 @@ class GenericAdapter:
         """If a database has exited, restart the service and rebuild its state; return whether that was necessary."""
         if self._service.are_databases_running():
             return False
+        self._restart_databases()
+        return True
+
+    def _discard(self) -> None:
+        try:
+            self._state.discard()
+        except RestartNeeded:
+            self._restart_databases()
+
+    def _restart_databases(self) -> None:
         _logger.warning("restarting the database and rebuilding its content")
         self._lanes.stop_additional()
         self._service.kill_application()
         self._service.kill_databases()
-        self._service.start_databases()
+        self._state.start_databases(self._service.start_databases)
         self._state.reopen()
         self._service.start_application()
-        return True
 
     def _warm_up(self) -> None:
         """Execute the warm-up requests and undo them. Compiled code and the page cache stay warm."""
@@ -215,7 +230,7 @@ class GenericAdapter:
                 continue
             if status >= 500:
                 _logger.warning("the warm-up request for %s returned status %d", request.path, status)
-            self._state.discard()
+            self._discard()
             self._are_caches_stale = True
 
     # ── reads ──
@@ -287,7 +302,10 @@ class GenericAdapter:
     def rewind(self, cursor: int) -> None:
         """See `Rewindable`."""
         self._prepare_stores()
-        self._state.rewind(cursor)
+        try:
+            self._state.rewind(cursor)
+        except RestartNeeded:
+            self._restart_databases()
         self._are_caches_stale = True
 
     def _require_format(self, state_format: int) -> None:
@@ -298,11 +316,11 @@ class GenericAdapter:
             )
 
 
-def make_state(description: Description) -> ServiceState:
-    """Return the `ServiceState` for a description, not yet opened."""
+def make_state(description: Description, live: Optional[Dict[str, Path]] = None) -> ServiceState:
+    """Return the `ServiceState` for a description, not yet opened. A replica passes its `live_directories`."""
     directory = Path(description.state_directory)
     stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
-    return ServiceState(directory, stores)
+    return ServiceState(directory, stores, live_directories=live)
 
 
 def create_adapter(arguments: List[str]) -> GenericAdapter:

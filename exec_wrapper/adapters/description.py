@@ -172,6 +172,12 @@ class Description:
         return json.dumps(asdict(self), indent=2, sort_keys=True) + "\n"
 
 
+def live_directories(description: Description) -> Dict[str, Path]:
+    """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
+    found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
+    return {name: Path(path) for name, path in found.items() if path}
+
+
 def parse_description(text: str) -> Description:
     """Parse the output of `Description.to_json`.
 

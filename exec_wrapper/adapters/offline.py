@@ -3,19 +3,29 @@
 Each operation starts the databases, works on the durable state, and stops them again.
 """
 
+import hashlib
+import logging
+import shutil
+import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Iterator, Sequence, Tuple
 
 from exec_wrapper.adapters.adapter import make_state
-from exec_wrapper.adapters.description import Description
+from exec_wrapper.adapters.description import Description, live_directories
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.processes import spawn
 from exec_wrapper.adapters.service import Service
-from exec_wrapper.adapters.stores.service_state import ServiceState
+from exec_wrapper.adapters.stores.fields import pack_fields
+from exec_wrapper.adapters.stores.service_encoding import state_fields
+from exec_wrapper.adapters.stores.service_state import JOURNAL, ServiceState
+from exec_wrapper.adapters.stores.sql_servers import replace_template
+from exec_wrapper.adapters.stores.store import DatabaseStore
 from exec_wrapper.errors import UsageError
 
+STORES = "stores"
 _PART_BYTES = 1 << 20
+_logger = logging.getLogger(__name__)
 
 
 def set_up(description: Description) -> None:
@@ -49,6 +59,40 @@ def dump(description: Description, directory: Path) -> None:
     with _opened(description) as (_, state):
         for name, store in state.stores.items():
             store.dump(directory / name)
+
+
+def rescue(description: Description, found: Path, directory: Path) -> None:
+    """Like `dump`, for the files that were `found` on the disk of a domain. Print a digest of the content if possible.
+
+    `found` has either each store's own directory under the store's name, or only the journal. A store's directory is
+    read by its database server or as plain files, and not by the code that applies updates and loads snapshots.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    with closing(Service(description)) as service, closing(make_state(description)) as state:
+        if (found / JOURNAL).exists():
+            shutil.copyfile(found / JOURNAL, Path(description.state_directory, JOURNAL))
+            service.start_databases()
+            state.open()
+        else:
+            for name, live in live_directories(description).items():
+                if isinstance(state.stores[name], DatabaseStore):
+                    replace_template(live, found / STORES / name)
+                else:
+                    state.stores[name].load(found / STORES / name)
+            service.start_databases()
+        for name, store in state.stores.items():
+            store.dump(directory / name)
+        digest = hashlib.sha256()
+        try:
+            for store in state.stores.values():
+                store.close()
+                store.open()
+            for field in state_fields(state.stores):
+                digest.update(pack_fields([field]))
+        except Exception:  # noqa: BLE001 - the dump is complete, and must not be lost to a defect of a store
+            _logger.exception("cannot compute the digest of the state")
+        else:
+            sys.stdout.write(digest.hexdigest() + "\n")
 
 
 def load(description: Description, directory: Path) -> None:

@@ -17,6 +17,9 @@ read of it. A write through a memory mapping is captured only when the file is c
 An update is a request's sorted net effect, because row order depends on query plans. MariaDB uses its binary log,
 which omits cascaded rows, so undoing such a request rebuilds the store. PostgreSQL uses triggers, because logical
 decoding omits schema changes. A schema change travels as content, since a replayed statement may read the clock.
-Small tables are rewritten in key order, because PostgreSQL's physical order differs between replicas. A database
-server starts empty and never syncs, since the journal is the durable state.
+Small tables are rewritten in key order, because PostgreSQL's physical order differs between replicas.
+
+A defect in applying updates or loading snapshots would make every journal useless at once. The live stores are
+therefore flushed after each write, and kept through a rebuild (`live_copies`). No replica starts from them, because a
+crash can leave them in the middle of a request, but `spare service dump` can read them.
 """

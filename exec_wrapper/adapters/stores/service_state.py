@@ -1,8 +1,9 @@
 """Keeps all stores of a service at the same sequence number, and makes them durable.
 
-The live stores are disposable: every start rebuilds them. The durable state is the journal file, which holds a snapshot
-and the settled updates since. Changes between the journal's cursor and `cursor()` are pending: they are kept with their
-undo data, and are lost when the process stops.
+Every start rebuilds the live stores from the journal file, which holds a snapshot and the settled updates since.
+Changes between the journal's cursor and `cursor()` are pending: they are kept with their undo data, and the next start
+omits them. In case a rebuild fails, each change is also flushed to the live stores' own files before it is reported,
+and a rebuild keeps those files until it has caught up with them (`live_copies`).
 
 Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates. A
 store is in `_unknown` while it is being changed, and stays there if the change fails. Until it is rebuilt, nothing is
@@ -11,14 +12,16 @@ captured from it and no state is read from it.
 The package's docstring gives the reasons.
 """
 
+import errno
 import importlib
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
 
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
 from exec_wrapper.adapters.stores.journal import Journal, JournalError, sync_directory
+from exec_wrapper.adapters.stores.live_copies import LiveCopies
 from exec_wrapper.adapters.stores.pending import PendingChanges
 from exec_wrapper.adapters.stores.service_encoding import (
     STATE_FORMAT,
@@ -28,16 +31,37 @@ from exec_wrapper.adapters.stores.service_encoding import (
     split_update,
     state_fields,
 )
-from exec_wrapper.adapters.stores.store import Change, Store, StoreError, StrayChange, UndoneChange, UnsupportedChange
+from exec_wrapper.adapters.stores.store import (
+    Change,
+    DatabaseStore,
+    Store,
+    StoreError,
+    StrayChange,
+    UndoneChange,
+    UnsupportedChange,
+)
+from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.state_parts import cut_into_parts
 
-__all__ = ["STATE_FORMAT", "STORE_KINDS", "ServiceState", "make_store"]
+__all__ = ["STATE_FORMAT", "STORE_KINDS", "RestartNeeded", "ServiceState", "make_store"]
 
 STORE_KINDS = ("files", "mariadb", "postgresql")
 COMPACTION_BYTES_MIN = 8 << 20
 """A journal with fewer bytes of updates is not compacted, however small its snapshot is."""
-_JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"
+JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"
+_HOST_FAILURES = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ENOMEM)
+
+
+class RestartNeeded(StoreError):
+    """Raised when a database must be rebuilt. Its files can be kept only while its server is stopped.
+
+    The caller stops the servers, and calls `start_databases` and `reopen`, which completes the operation.
+    """
+
+
+class ReplayFailed(StoreError, UpdateNotApplied):
+    """Raised when a store rejects an agreed update or snapshot, although the disk works."""
 
 
 def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) -> Store:
@@ -60,9 +84,21 @@ class ServiceState:
     """The stores of one service, and their cursor. Calls come one at a time, while the service is idle."""
 
     def __init__(
-        self, directory: Path, stores: Sequence[Store], compaction_bytes_min: int = COMPACTION_BYTES_MIN
+        self,
+        directory: Path,
+        stores: Sequence[Store],
+        compaction_bytes_min: int = COMPACTION_BYTES_MIN,
+        live_directories: Optional[Mapping[str, Path]] = None,
     ) -> None:
-        """`directory` holds the journal; it is on the durable disk and outside all stores."""
+        """Create the state without opening it.
+
+        Args:
+            directory: holds the journal; it is on the durable disk and outside all stores.
+            stores: the stores of the service.
+            compaction_bytes_min: see `COMPACTION_BYTES_MIN`.
+            live_directories: where each store has its files, by name. A temporary instance needs no copy of last
+                resort, and omits this.
+        """
         self.stores: Dict[str, Store] = {store.name: store for store in sorted(stores, key=lambda store: store.name)}
         if len(self.stores) != len(stores):
             raise StoreError("two stores have the same name: %s" % sorted(store.name for store in stores))
@@ -76,9 +112,20 @@ class ServiceState:
         self._unknown: Set[str] = set(self._names)
         self._rejected: Dict[str, Change] = {}
         """Changes that were read from their stores but belong to no request; `discard` undoes them."""
+        self._copies = LiveCopies(directory, live_directories or {})
+        self._unflushed: Set[str] = set()
         self._cursor = 0
 
     # ── start and stop ──
+
+    def start_databases(self, start: Callable[[], None]) -> None:
+        """Keep the files of the stopped databases, and call `start`, which gives each server an empty directory."""
+        databases = [name for name in self._copies.directories if isinstance(self.stores[name], DatabaseStore)]
+        for name in databases:
+            self._copies.keep(name)
+        start()
+        for name in databases:
+            self._copies.sync(name)
 
     def open(self) -> None:
         """Open the stores and rebuild them from the journal. Without a journal, adopt their content at cursor 1."""
@@ -113,8 +160,8 @@ class ServiceState:
             self._directory.mkdir(parents=True, exist_ok=True)
             sync_directory(self._directory.parent)
             (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
-            if (self._directory / _JOURNAL).exists():
-                self._journal = Journal.recover(self._directory / _JOURNAL)
+            if (self._directory / JOURNAL).exists():
+                self._journal = Journal.recover(self._directory / JOURNAL)
                 self._cursor = self._journal.cursor
             self._pending = PendingChanges(self._directory)
         except OSError as error:
@@ -156,6 +203,8 @@ class ServiceState:
         if update:
             undo = join_updates({name: change.undo or b"" for name, change in changes.items()})
             without_undo = frozenset(name for name, change in changes.items() if change.undo is None)
+            self._unflushed.update(changes)
+            self._flush(sequence + 1)
             self._open_pending.add(sequence, update, undo, without_undo)
         self._rejected = {}
         self._cursor = sequence + 1
@@ -167,18 +216,28 @@ class ServiceState:
         self._cursor = sequence + 1
 
     def discard(self) -> bool:
-        """Undo whatever has changed since the last captured request; return whether there was anything."""
+        """Undo whatever has changed since the last captured request; return whether there was anything.
+
+        Raises:
+            RestartNeeded: a database could not undo its change.
+        """
         has_changed = self._undo_uncaptured()
         self._rebuild()
         return has_changed
 
     def rewind(self, cursor: int) -> None:
-        """Undo every request from `cursor` on, and every change that was not captured."""
+        """Undo every request from `cursor` on, and every change that was not captured.
+
+        Raises:
+            RestartNeeded: a database could not undo its changes.
+        """
         durable_cursor = self._open_journal.cursor
         if not durable_cursor <= cursor <= self._cursor:
             raise StoreError("cannot rewind to %d: outside %d to %d" % (cursor, durable_cursor, self._cursor))
         self._undo_uncaptured()
         self._undo_pending(cursor)
+        if cursor < self._copies.cursor and not self._copies.has_kept:
+            self._flush(cursor)
         self._rebuild()
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
@@ -191,11 +250,13 @@ class ServiceState:
             by_store = split_update(update, self._names)
             self._unknown.update(by_store)
             for name, store_update in by_store.items():
-                self.stores[name].apply(store_update)
+                self._apply(name, sequence, store_update)
             self._open_pending.add(sequence, update, b"", frozenset(by_store))
             self._unknown.clear()
             self._cursor = sequence + 1
         self._cursor = max(self._cursor, up_to + 1)
+        if updates:
+            self._flush(self._cursor)
 
     # ── durability ──
 
@@ -212,6 +273,7 @@ class ServiceState:
         journal = self._open_journal
         if cursor > self._cursor:
             raise StoreError("cannot sync before %d: the cursor is %d" % (cursor, self._cursor))
+        self._maybe_release()
         if cursor <= journal.cursor:
             return journal.cursor
         try:
@@ -222,6 +284,20 @@ class ServiceState:
         self._maybe_compact(cursor)
         self._open_pending.release_before(cursor)
         return cursor
+
+    def _flush(self, cursor: int) -> None:
+        """Make the live stores the copy of last resort, unless the kept ones have later changes."""
+        if not self._copies.is_superseded_at(cursor):
+            return
+        for name in sorted(self._unflushed - self._unknown):
+            if name in self._copies.directories:
+                self.stores[name].flush()
+            self._unflushed.remove(name)
+        self._copies.record(cursor)
+
+    def _maybe_release(self) -> None:
+        if self._copies.has_kept and not self._unknown:
+            self._flush(self._cursor)
 
     def _maybe_compact(self, cursor: int) -> None:
         """Replace the journal with a new snapshot once its updates are larger than its snapshot.
@@ -258,11 +334,12 @@ class ServiceState:
         try:
             self._unknown.update(self._names)
             for name, records in split_state(self._next_journal.snapshot(), self._names):
-                self.stores[name].take_state(records)
+                self._load(name, records)
         except BaseException:
             self._drop_next_journal()
             raise
         self._restart_from_next_journal()
+        self._flush(point)
 
     def adopt(self, point: int) -> None:
         """Make the live content the durable state at `point`, for example after `Store.load`."""
@@ -317,6 +394,11 @@ class ServiceState:
         except UndoneChange:
             self._unknown.remove(name)
             raise
+        except Exception as error:
+            # The same request fails on every replica, so a defect of the store must not stop the domain.
+            if isinstance(error, UnsupportedChange) or _is_host_failure(error):
+                raise
+            raise UnsupportedChange("the store %s cannot capture it: %s" % (name, _describe(error))) from error
         self._unknown.remove(name)
         if change.update:
             self._rejected[name] = change
@@ -356,9 +438,10 @@ class ServiceState:
         is_known = name not in self._unknown
         self._unknown.add(name)
         if is_known and undo is not None:
+            self._unflushed.add(name)
             try:
                 self.stores[name].apply(undo)
-            except StoreError:
+            except Exception:  # noqa: BLE001 - whatever the cause, the rebuild replaces the content
                 return
             self._unknown.remove(name)
 
@@ -367,14 +450,29 @@ class ServiceState:
         if not self._unknown:
             return
         journal = self._open_journal
+        for name in sorted(self._unknown):
+            if isinstance(self.stores[name], DatabaseStore) and self._copies.is_exposed(name):
+                raise RestartNeeded("the database of the store %s must be rebuilt" % name)
+            self._copies.keep(name)
         for name, records in split_state(journal.snapshot(), self._names):
             if name in self._unknown:
-                self.stores[name].take_state(records)
-        for _, update in chain(journal.updates(), self._open_pending.updates(journal.cursor, self._cursor)):
+                self._load(name, records)
+        for sequence, update in chain(journal.updates(), self._open_pending.updates(journal.cursor, self._cursor)):
             for name, store_update in split_update(update, self._names).items():
                 if name in self._unknown:
-                    self.stores[name].apply(store_update)
+                    self._apply(name, sequence, store_update)
         self._unknown.clear()
+        self._maybe_release()
+
+    def _load(self, name: str, records: Iterator[bytes]) -> None:
+        self._unflushed.add(name)
+        with _replaying("the store %s cannot load a snapshot" % name):
+            self.stores[name].take_state(records)
+
+    def _apply(self, name: str, sequence: int, update: bytes) -> None:
+        self._unflushed.add(name)
+        with _replaying("the store %s cannot apply the update of request %d" % (name, sequence)):
+            self.stores[name].apply(update)
 
     def _write_snapshot(self, cursor: int, fields: Iterator[bytes]) -> Journal:
         self._drop_next_journal()
@@ -398,7 +496,7 @@ class ServiceState:
         if previous is not None:
             previous.close()
         try:
-            installed.install(self._directory / _JOURNAL)
+            installed.install(self._directory / JOURNAL)
         except JournalError:
             installed.close()
             raise
@@ -408,3 +506,26 @@ class ServiceState:
         if self._next_journal is not None:
             self._next_journal.delete()
             self._next_journal = None
+
+
+@contextmanager
+def _replaying(failure: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if _is_host_failure(error):
+            raise
+        raise ReplayFailed("%s: %s" % (failure, _describe(error))) from error
+
+
+def _is_host_failure(error: Optional[BaseException]) -> bool:
+    """Whether this replica's disk or memory has failed, so that the same operation may succeed on another one."""
+    while error is not None:
+        if isinstance(error, (JournalError, MemoryError)) or getattr(error, "errno", None) in _HOST_FAILURES:
+            return True
+        error = error.__cause__
+    return False
+
+
+def _describe(error: Exception) -> str:
+    return str(error) if isinstance(error, StoreError) else "%s: %s" % (type(error).__name__, error)

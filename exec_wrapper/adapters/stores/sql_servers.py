@@ -1,14 +1,17 @@
 """How the MariaDB and PostgreSQL servers of a service are initialized and started.
 
 A server starts from an empty database every time: its data directory is copied from a template, which the first start
-creates. The content then comes from the service's snapshot and journal. So a server never syncs, never recovers from
-a crash, and is not affected by files that a power cut has damaged.
+creates. The content then comes from the service's snapshot and journal. The former data directory is a copy of last
+resort (`live_copies`), so a server writes its files such that it can recover from a power cut.
 
 The servers listen only on a Unix socket and have no passwords. `root` administers them; `user` owns the database.
 """
 
+import os
 import re
 import shlex
+import shutil
+from pathlib import Path
 from typing import Dict, List, Mapping, Optional, Tuple
 
 from exec_wrapper.adapters.description import Directory, Process, StoreSpec
@@ -38,12 +41,11 @@ MARIADB_DEFAULTS = {
     "innodb-buffer-pool-dump-at-shutdown": "off",
     "innodb-buffer-pool-load-at-startup": "off",
     "innodb-use-native-aio": "off",
-    "innodb-doublewrite": "off",
+    "innodb-doublewrite": "on",
     "innodb-flush-log-at-trx-commit": "0",
-    "innodb-flush-method": "nosync",
+    "innodb-flush-method": "fsync",
     "innodb-fast-shutdown": "2",
     "innodb-stats-persistent": "off",
-    "debug-no-sync": "on",
 }
 _RAND_SEED = "CAST(CONV(HEX(RANDOM_BYTES(4)), 16, 10) AS UNSIGNED) % 1073741823"
 MARIADB_REQUIRED = {
@@ -63,7 +65,7 @@ MARIADB_REQUIRED = {
     "binlog-annotate-row-events": "off",
     "max-binlog-size": "8M",
 }
-_MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-", "--debug-no-sync")
+_MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-")
 """The options that also apply when a data directory is initialized."""
 POSTGRESQL_DEFAULTS = {
     "max_connections": "24",
@@ -137,7 +139,7 @@ def mariadb_server(
     lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
     # Use a private tmpdir: a starting server deletes all temporary tables there, even those of other servers.
     common = ["--no-defaults", "--datadir=%s/new" % directory, "--tmpdir=" + directory, *lasting]
-    common.append("--innodb-fast-shutdown=1")
+    common += ["--innodb-fast-shutdown=1", "--debug-no-sync=on"]
     initialize = "%s >/dev/null\n  %s" % (
         shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
         _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
@@ -152,7 +154,8 @@ def mariadb_server(
         ready_address="unix:" + socket,
         is_database=True,
     )
-    return process, StoreSpec("mariadb", "mariadb", {"socket": socket, "database": database, "user": user})
+    store_options = {"socket": socket, "database": database, "user": user, "data_directory": directory + "/data"}
+    return process, StoreSpec("mariadb", "mariadb", store_options)
 
 
 def postgresql_server(
@@ -197,12 +200,32 @@ def postgresql_server(
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
         prepare_command=_prepare_command(directory, initialize) + [socket_directory + "/.s.PGSQL.5432.lock"],
         ready_command=[POSTGRESQL_PROGRAMS + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
-        # Immediate shutdown: the data directory is not used again.
+        # Immediate shutdown: only a rescue uses the data directory again, and it runs the crash recovery.
         stop_signal="SIGQUIT",
         is_database=True,
     )
     store_options = {"socket_directory": socket_directory, "database": database, "user": user}
-    return process, StoreSpec("postgresql", "postgresql", store_options)
+    return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
+
+
+def replace_template(data_directory: Path, recovered: Path) -> None:
+    """Make the next start of a server recover a copy of a former data directory, instead of starting empty.
+
+    The copy may come from a faulty domain, so its links and its configuration files are not used.
+    """
+    template, former = data_directory.with_name("template"), data_directory.with_name("template.former")
+    owner = template.stat()
+    template.rename(former)
+
+    def unwanted(directory: str, names: List[str]) -> List[str]:
+        return [name for name in names if name.endswith((".conf", ".pid")) or Path(directory, name).is_symlink()]
+
+    shutil.copytree(recovered, template, ignore=unwanted)
+    for path in former.glob("*.conf"):
+        shutil.copy(path, template)
+    for path in (template, *template.rglob("*")):
+        os.chown(path, owner.st_uid, owner.st_gid)
+    template.chmod(0o700)
 
 
 def _prepare_command(directory: str, initialize: str) -> List[str]:

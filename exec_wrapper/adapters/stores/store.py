@@ -1,7 +1,7 @@
 """The interface of one store.
 
-A store is the live copy that the service reads and writes. It is not durable by itself: at every start,
-`service_state` rebuilds it from a snapshot and a journal of settled updates.
+A store is the live copy that the service reads and writes. At every start, `service_state` rebuilds it from a snapshot
+and a journal of settled updates. What the store has flushed to its own files is a copy of last resort (`live_copies`).
 """
 
 from pathlib import Path
@@ -63,6 +63,10 @@ class Store(Protocol):
         """Apply the `update` or the `undo` of a `Change`. The next `capture` does not report it."""
         ...
 
+    def flush(self) -> None:
+        """Make the content survive a power cut, in the store's own files. The next `capture` does not report this."""
+        ...
+
     def snapshot_records(self) -> Iterator[bytes]:
         """Read the live content and yield it in canonical form, as records of at most about 1 MiB or one row."""
         ...
@@ -83,7 +87,7 @@ class Store(Protocol):
         ...
 
     def dump(self, path: Path) -> None:
-        """Export the content as an SQL dump or as a copy of the directory."""
+        """Export the content as an SQL dump or as a copy of the directory. The store need not be open."""
         ...
 
     def load(self, path: Path) -> None:
