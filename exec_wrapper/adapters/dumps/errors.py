@@ -19,7 +19,7 @@ class DumpError(StoreError):
 
 def truncated(cause: str) -> DumpError:
     """Return the error for a dump that ends too early."""
-    remedy = "Create or copy the dump again, and check that the program succeeded and that the disk had space."
+    remedy = "Create or copy the dump again, as SQL. Check that the program succeeds, and that the disk has space."
     return DumpError("the dump is truncated: " + cause, remedy)
 
 

@@ -85,6 +85,9 @@ _REMEDIES = {
     1146: "A dump replaces the whole database, so it must create its tables. Dump without --no-create-info.",
     1050: "The dump creates a table twice. Dump one database, in one run of the program.",
     1062: _DIFFERENT,
+    1264: _DOES_NOT_FIT,
+    1265: _DOES_NOT_FIT,
+    1406: _DOES_NOT_FIT,
     1273: "Replace the collation with one that MariaDB has, such as utf8mb4_unicode_520_ci, and import again.",
     1286: "Change the table to ENGINE=InnoDB, and import again.",
     1298: "Dump with --tz-utc, or give the time zone as an offset such as '+01:00'.",
@@ -131,9 +134,10 @@ class _Loader:
         self._databases: Set[bytes] = set()
         self._charset = b""
         self._has_replaced_collation = False
+        self._follow_settings()
+        self._server_mode = self._splitter.sql_mode
 
     def run(self) -> None:
-        self._follow_settings()
         for piece in self._splitter:
             if piece.kind is Kind.COMMENT:
                 self._ending.see_comment(piece.text)
@@ -183,7 +187,7 @@ class _Loader:
 
     def _note_database(self, name: bytes) -> None:
         self._databases.add(name.strip(b'`"'))
-        if len(self._databases) > 1:
+        if len(self._databases) > 1 or b"mysql" in self._databases:
             raise _several_databases(", ".join(map(shown, sorted(self._databases))))
 
     def _with_known_collations(self, statement: Piece) -> Piece:
@@ -222,11 +226,7 @@ class _Loader:
         code = statement.code.strip()
         if self._is_transcoded and not statement.text.isascii():
             self._require_transcodable(statement)
-        with self._connection.cursor() as cursor:
-            cursor.execute(statement.text)
-            result = cursor._result  # PyMySQL 1.0 has no public attribute for the warning count.
-            while cursor.nextset():
-                pass
+        result = self._send(self._missing_settings(code) + statement.text, statement.line_number)
         if result.warning_count:
             self._judge_warnings(statement)
         if self._has_replaced_collation and code[:7].upper() == b"REPLACE" and _has_replaced_rows(result):
@@ -236,6 +236,30 @@ class _Loader:
             self._follow_settings()
         if not _WRITES_ROWS.match(code):
             self._follow_structure(code, statement.line_number)
+
+    def _missing_settings(self, code: bytes) -> bytes:
+        """Return a prefix with the settings that a dump's header makes, for a dump without one (`--compact`).
+
+        Without them, a row with the id 0 would get another, and a table could not refer to a later one. They are not
+        made for the session, because a routine keeps the mode in which it is created.
+        """
+        if self._splitter.sql_mode != self._server_mode:
+            return b""
+        if _TARGET.match(code):
+            return b"SET STATEMENT sql_mode = 'NO_AUTO_VALUE_ON_ZERO', foreign_key_checks = 0 FOR "
+        return b"SET STATEMENT foreign_key_checks = 0 FOR " if _TABLE.match(code) else b""
+
+    def _send(self, text: bytes, line_number: int) -> Any:
+        """Execute the text between two delimiters, which may be several statements. Return the last one's result."""
+        with self._connection.cursor() as cursor:
+            cursor.execute(text)
+            result = cursor._result  # PyMySQL 1.0 has no public attribute for the warning count.
+            while cursor.nextset():
+                if result.warning_count and result.affected_rows:
+                    cause = "line %d changes rows with a warning, which the next statement hides" % line_number
+                    raise DumpError(cause, "End each statement with the current DELIMITER, and import again.")
+                result = cursor._result
+        return result
 
     def _require_transcodable(self, statement: Piece) -> None:
         if not self._charset.startswith(b"utf8") or b"_binary" in statement.code:
