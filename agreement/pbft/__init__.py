@@ -13,6 +13,7 @@ Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Re
 | Module | Rules |
 | --- | --- |
 | `pending`, `voting`, `slots` | the normal case |
+| `pacing` | entries that serve no client |
 | `state`, `history` | delivery and the log |
 | `checkpoints`, `epochs` | the window of slots, and reconfiguration |
 | `views` | replacing the leader |

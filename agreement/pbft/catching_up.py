@@ -67,13 +67,20 @@ class CatchingUp:
         if self._executed_ms is None and (is_decided or context.membership.is_weak_certificate(executors)):
             self._executed_ms = now_ms
         if not context.is_passive:
-            is_stuck = now_ms - self._claimed_ms >= settings.heartbeat_ms
+            is_stuck = now_ms - self._claimed_ms >= settings.heartbeat_ms + self._transit_ms
         elif self._executed_ms is not None:
-            is_stuck = now_ms - self._executed_ms >= settings.stall_ms
+            is_stuck = now_ms - self._executed_ms >= settings.stall_ms + self._transit_ms
         else:
             is_stuck = now_ms - self._claimed_ms >= PASSIVE_PATIENCE_FACTOR * settings.election_ms
         if is_stuck and now_ms >= self._next_ms:
             self._ask_next()
+
+    @property
+    def _transit_ms(self) -> int:
+        """How long a large batch may still be on its way. The next one is assumed to be as large as the last one."""
+        context, history = self._context, self._context.history
+        last = history.decided(context.delivered_slot)
+        return max(self._pending.extra_ms // 2, self._pending.transfer_ms(last.batch.size if last else 0))
 
     def _has_later_decision(self) -> bool:
         context = self._context
@@ -100,6 +107,7 @@ class CatchingUp:
         context, decision = self._context, self._voting.next_decision
         fetch = fetch or Fetch(context.delivered_slot + 1, b"" if decision is None else decision.digest)
         self._asked[self._peer], self._next_ms = fetch, context.now_ms + context.settings.stall_ms
+        self._next_ms += self._transit_ms
         if context.delivered_slot < context.stable_slot:
             self._tried.add(self._peer)
         context.outbox.send([self._peer], fetch)

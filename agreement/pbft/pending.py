@@ -3,12 +3,15 @@
 A large request takes time to send and to sync, and delays those behind it. So the leader gets extra time for the large
 requests that are under way while a request waits. Each session counts once, because a correct leader serves the
 sessions in turn. That also bounds the time for which a faulty one can censor.
+
+When a request is passed on is rule B4 of `docs/protocol.md`.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from agreement.pbft.context import Context
 from agreement.pbft.messages import Forward, Head, Request, SessionId
+from agreement.pbft.pacing import Pacing
 
 PAUSE_FACTOR_MAX = 4
 """The longest pause between two broadcasts of a request, in view timeouts."""
@@ -19,14 +22,16 @@ SMALL_FRACTION = 64
 @dataclass(slots=True)
 class _Waiting:
     request: Request
-    since_ms: int
+    since_ms: int = 0
     """On the clock of the view timer."""
-    broadcast_ms: int
+    broadcast_ms: int = 0
     """When the request is next sent to all servers, on the clock of `Pending._clock_ms`."""
-    pause_ms: int
-    ahead: dict[SessionId, int]
+    pause_ms: int = 0
+    forward_ms: int | None = None
+    """When the request is passed to the leader, if that has been put off."""
+    ahead: dict[SessionId, int] = field(default_factory=dict)
     """Every session's highest value in `Pending._large_ms` since `since_ms`."""
-    first_number: int
+    first_number: int = 0
     """The session has waited since `since_ms` for this number or a higher one."""
     is_proposed: bool = False
 
@@ -34,8 +39,10 @@ class _Waiting:
 class Pending:
     """The pending requests, oldest first."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
+    def __init__(self, context: Context, pacing: Pacing) -> None:
+        self._context, self.pacing = context, pacing
+        self._proposed: dict[SessionId, int] = {}
+        """The last number of each session in a batch of this view."""
         self._waiting: dict[SessionId, _Waiting] = {}
         self._large_ms: dict[SessionId, int] = {}
         """The extra time for each large request that is pending or accepted, and not delivered yet."""
@@ -55,11 +62,20 @@ class Pending:
         """The extra time for the large requests that are under way."""
         return sum(self._large_ms.values())
 
-    def note_size(self, request: Request) -> None:
-        """Allow for a valid request that is under way, if it is large."""
-        settings, session = self._context.settings, (request.client, request.session)
-        if request.size * SMALL_FRACTION >= settings.timely_bytes:
-            extra_ms = request.size * settings.election_ms // settings.timely_bytes
+    def transfer_ms(self, size: int) -> int:
+        """Return the extra time that this many bytes earn; 0 unless they are large."""
+        settings = self._context.settings
+        is_large = size * SMALL_FRACTION >= settings.timely_bytes
+        return size * settings.election_ms // settings.timely_bytes if is_large else 0
+
+    def note_proposed(self, request: Request) -> None:
+        """Note a valid request in a batch of this view."""
+        self._proposed[request.client, request.session] = request.number
+        self._note_size(request)
+
+    def _note_size(self, request: Request) -> None:
+        if extra_ms := self.transfer_ms(request.size):
+            session = (request.client, request.session)
             for times in (self._large_ms, *(waiting.ahead for waiting in self._waiting.values())):
                 times[session] = max(times.get(session, 0), extra_ms)
 
@@ -74,45 +90,83 @@ class Pending:
             return ""
         if objection := context.signatures.objection_to(context.membership, request):
             return objection
-        # A session keeps its turn. Otherwise, a client that keeps replacing its request at the leader would never be
-        # served, and the backups would blame the leader.
-        if earlier is not None and earlier.is_proposed:
-            del self._waiting[session]
-        waiting = self._wait(request, to_all=context.is_passive)
-        # The wait goes on. Otherwise a client that gives up before the view timeout would keep a dead leader in place.
-        if earlier is not None:
-            waiting.since_ms, waiting.first_number = earlier.since_ms, earlier.first_number
-            waiting.ahead |= {one: max(ms, waiting.ahead.get(one, 0)) for one, ms in earlier.ahead.items()}
+        if earlier is None:
+            self._wait(request)
+        else:
+            self._replace(earlier, request)
         return ""
 
-    def _wait(self, request: Request, *, to_all: bool) -> _Waiting:
-        context, pause_ms = self._context, self._context.timeout_ms // 2
-        self.note_size(request)
-        broadcast_ms = self._clock_ms(request) + pause_ms
-        waiting = _Waiting(request, context.timer_ms, broadcast_ms, pause_ms, {**self._large_ms}, request.number)
-        self._waiting[request.client, request.session] = waiting
-        servers = [server for server in context.peers if to_all or server == context.leader]
+    def _wait(self, request: Request) -> None:
+        self._note_size(request)
+        self._waiting[request.client, request.session] = waiting = _Waiting(request)
+        self._begin_wait(waiting)
+
+    def _begin_wait(self, waiting: _Waiting) -> None:
+        context, request = self._context, waiting.request
+        waiting.since_ms, waiting.ahead, waiting.first_number = context.timer_ms, {**self._large_ms}, request.number
+        waiting.pause_ms = context.timeout_ms // 2
+        waiting.broadcast_ms = self._clock_ms(request) + waiting.pause_ms
+        # A client that reaches several backups usually reaches the leader too. If not, it names one of them as replier.
+        if self._is_bulky(request) and request.replier != context.own:
+            waiting.forward_ms = context.now_ms + waiting.pause_ms
+        else:
+            self._forward(waiting)
+
+    def _replace(self, waiting: _Waiting, request: Request) -> None:
+        """Let the session wait for another request. That is not passed on at once, or this server would relay a flood.
+
+        The wait goes on. Otherwise a client that gives up before the view timeout would keep a dead leader in place.
+        """
+        context, session = self._context, (request.client, request.session)
+        # A session keeps its turn. Otherwise, a client that keeps replacing its request at the leader would never be
+        # served, and the backups would blame the leader.
+        if waiting.is_proposed:
+            self._waiting[session] = self._waiting.pop(session)
+        waiting.request, waiting.is_proposed = request, False
+        self._note_size(request)
+        if waiting.forward_ms is None:
+            waiting.forward_ms = context.now_ms + context.timeout_ms // 2
+
+    def _is_bulky(self, request: Request) -> bool:
+        """Return whether a request is a client's, and so large that no server should get it twice."""
+        return request.command is None and self.transfer_ms(request.size) > 0
+
+    def _forward(self, waiting: _Waiting) -> None:
+        """Pass a request to the leader. A passive server tells all, because its own view timer stands still."""
+        context, request, waiting.forward_ms = self._context, waiting.request, None
+        is_proposed = self._proposed.get((request.client, request.session), -1) >= request.number
+        servers = [one for one in context.peers if context.is_passive or (one == context.leader and not is_proposed)]
         context.outbox.send(servers, Forward(context.epoch, request))
-        return waiting
 
     def _clock_ms(self, request: Request) -> int:
         # A command must reach all servers even while the view timer stands still: it may be what moves the window.
         return self._context.timer_ms if request.command is None else self._context.now_ms
 
     def on_timer(self) -> None:
-        """Tell all servers of a request that has used half the timeout, so that their timers run too. Repeat that."""
+        """Tell all servers of a request that has used half the timeout, so that their timers run too. Repeat that.
+
+        For a bulky request, that happens when all of its time is used, and never on the leader, which proposes it.
+        """
         context = self._context
-        for waiting in self._waiting.values():
-            if (clock_ms := self._clock_ms(waiting.request)) >= waiting.broadcast_ms + sum(waiting.ahead.values()) // 2:
+        for session, waiting in self._waiting.items():
+            if self.pacing.is_resting(session):
+                waiting.since_ms = context.timer_ms
+            clock_ms, half_ms = self._clock_ms(waiting.request), sum(waiting.ahead.values()) // 2
+            is_bulky = self._is_bulky(waiting.request)
+            due_ms = waiting.broadcast_ms + half_ms + is_bulky * (half_ms + context.timeout_ms // 2)
+            if clock_ms >= due_ms and not (is_bulky and context.own == context.leader and context.is_voter):
                 waiting.pause_ms = min(2 * waiting.pause_ms, PAUSE_FACTOR_MAX * context.timeout_ms)
-                waiting.broadcast_ms = clock_ms + waiting.pause_ms
+                waiting.broadcast_ms, waiting.forward_ms = clock_ms + waiting.pause_ms, None
                 context.outbox.send(context.peers, Forward(context.epoch, waiting.request))
+            elif waiting.forward_ms is not None and context.now_ms >= waiting.forward_ms + half_ms:
+                self._forward(waiting)
 
     def on_new_leader(self) -> None:
         """Pass every request to the new leader, and give it the whole timeout."""
         self._large_ms.clear()
+        self._proposed.clear()
         for request in self.requests:
-            self._wait(request, to_all=False)
+            self._wait(request)
 
     def on_delivered(self, head: Head) -> None:
         """Drop the requests that this slot contains or supersedes."""
@@ -122,8 +176,7 @@ class Pending:
                 self._waiting.pop(session, None)
                 self._large_ms.pop(session, None)
             elif waiting.first_number <= summary.number:  # The leader has served the session, so its wait restarts.
-                waiting.since_ms, waiting.ahead = self._context.timer_ms, {**self._large_ms}
-                waiting.first_number = waiting.request.number
+                self._begin_wait(waiting)
 
     def drop_obsolete(self) -> None:
         """Drop the requests that skipped slots contain, or that a new membership makes invalid."""
@@ -139,8 +192,8 @@ class Pending:
     def take(self) -> tuple[Request, ...]:
         """Return the oldest requests that fit into one batch and have not been proposed in this view."""
         taken, room = [], 2 * self._context.membership.rules.request_bytes_max
-        for waiting in self._waiting.values():
-            if not waiting.is_proposed and waiting.request.size <= room:
+        for session, waiting in self._waiting.items():
+            if not waiting.is_proposed and waiting.request.size <= room and not self.pacing.is_resting(session):
                 waiting.is_proposed, room = True, room - waiting.request.size
                 taken.append(waiting.request)
         return tuple(taken)

@@ -13,7 +13,7 @@ from agreement.pbft.checkpoints import Checkpoints
 from agreement.pbft.context import Context, Settings
 from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.history import History
-from agreement.pbft.membership import Membership
+from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import (
     AgreementState,
     Checkpoint,
@@ -36,9 +36,11 @@ from agreement.pbft.messages import (
     ViewChange,
 )
 from agreement.pbft.output import EpochBegan, Outbox, Output
+from agreement.pbft.pacing import Pacing
 from agreement.pbft.pending import Pending
 from agreement.pbft.roles import Roles
 from agreement.pbft.slots import Slots
+from agreement.pbft.state import Delivery
 from agreement.pbft.supplying import Supplying
 from agreement.pbft.views import Views
 from agreement.pbft.voting import Voting
@@ -64,6 +66,7 @@ class Replica:
         random: Callable[[], bytes],
         now_ms: int,
         trust: Trust = Trust(),  # noqa: B008
+        attaching_session: int | None = None,
     ) -> None:
         """Start a server, or restart it from its log.
 
@@ -77,6 +80,7 @@ class Replica:
             random: returns 16 random bytes.
             now_ms: monotonic time, as in all other methods.
             trust: the handovers that the operator has supplied, and which others to accept.
+            attaching_session: the only session in which a server's commands may have attachments.
 
         Raises:
             StorageError: the log is damaged, or belongs to another server or cell.
@@ -91,9 +95,10 @@ class Replica:
         self.context = context = Context(own, settings, signatures, epochs, history, outbox, wall_us)
         """The replica's position, for the caller to read."""
         context.now_ms = self._tick_ms = self._heartbeat_ms = now_ms
+        self._attaching_session = attaching_session
         self._repeated: set[int] = set()
         """The peers whose heartbeat has been answered since this server's last one."""
-        self._slots, self._pending, self._roles = Slots(context), Pending(context), Roles(context)
+        self._slots, self._pending, self._roles = Slots(context), Pending(context, Pacing(context)), Roles(context)
         self._voting = Voting(context, self._slots, self._pending, self._roles, random)
         self._checkpoints = Checkpoints(context, self._slots)
         self._views = Views(context, self._slots, self._pending, self._roles, self._voting, self._checkpoints)
@@ -150,6 +155,14 @@ class Replica:
         assert slot <= self.context.delivered_slot, f"slot {slot} is not delivered"
         self._checkpoints.on_executed(slot, outcome)
 
+    def charge(self, delivery: Delivery, used_bytes: Mapping[bytes, int] | None) -> None:
+        """Charge the waste in a newly delivered slot to those who have caused it. See `pacing`.
+
+        `used_bytes` has the digest of each command that has served a client, and how much of its attachments that took.
+        It is None if the application cannot tell.
+        """
+        self._pending.pacing.charge(delivery, used_bytes)
+
     def compact(self, slot: int) -> None:
         """Allow the log to be cut up to `slot`, because the service will never need those slots again."""
         context, settings = self.context, self.context.settings
@@ -200,8 +213,7 @@ class Replica:
             case PrePrepare():
                 self._voting.on_pre_prepare(sender, message)
             case Forward():
-                if objection := self._pending.add(message.request):
-                    self.context.blame(sender, f"it forwarded an invalid request: {objection}")
+                self._on_forward(sender, message.request)
             case Checkpoint():
                 self._checkpoints.on_checkpoint(sender, message)
             case Stable():
@@ -212,6 +224,15 @@ class Replica:
                 self._views.on_new_view(sender, message)
             case _:
                 assert_never(message)
+
+    def _on_forward(self, sender: int, request: Request) -> None:
+        context = self.context
+        has_attachments = bool(request.command and request.operations) and request.session != self._attaching_session
+        if has_attachments and request.client in map(client_name_of, context.membership.weights):
+            if request.client == client_name_of(sender):  # A correct server of release 0.2.0 passes it on.
+                context.blame(sender, "its command has attachments that no command needs")
+        elif objection := self._pending.add(request):
+            context.blame(sender, f"it forwarded an invalid request: {objection}")
 
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. Call this at least twice per heartbeat interval."""

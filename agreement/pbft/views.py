@@ -94,7 +94,7 @@ class Views:
             context.timer_ms += passed_ms
         since_ms = self._pending.oldest_ms if context.has_begun else self._entered_ms
         is_expired = since_ms is not None and context.timer_ms - since_ms >= context.timeout_ms
-        if is_expired or self._slots.has_equivocated(context.leader):
+        if is_expired or self._slots.has_equivocated(context.leader) or self._pending.pacing.is_leader_wasteful:
             self._suspect_leader()
         self._maybe_lead()
 

@@ -18,14 +18,20 @@ from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.passive import is_body_sender
 from replica_manager.byzantine.replies import Replies
 from replica_manager.byzantine.settled_journal import SettledJournal
-from replica_manager.byzantine.settlement import Decision, Effects, Operation, ResultVote, update_bytes_max
+from replica_manager.byzantine.settlement import (
+    SETTLE_SESSION,
+    Decision,
+    Effects,
+    Operation,
+    ResultVote,
+    update_bytes_max,
+)
 from replica_manager.byzantine.settler import Answer, Settler
 from replica_manager.byzantine.tentative_feed import TentativeFeed
 from replica_manager.core.execution.power import Power
 from replica_manager.protocol.request_line import request_line
 from replica_manager.protocol.requests import Outcome
 
-SESSION = 1
 _TOO_LARGE = "its update has {size} bytes, and [limits] request_bytes_max leaves room for {limit}"
 _CASES = {Outcome.VOID: "void", Outcome.DISPUTED: "reply_disputed"}
 
@@ -48,7 +54,7 @@ class BestEffort(Execution):
         self._context.send(self._context.agreement.peers, vote)
 
     def _submit(self, data: bytes, attachments: tuple[bytes, ...]) -> None:
-        self._context.submit_command(SESSION, Command(data), attachments)
+        self._context.submit_command(SETTLE_SESSION, Command(data), attachments)
 
     def on_vote(self, sender: int, vote: ResultVote) -> None:
         """See `Execution`."""

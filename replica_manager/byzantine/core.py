@@ -34,9 +34,9 @@ from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.passive import Passive
 from replica_manager.byzantine.recovery import Recovery
 from replica_manager.byzantine.replies import Replies, result_of
-from replica_manager.byzantine.settings import Settings
+from replica_manager.byzantine.settings import Application, Settings
 from replica_manager.byzantine.settled_journal import SettledJournal
-from replica_manager.byzantine.settlement import ResultVote
+from replica_manager.byzantine.settlement import SETTLE_SESSION, ResultVote
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.byzantine.status import CoreStatus, DomainStatus, Explanation
 from replica_manager.byzantine.tentative_feed import TentativeFeed
@@ -75,7 +75,10 @@ class ByzantineCore:
         """
         stored = scan(records.PREFIX, records.PREFIX_END)
         parts = (own, first, signatures, settings.agreement, stored)
-        self.replica = Replica(*parts, wall_us=wall_us, random=random, now_ms=now_ms, trust=settings.trust)
+        session = SETTLE_SESSION if Application.of(first).is_best_effort else None
+        self.replica = Replica(
+            *parts, wall_us=wall_us, random=random, now_ms=now_ms, trust=settings.trust, attaching_session=session
+        )
         self.context = context = Context(self.replica, settings, now_ms)
         if is_best_effort := context.application.is_best_effort:
             context.journal = SettledJournal(context, scan)
@@ -311,6 +314,8 @@ class ByzantineCore:
             self._passive_set = head.passive
             if is_new:
                 context.report("passive_set_changed", slot=delivery.slot, passive=list(head.passive))
+        if is_new:
+            self.replica.charge(delivery, entry.used_bytes)
         if is_new and len(entry.requests) < len(delivery.accepted):
             for accepted in delivery.accepted:
                 self._donor.want(accepted.summary)

@@ -1,8 +1,8 @@
 """The delivered slots as execution sees them. The journal mirrors the agreement log, and is cut together with it."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -42,6 +42,8 @@ class Entry:
     """See `Body.marks`. Empty until the results are known."""
     updates_before: tuple[int, int] = (0, 0)
     """The number and size of the updates in all earlier entries."""
+    used_bytes: Mapping[bytes, int] | None = field(default_factory=dict)
+    """See `Replica.charge`."""
 
 
 class Journal:

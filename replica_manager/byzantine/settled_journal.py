@@ -86,13 +86,14 @@ class SettledJournal(Journal):
 
     def _add(self, entry: Entry) -> Entry:
         delivery, backlog = entry.delivery, self.backlog
-        entry.sequence, entry.updates = self.end.sequence, ()
+        entry.sequence, entry.updates, entry.used_bytes = self.end.sequence, (), None
         if backlog is None:
             return super()._add(entry)
         if delivery.slot <= self.base.slot:
             self._recall_inputs(backlog, delivery)
             return entry
         effects = backlog.deliver(delivery)
+        entry.used_bytes = effects.used_bytes
         for operation, accepted in effects.admitted:
             self._keep_input(operation, accepted, delivery.head)
         for operation, decision, _ in effects.decided:

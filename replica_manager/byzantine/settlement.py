@@ -34,6 +34,8 @@ from replica_manager.protocol.requests import Outcome
 
 RESULT_VOTE = 65
 """The kind of signature in a `ResultVote`."""
+SETTLE_SESSION = 1
+"""The session in which a server submits settlements."""
 VERDICTS_MAX = 64
 VERDICT_BYTES = 72
 VOTE_BYTES = 96
@@ -119,6 +121,8 @@ class Effects:
     """With the update. Refused operations are among them, and all others are in ascending order."""
     submitter: str = ""
     """The client name of the server whose settlement took effect."""
+    used_bytes: dict[bytes, int] = field(default_factory=dict)
+    """For each settlement that took effect, by its digest: how many bytes of attachments it can have needed."""
 
 
 _settle_decoder = msgspec.msgpack.Decoder(Settle)
@@ -158,7 +162,9 @@ class Backlog:
             if request.command is None:
                 self._admit(accepted, request, effects)
             elif decided := self._check(request, delivery.membership):
-                effects.submitter = request.client
+                effects.submitter, membership = request.client, delivery.membership
+                vote_bytes = membership.rules.request_bytes_max - update_bytes_max(membership)
+                effects.used_bytes[request.digest] = vote_bytes + sum([len(update) for _, update in decided])
                 for decision, update in decided:
                     operation = self.unsettled.popleft()
                     self._costs[operation.client] -= operation.cost_bytes

@@ -93,7 +93,7 @@ REMOVALS: dict[str, Removal] = {
     ),
     # Pending requests
     "no_forwarding": together(
-        edit(Pending._wait, "outbox.send(servers,", "outbox.send([],"),
+        edit(Pending._forward, "outbox.send(servers,", "outbox.send([],"),
         edit(Pending.on_timer, "outbox.send(context.peers,", "outbox.send([],"),
     ),
     "pending_until_same_digest": edit(

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from agreement.pbft.messages import Commit, Forward, Prepare, PrePrepare
+from agreement.pbft.messages import Commit, Fetch, Forward, Prepare, PrePrepare
 from tests.agreement.pbft.faulty_server import FaultyServer
 from tests.agreement.pbft.lockstep import SETTINGS, TICK_MS, Cell
 
@@ -63,3 +63,51 @@ def test_a_delivered_large_request_does_not_delay_the_next_view_change() -> None
     cell.isolated = {0}
     cell.submit(cell.request(b"x", client="bob"))
     assert cell.delivers(b"x", within_ms=SETTINGS.election_ms + TICK_MS)
+
+
+def test_backups_do_not_pass_on_a_large_request_that_the_leader_proposes() -> None:
+    cell = Cell(settings=SLOW_LINKS)
+    cell.lose(Commit)
+    request = cell.request(LARGE)
+    cell.submit(request, to=[1, 2, 3])
+    cell.submit(request, to=[0])
+    cell.run(EXTRA_MS)
+    assert cell.messages(Forward) == []
+
+
+@pytest.mark.parametrize(("replier", "within_ms"), [(1, TICK_MS), (0, EXTRA_MS)])
+def test_a_large_request_reaches_a_leader_that_its_client_cannot_reach(replier: int, within_ms: int) -> None:
+    cell = Cell(settings=SLOW_LINKS)
+    cell.submit(cell.request(LARGE, replier=replier), to=[1])
+    assert cell.delivers(LARGE, within_ms)
+    assert (len(cell.messages(Forward)), cell.each("wanted_view")) == (1, [0] * 4)
+
+
+def test_a_large_request_at_one_backup_deposes_a_silent_leader() -> None:
+    cell = Cell(settings=SLOW_LINKS)
+    cell.isolated = {0}
+    cell.submit(LARGE, to=[2])
+    assert cell.delivers(LARGE, within_ms=4 * EXTRA_MS)
+
+
+def test_a_large_batch_is_not_fetched_while_it_may_be_in_transit() -> None:
+    cell = Cell(settings=SLOW_LINKS)
+    cell.submit(LARGE, to=[0])
+    cell.loses = lambda packet: isinstance(packet.message, PrePrepare) and packet.receiver == 3
+    cell.submit(LARGE + b"x", to=[0])
+    cell.run(EXTRA_MS // 2)
+    assert cell.messages(Fetch) == []
+    assert cell.run(EXTRA_MS, until=lambda: cell[3].context.delivered_slot == 2)
+
+
+@pytest.mark.parametrize("payload", [b"small", LARGE])
+def test_a_backup_does_not_relay_every_replacement_of_a_request(payload: bytes) -> None:
+    cell = Cell(settings=SLOW_LINKS)
+    cell.lose(Forward)
+    for _ in range(100):
+        cell.submit(cell.request(payload, replier=1), to=[1])
+    assert len(cell.messages(Forward)) == 1
+    cell.lose()
+    cell.submit(b"last", to=[1])
+    assert cell.delivers(b"last", within_ms=EXTRA_MS)
+    assert cell.each("wanted_view") == [0] * 4

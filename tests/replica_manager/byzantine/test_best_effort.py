@@ -12,10 +12,9 @@ from agreement.pbft.messages import Checkpoint, Command, Forward
 from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Execute, Executed, Rewound
 from replica_manager.byzantine import settlement
-from replica_manager.byzantine.best_effort import SESSION
 from replica_manager.byzantine.messages import StateFetched, StateOffer, StateWanted
 from replica_manager.byzantine.settings import Application
-from replica_manager.byzantine.settlement import ResultVote
+from replica_manager.byzantine.settlement import SETTLE_SESSION, ResultVote
 from replica_manager.protocol.identifiers import server_of
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import key_of
@@ -194,7 +193,7 @@ def test_a_superseded_settlement_is_submitted_again():
     request = cell.submit(b"set a 1")
     cell.run(2000)
     assert not cell.is_answered(request)
-    cell[1].core.context.submit_command(SESSION, Command(b""))
+    cell[1].core.context.submit_command(SETTLE_SESSION, Command(b""))
     lost.clear()
     assert outcome_of(cell, request) is Outcome.ANSWERED
 

@@ -307,7 +307,7 @@ def test_a_server_cannot_keep_a_donor_busy():
     assert len(cell[0].seen("state_given")) == 1
     cell.run(100)
     want_state(cell, 3)
-    assert len(cell[0].seen("state_given")) == 2
+    cell.run_until(lambda: len(cell[0].seen("state_given")) == 2, SETTINGS.agreement.election_ms)
 
 
 def test_a_donor_serves_parts_within_a_budget_and_deletes_an_unused_snapshot(monkeypatch):

@@ -1,0 +1,85 @@
+"""Limits how fast a faulty server can fill the log with entries that serve no client.
+
+A state transfer needs the log from its snapshot on, and memory limits that. Without this rule, a server could prevent
+every transfer by having useless commands ordered, or as leader by repeating old requests and proposing empty batches.
+
+Such *waste* costs time. After a short burst, the session of a server rests for that time: the leader does not propose
+its next command, and no view timer runs for it. All servers compute this from the log, so they rest together. A backup
+that sees twice as much waste as that allows wants another leader. No batch is invalid because of waste.
+
+This is rule B3 of `docs/protocol.md`.
+"""
+
+from collections.abc import Mapping
+
+from agreement.pbft.context import Context
+from agreement.pbft.membership import OPERATOR
+from agreement.pbft.messages import SessionId
+from agreement.pbft.state import Delivery
+
+BYTES_FACTOR = 8
+"""Waste may take the share of `timely_bytes` that is one divided by this."""
+BURST_FACTOR = 8
+"""The waste that causes no rest, in election timeouts. A correct server seldom has more."""
+LEADER_BURST_FACTOR = 32
+"""The same for a leader. A correct one orders a request twice only after a view change."""
+_LEADER: SessionId = ("", 0)
+
+
+class Pacing:
+    """The debts of the servers' sessions, and those of the leader."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._rest_ms: dict[SessionId, int] = {}
+        """Until when each session rests. The further that is in the past, the more of its burst is left."""
+        self._debt_ms: dict[SessionId, int] = {}
+        """When the waste of each session will be paid off, at half the cost, as far as this view has ordered it."""
+        self._view = (context.epoch, context.view)
+        self._wasteful_view: tuple[int, int] | None = None
+
+    def is_resting(self, session: SessionId) -> bool:
+        """Return whether the pending command of a session must wait."""
+        return self._context.now_ms < self._rest_ms.get(session, 0)
+
+    @property
+    def is_leader_wasteful(self) -> bool:
+        """Whether the leader of this view has ordered more waste than a correct one does."""
+        return self._wasteful_view == (self._context.epoch, self._context.view)
+
+    def charge(self, delivery: Delivery, used_bytes: Mapping[bytes, int] | None) -> None:
+        """See `Replica.charge`."""
+        context, election_ms = self._context, self._context.settings.election_ms
+        decided = context.history.decided(delivery.slot)
+        # Old slots come in a burst when this server catches up, and the leader had no choice in bound ones.
+        is_judged = (
+            used_bytes is not None
+            and decided is not None
+            and (decided.epoch, decided.certificate.view) == (context.epoch, context.view)
+            and delivery.slot > max(context.bound_slot, context.stable_slot)
+        )
+        for summary, request, *_ in delivery.accepted:
+            if summary.command is not None and summary.client != OPERATOR:
+                session, size = (summary.client, summary.session), request.size if request else 0
+                used = (used_bytes or {}).get(summary.digest)
+                cost_ms = election_ms + self._cost_ms(size) if used is None else self._cost_ms(max(size - used, 0))
+                rest_ms = max(self._rest_ms.get(session, -(2**62)), context.now_ms - BURST_FACTOR * election_ms)
+                self._rest_ms[session] = min(rest_ms, context.now_ms) + cost_ms
+                if is_judged:
+                    self._charge_leader(session, cost_ms)
+        if is_judged and decided is not None and not 0 < len(delivery.accepted) == len(decided.batch.requests):
+            size = decided.batch.size - sum([one.request.size for one in delivery.accepted if one.request])
+            self._charge_leader(_LEADER, election_ms + self._cost_ms(size))
+
+    def _cost_ms(self, size: int) -> int:
+        settings = self._context.settings
+        return BYTES_FACTOR * size * settings.election_ms // settings.timely_bytes
+
+    def _charge_leader(self, session: SessionId, cost_ms: int) -> None:
+        context = self._context
+        if self._view != (context.epoch, context.view):
+            self._view, self._debt_ms = (context.epoch, context.view), {}
+        debt_ms = max(self._debt_ms.get(session, 0), context.now_ms)
+        self._debt_ms[session] = debt_ms + cost_ms // 2
+        if debt_ms - context.now_ms > LEADER_BURST_FACTOR * context.settings.election_ms + cost_ms:
+            self._wasteful_view = self._view
