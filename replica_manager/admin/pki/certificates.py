@@ -23,8 +23,10 @@ from replica_manager.config.key_files import identity_uri, member_name
 AUTHORITY_DAYS = 3650
 NO_EXPIRY_DAYS = 36500
 """For the operators' authority and its revocations. Only a workstation could renew them, and it may be off."""
-CLOCK_SKEW = datetime.timedelta(minutes=5)
-"""New certificates are backdated by this much, for members whose clocks are behind."""
+CLOCK_SKEW = datetime.timedelta(days=400)
+"""New certificates are backdated by this much. They then work on a host whose clock is behind, and after the correction
+of an issuer's clock that was ahead, even by a year.
+"""
 
 _KEY_USAGES = (
     *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"),
@@ -138,6 +140,10 @@ def key_id_of(holder: x509.Certificate | ec.EllipticCurvePrivateKey) -> str:
 
 
 def is_due(certificate: x509.Certificate, now: datetime.datetime) -> bool:
-    """Return whether a certificate is due for renewal: less than a third of its lifetime remains."""
+    """Return whether a certificate is due for renewal: less than a third of its lifetime remains, or it is not
+    valid yet, because a wrong clock has issued it.
+    """
     lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-    return certificate.not_valid_after_utc - now < lifetime / 3
+    if lifetime > CLOCK_SKEW:  # else it is from release 0.2.0 or older, which backdate by five minutes
+        lifetime -= CLOCK_SKEW
+    return now < certificate.not_valid_before_utc or certificate.not_valid_after_utc - now < lifetime / 3

@@ -23,9 +23,7 @@ from replica_manager.config.key_files import MEMBER_SERVER_NAME, REVOKED, member
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
-
-_IGNORE_EXPIRY = 0x200000
-"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME. A member that was off for months needs renewal most of all."""
+from replica_manager.system.certificate_fields import IGNORE_TIME
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +94,7 @@ def _connect(config: Config, member: MemberId) -> ControlClient:
         context = connections.client_context(files.certificate, files.key, files.authority)
     else:
         context = connections.operator_context(config)
-    context.verify_flags |= _IGNORE_EXPIRY
+    context.verify_flags |= IGNORE_TIME  # a member that was off for months needs renewal most of all
     return connections.connect_tls(config, member, context, ANSWER_TIMEOUT_S, server_name)
 
 
@@ -120,7 +118,7 @@ def _renew(
     theirs, ours = _parse(shown.get("authority", "")), load_certificate(directory / "authority.crt")
     if not (always or is_due(present, now) or (is_due(theirs, now) and not is_due(ours, now))):
         return False
-    authority = max(theirs, ours, key=lambda one: one.not_valid_after_utc)
+    authority = max(theirs, ours, key=lambda one: (one.not_valid_before_utc <= now, one.not_valid_after_utc))
     renewed = recertify(directory, cell, member, present, now)
     client.call(
         "install_certificate",

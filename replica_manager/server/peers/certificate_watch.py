@@ -34,6 +34,8 @@ def certificate_report(files: MemberFiles, now: datetime.datetime | None = None)
     at, days_left = expires.strftime("%Y-%m-%d %H:%M UTC"), (expires - now).days
     what = "expired" if expires <= now else "expires"
     warning = f"the certificate {name} {what} at {at}; run spare keys renew" if days_left < WARNING_DAYS else ""
+    if expires <= now:
+        warning += f", unless this host's clock is wrong: it shows {now:%Y-%m-%d %H:%M} UTC"
     return {"certificate": name, "expires": at, "days_left": days_left, "warning": warning}
 
 

@@ -71,7 +71,7 @@ def test_any_other_certificate_is_refused_and_changes_nothing(tmp_path: Path) ->
         "another member": (renewed(own, S0), authority),
         "another cell": (renewed(other), foreign),
         "an older one": (renewed(own, days_ahead=-80), authority),
-        "not valid yet": (renewed(own, days_ahead=1), authority),
+        "not valid yet": (renewed(own, days_ahead=401), authority),
         "a second authority": (good, authority + foreign),
         "an authority that did not sign itself": (good, unsigned_authority(own)),
         "garbage": ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", authority),
@@ -81,6 +81,18 @@ def test_any_other_certificate_is_refused_and_changes_nothing(tmp_path: Path) ->
         with pytest.raises(RequestRefused, match="not accepted"):
             call(own, "install_certificate", certificate=certificate, authority=signer)
         assert {path.name: path.read_bytes() for path in own.iterdir() if path.is_file()} == before, case
+
+
+def test_a_certificate_from_a_clock_that_was_years_ahead_is_replaced(tmp_path: Path) -> None:
+    own = make_keys(tmp_path)
+    good, authority = renewed(own), (own / "authority.crt").read_text()
+    (own / "witness-0.crt").write_text(renewed(own, days_ahead=500))
+    call(own, "install_certificate", certificate=good, authority=authority)
+    assert (own / "witness-0.crt").read_text() == good
+
+    (own / "witness-0.crt").write_text(renewed(own, days_ahead=500))
+    (own / "server-0.crt").write_text(renewed(own, S0, days_ahead=365))
+    assert keys.renew(own, "c") == (W0,), "a certificate that is valid stays, or a clock that is behind would spoil it"
 
 
 def test_only_the_operators_authority_can_revoke(tmp_path: Path) -> None:
