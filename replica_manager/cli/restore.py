@@ -1,5 +1,6 @@
 """`spare restore`."""
 
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,7 +39,7 @@ def restore(
     config = context.obj.load()
     file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
     imported = read_import(config, file, digest, lambda _: None)
-    click.echo(_describe(file), err=True)
+    click.echo(_describe(file, config), err=True)
     if config.cell.kind == "one-machine":
         code = _restore_here(context, config, imported, fresh=fresh, yes=yes, dry_run=dry_run)
     else:
@@ -48,13 +49,17 @@ def restore(
     return code
 
 
-def _describe(file: Path) -> str:
+def _describe(file: Path, config: "Config") -> str:
+    from replica_manager.records.state_files.fitting import clock_warning
     from replica_manager.records.state_files.state_disk import OpenStateFile
     from replica_manager.records.state_files.state_file import read_summary
 
     with OpenStateFile(file) as opened:
         head, _ = read_summary(opened, opened.name)
-    return f"{file.name} is intact\nit has the state of cell {inert(head.cell)} from {time_text(head.at_us)}"
+    origin = f"it has the state of cell {inert(head.cell)} from {time_text(head.at_us)}"
+    return "\n".join(
+        filter(None, (f"{file.name} is intact", origin, clock_warning(head, config, time.time_ns() // 1000)))
+    )
 
 
 def _restore_here(

@@ -10,7 +10,7 @@ from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.processes import Reporter
-from replica_manager.records.state_files.fitting import ImportedState, require_fit
+from replica_manager.records.state_files.fitting import ImportedState, clock_warning, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
 
 COMPARE_S = 3600.0
@@ -35,6 +35,8 @@ def read_import(config: Config, path: Path, digest: str, report: Reporter) -> Im
     report(
         f"{path}: {state.part_count} parts, {state.byte_count} bytes, of cell {head.cell} before sequence {head.point}"
     )
+    if warning := clock_warning(head, config, time.time_ns() // 1000):
+        report(warning)
     return ImportedState(path, state.content_digest.hex())
 
 

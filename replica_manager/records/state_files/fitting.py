@@ -4,8 +4,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from replica_manager.config.schema import Config
+from replica_manager.protocol.health import span_text
 from replica_manager.records.state_files.errors import StateUnfit
-from replica_manager.records.state_files.state_file import StateFile
+from replica_manager.records.state_files.state_file import StateFile, StateHead
 
 
 class ImportedState(NamedTuple):
@@ -23,11 +24,11 @@ def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest
         state: the verified state file.
         name: the file name, for error messages.
         config: the cell's configuration.
-        now_us: the current time, in microseconds since 1970-01-01 UTC.
+        now_us: not used. A wrong clock must not keep a backup from being restored; see `clock_warning`.
         digest: the required content digest in hexadecimal; empty accepts any.
 
     Raises:
-        StateUnfit: the digest, the part size or the service's clock does not fit.
+        StateUnfit: the digest, the part size or `clock_start_us` does not fit.
     """
     found, own_max = state.content_digest.hex(), config.limits.state_part_bytes_max
     part_max = state.head.part_bytes_max
@@ -39,11 +40,21 @@ def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest
         # The domains would split the same state at different offsets, and so compute a different digest.
         message = f"{name} has parts of at most {part_max} bytes, but this cell uses parts of at most {own_max} bytes"
         raise StateUnfit(message, f"set state_part_bytes_max = {part_max} in [limits]")
-    begin_us, state_us = config.service.clock_start_us or now_us, state.head.service_time_us
-    if begin_us <= state_us:
-        # Within one cell the agreed time never goes back, and services may rely on that.
+    begin_us, state_us = config.service.clock_start_us, state.head.service_time_us
+    if 0 < begin_us <= state_us:
         message = f"the service's clock in {name} is at {state_us}, but this cell's clock would start at {begin_us}"
         raise StateUnfit(message, f"set clock_start_us = {state_us + 1} or later in [service]")
+
+
+def clock_warning(head: StateHead, config: Config, now_us: int) -> str:
+    """Return a warning if the service's time would step back in a cell that imports this state now; otherwise empty."""
+    ahead_us = head.service_time_us - now_us
+    if config.service.clock_start_us or ahead_us <= config.cell.max_clock_skew_ms * 1000:
+        return ""
+    return (
+        f"warning: the service's time in this state is {span_text(ahead_us)} ahead of this machine's clock, and steps "
+        f"back in the new cell; to continue from it, set clock_start_us = {head.service_time_us + 1} in [service]"
+    )
 
 
 def require_service(state: StateFile, name: str, service: str) -> None:

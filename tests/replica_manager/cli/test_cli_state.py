@@ -153,9 +153,11 @@ def test_what_does_not_fit_the_cell_is_refused(
 
 
 @pytest.mark.parametrize(
-    ("start", "is_refused"), [("", True), ("[service]\nclock_start_us = 5", True), ("later", False)]
+    ("start", "is_refused"), [("", False), ("[service]\nclock_start_us = 5", True), ("later", False)]
 )
-def test_the_clock_of_a_service_never_goes_back(cell: FakeCell, file: Path, start: str, is_refused: bool) -> None:
+def test_the_clock_of_a_service_never_goes_back_silently(
+    cell: FakeCell, file: Path, start: str, is_refused: bool
+) -> None:
     """Its old cell may have begun at another time than the present, or be ahead of this one's clock."""
     stands_at = 4_000_000_000_000_000
     file.write_bytes(file_of(PARTS, StateHead("shop", "", 1, 256 * 1024, 777, 0, stands_at)))
@@ -163,7 +165,9 @@ def test_the_clock_of_a_service_never_goes_back(cell: FakeCell, file: Path, star
     cell.file.write_text(cell.file.read_text().replace("[service]", begin or "[service]"))
     config = load(cell.file)
     if not is_refused:
-        assert read_import(config, file, "", lambda _: None).path == file
+        told: list[str] = []
+        assert read_import(config, file, "", told.append).path == file
+        assert (f"set clock_start_us = {stands_at + 1} in" in told[-1]) == (start == "")
         return
     with pytest.raises(StateUnfit, match=f"is at {stands_at}, but this cell's clock would start") as raised:
         read_import(config, file, "", print)
