@@ -127,6 +127,23 @@ groups:
           summary: 'A certificate of {{ $labels.instance }} expires within three weeks.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#certificate_expires'
 
+      - alert: SpareClockWrong
+        expr: max by (cell, kind) (spare_conditions{kind=~"clock_skew|clock_jumped|service_time_ahead"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A clock of cell {{ $labels.cell }} is or was wrong: {{ $labels.kind }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#clock_wrong'
+
+      # Hosts that have all booted with the same wrong time cannot find that out by themselves.
+      - alert: SpareClockDiffersFromPrometheus
+        expr: abs(spare_clock_timestamp_seconds - timestamp(spare_clock_timestamp_seconds)) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The clocks of {{ $labels.instance }} and Prometheus differ by {{ $value | humanizeDuration }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#clock_wrong'
+
       - alert: SpareDiskLow
         expr: spare_disk_free_bytes < 0.1 * spare_disk_size_bytes
         for: 10m
@@ -135,11 +152,12 @@ groups:
           summary: 'Less than 10% is free for {{ $labels.use }} on {{ $labels.instance }}.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#disk_low'
 
-      # Also fires if there has never been a backup. The timer checks once an hour.
+      # Also fires if there has never been a backup. The timer checks once an hour. A date in the future is
+      # from a wrong clock, and does not count.
       - alert: SpareBackupOverdue
         expr: |
           max by (cell) (spare_backup_interval_seconds) > 0
-            unless time() - max by (cell) (spare_last_backup_timestamp_seconds)
+            unless time() - max by (cell) (spare_last_backup_timestamp_seconds < time() + 300)
               < max by (cell) (spare_backup_interval_seconds)
         for: 3h
         labels: {severity: warning}

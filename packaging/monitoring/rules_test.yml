@@ -219,6 +219,33 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareBackupOverdue"}', value: 1}
 
+  - name: the last backup is dated in the future
+    interval: 1m
+    input_series:
+      - {series: 'spare_backup_interval_seconds{cell="shop", instance="a"}', values: '3600x300'}
+      - {series: 'spare_last_backup_timestamp_seconds{cell="shop", instance="a"}', values: '31536000x300'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 185m
+        exp_samples:
+          - {labels: '{alertname="SpareBackupOverdue"}', value: 1}
+
+  - name: the service's time stands still, and later all clocks are a day ahead
+    interval: 1m
+    input_series:
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="service_time_ahead"}', values: '0x4 1x4 0x20'}
+      - {series: 'spare_clock_timestamp_seconds{cell="shop", instance="a"}', values: '0+60x9 87000+60x19'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SpareClockWrong"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="SpareClockDiffersFromPrometheus"}', value: 1}
+
   - name: there has never been a backup
     interval: 1m
     input_series:

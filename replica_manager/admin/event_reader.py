@@ -6,8 +6,9 @@ Every event gains the key `member`: `s0`, `w0` or `supervisor`.
 import math
 import queue
 import threading
+import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypeVar
 
@@ -120,7 +121,7 @@ def read_events(
     if len(servers) == len(config.server):
         content = read_local_log(CellPaths.of(config).supervisor_event_file, FILE_TAIL_BYTES)
         found += [{**event, "member": "supervisor"} for event in _parse(content, query)]
-    found = sorted((event for event in found if event["at_us"] >= query.since_us), key=_sort_key)
+    found = in_order_of_time([event for event in found if event["at_us"] >= query.since_us], time.time_ns() // 1000)
     return newest_of(config, found, query.limit, lambda event: event["member"])
 
 
@@ -265,5 +266,23 @@ def _parse(content: bytes | None, query: EventQuery) -> Sequence[Event]:
     return wanted[-query.limit :]
 
 
-def _sort_key(event: Event) -> tuple[int, int, int]:
-    return event["at_us"], event["server"], event["id"]
+def in_order_of_time(events: Iterable[Event], now_us: int) -> list[Event]:
+    """Merge the events of several members by time, keeping the order in which each member's are given.
+
+    An event that a wrong clock has dated in the future or the past stays between its neighbours. Otherwise the former
+    would hide all later events from a command that shows the newest ones, and the latter would never be shown.
+    """
+    by_member: dict[object, list[Event]] = {}
+    for event in events:
+        by_member.setdefault((event["server"], event.get("member")), []).append(event)
+    placed = []
+    for own in by_member.values():
+        present_us, at_us = max(now_us, own[-1]["at_us"]), 0
+        following_us, times_us = present_us, []
+        for event in reversed(own):
+            following_us = event["at_us"] if event["at_us"] <= present_us else following_us
+            times_us.append(following_us)
+        for event, time_us in zip(own, reversed(times_us), strict=True):
+            at_us = max(at_us, time_us)
+            placed.append((at_us, event))
+    return [event for _, event in sorted(placed, key=lambda pair: (pair[0], pair[1]["server"]))]

@@ -16,7 +16,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import ask_status, view_of
 from replica_manager.admin.connections import connect, members_of, own_role
 from replica_manager.admin.disputes import list_disputes, read_dispute
-from replica_manager.admin.event_reader import EventQuery, newest_of, read_events, valid_events
+from replica_manager.admin.event_reader import EventQuery, in_order_of_time, newest_of, read_events, valid_events
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.members import in_parallel
 from replica_manager.admin.pki.errors import KeysError
@@ -160,7 +160,8 @@ class Watcher:
             for member, one in latest.items()
             if isinstance(one, Reading) and member in checked
         }
-        self.samples = (*self.samples[1 - SAMPLES_MAX :], self._meter.record(now_us, readings))
+        earlier = [one for one in self.samples if one.at_us < now_us]  # the clock may have been set back
+        self.samples = (*earlier[1 - SAMPLES_MAX :], self._meter.record(now_us, readings))
         self._observed = now_s, describe(view, now_us, self._meter.cores(), self._meter.saving(self.config.cell.f))
         counts = [answer.get("incidents", {}).get("disputes", 0) for answer in view.answers.values()]
         if any(counts) and counts != self._dispute_counts:  # release 0.1.0 has neither counts nor evidence
@@ -186,11 +187,14 @@ class Watcher:
                 self._merge(read_events(self.config, servers, EventQuery(REPORTS_MAX, _KINDS), witnesses))
 
     def _merge(self, reports: Iterable[Mapping[str, Any]]) -> None:
-        by_key = {(one["at_us"], member_of(one), one["id"]): one for one in reports}
+        by_key = {_key_of(one): one for one in reports}
         with self._reports_lock:
             if by_key.keys() <= self._reports.keys():
                 return
-            merged = sorted({**by_key, **self._reports}.items())
+            merged, now_us = sorted({**by_key, **self._reports}.items()), time.time_ns() // 1000
+            if merged[-1][0][0] > now_us:  # a wrong clock has dated an event in the future
+                by_id = sorted((one for _, one in merged), key=lambda one: one["id"])
+                merged = [(_key_of(one), one) for one in in_order_of_time(by_id, now_us)]
             self._reports = dict(newest_of(self.config, merged, REPORTS_MAX, lambda item: item[0][1]))
             entries = [
                 one for one in condense(self._reports.values(), timeline_of(self.config)) if one.severity != "debug"
@@ -219,6 +223,10 @@ class Watcher:
         """Masking a large result takes a server many seconds, but that wait must not be spent on one that hangs."""
         is_hung = any(isinstance(self._latest[one], ControlTimeout) for one in self._members if one.is_server)
         return TIMEOUT_S if is_hung else EVIDENCE_TIMEOUT_S
+
+
+def _key_of(report: Mapping[str, Any]) -> tuple[int, str, int]:
+    return report["at_us"], member_of(report), report["id"]
 
 
 def _event(entry: Entry) -> Event:

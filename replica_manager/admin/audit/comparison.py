@@ -27,7 +27,10 @@ from replica_manager.records.audit.record import (
 GRACE_US = 10_000_000
 """The longest time by which a running server may record a change later than another server."""
 SETTLED_US = 1_000_000
-"""The newest position of a log is compared only if the log's last record is older than this."""
+"""The newest position of a log is compared only if the log's last record is older than this.
+
+A record that is dated this far ahead counts as old too, or a clock that was wrong would suspend the comparison.
+"""
 
 Contents = Mapping[bytes, AuditRecord]
 
@@ -66,7 +69,7 @@ class CellRun:
         if not 0 < position <= self.newest:
             return False
         # Each change at a position is a separate write, so a reader may see only some of them at the newest one.
-        is_settled = position < self.newest or self.records[-1].at_us < now_us - SETTLED_US
+        is_settled = position < self.newest or abs(now_us - self.records[-1].at_us) > SETTLED_US
         return is_settled and not any(since < position <= through for since, through in self.gaps)
 
 
@@ -147,7 +150,7 @@ def _early_ends(runs: Mapping[int, CellRun], closed: Iterable[int], now_us: int)
             for record in contents.values()
         ]
         is_expected = server in furthest.live_servers and server not in closed
-        if is_expected and any(record.at_us < now_us - GRACE_US for record in lacking):
+        if is_expected and any(abs(now_us - record.at_us) > GRACE_US for record in lacking):
             yield (
                 f"the log of server {server} ends at position {run.newest}, but that of server {ahead} continues "
                 f"to {furthest.newest}: the log was truncated, or server {server} was killed and has not restarted"

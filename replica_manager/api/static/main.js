@@ -49,7 +49,9 @@ async function fetchAll() {
   const paths = ["cell", `samples?after_us=${data.samples.at(-1)?.at_us ?? 0}`, "events", "disputes", "operations"];
   const [cell, fresh, events, disputes, operations] = await Promise.all(paths.map((path) => call(path)));
   if (!hasToken()) return;
-  const samples = [...data.samples.filter((one) => one.at_us > cell.observed_at_us - HISTORY_US), ...fresh];
+  // A sample from the future means that the clock was set back. It would keep newer ones from being fetched.
+  const isKept = (one) => one.at_us > cell.observed_at_us - HISTORY_US && one.at_us < cell.observed_at_us + 10e6;
+  const samples = [...data.samples.filter(isKept), ...fresh];
   data = { ...data, session, cell, samples, events, disputes, operations };
   await fetchDispute();
 }
