@@ -17,9 +17,14 @@ class Serving:
         """When a lagging server last received an answer that did not bring it fully up to date."""
 
     def answer_superseded(self, sender: MemberId) -> None:
-        """Tell `sender` that its configuration has ended, and send it the current one."""
-        context = self._context
-        context.outbox.send(sender, Superseded(context.number, context.identity.incarnation, context.configuration))
+        """Tell `sender` that its configuration has ended, and send it the current one.
+
+        The answer waits until that end is durable here. A departing server exits on it, and this server must not
+        restart in a configuration whose quorum needs the departed one.
+        """
+        context, outbox = self._context, self._context.outbox
+        send = outbox.send if outbox.is_durable(context.entered_token) else outbox.send_when_durable
+        send(sender, Superseded(context.number, context.identity.incarnation, context.configuration))
 
     def on_catch_up(self, sender: MemberId, message: CatchUp) -> None:
         """Send the decided batches that follow the sender's position."""

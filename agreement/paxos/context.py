@@ -86,6 +86,8 @@ class Context:
         """Switch to the log of `configuration`, and restore the promise and the votes that were stored for it."""
         number = configuration.number
         self.configuration = configuration
+        self.entered_token = self.outbox.pending_token
+        """The write token that covers the end of the previous configuration."""
         self.acceptor = Acceptor(number, stored, self.log.decided)
         self.tally = Tally()
         self.decided_written = -1

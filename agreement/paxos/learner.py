@@ -15,6 +15,7 @@ from agreement.identifiers import MemberId
 from agreement.output import ConfigurationChanged, Removed
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.context import Context, Role
+from agreement.paxos.leaving import Leaving
 from agreement.paxos.messages import CatchUp, LogPart, Superseded
 from agreement.paxos.records import StoredState, put_end, put_slot
 
@@ -37,6 +38,10 @@ class ConfigurationListener(Protocol):
         """Called when another server reports a decided batch that this server did not propose in its current ballot."""
         ...
 
+    def has_stopped(self, server: MemberId) -> bool:
+        """Return whether the incarnation of `server` in the configuration is known never to run again."""
+        ...
+
 
 class Learning:
     """Turns votes and batches received from other servers into deliveries."""
@@ -44,6 +49,7 @@ class Learning:
     def __init__(self, context: Context, listener: ConfigurationListener) -> None:
         self._context = context
         self._listener = listener
+        self.leaving = Leaving(context, listener.has_stopped)
         self._known = (0, 0)
         """The highest position, `(configuration, next slot)`, that any member is known to have reached."""
         self._known_from: MemberId | None = None
@@ -104,6 +110,8 @@ class Learning:
                 # a different batch, so fetch the decided one.
                 self.note_ahead((context.number, target + 1), tally.ballot.member)
                 break
+            if vote.batch.change is not None and self.leaving.maybe_hold(vote.ballot, slot, vote.raw, vote.batch):
+                break
             if self._decide(slot, vote.raw, vote.batch):
                 return
         if log.decided >= first:
@@ -122,9 +130,16 @@ class Learning:
         self.enter_configuration()
         return True
 
+    def leave(self) -> None:
+        """Deliver this server's own departure, if `leaving` holds it back."""
+        held = self.leaving.release()
+        if held is not None:
+            self._decide(*held)
+
     def enter_configuration(self) -> None:
         """Switch to the configuration that the log has reached."""
         context = self._context
+        self.leaving.release()
         led_before = context.role is Role.LEADER
         configuration = context.log.state.configuration
         stored = context.stored.pop(configuration.number, None)
@@ -269,6 +284,7 @@ class Learning:
         """Handle the notice that a later configuration exists: catch up, and report removal if it applies."""
         if message.members.number <= self._context.number:
             return
+        self.leave()
         if not message.members.names(self._context.identity) and self._context.is_member:
             self._note_removed(message.members)
         self.note_ahead((message.members.number, 0), sender, is_urgent=True)

@@ -89,6 +89,11 @@ class Changing:
         self._wanted[type(change), subject] = _Wanted(change, incarnation)
         self._count_without(change)
 
+    def is_fenced(self, server: MemberId) -> bool:
+        """Return whether the removal of `server` is requested because it has stopped permanently."""
+        wanted = self._wanted.get((ServerLeft, server))
+        return wanted is not None and wanted.change == ServerLeft(server.number, fenced=True)
+
     def _count_without(self, change: Change) -> None:
         """In a cell without witnesses, exclude a fenced server from the quorum. It cannot vote for its own removal."""
         context = self._context

@@ -129,6 +129,9 @@ class Router:
         self._snapshot_receiver.on_timer()
         self.serving.on_timer()
         self._learning.on_timer()
+        self._learning.leaving.on_timer()
+        if self._learning.leaving.is_in_vain:
+            self._learning.leave()
         self._restarting.on_timer()
         self.origin.on_timer()
         self.changing.on_timer()
@@ -138,6 +141,8 @@ class Router:
     def is_cut_off(self) -> bool:
         """See `Node.is_cut_off`."""
         within_ms = CUT_OFF_FACTOR * self.context.settings.crash_timeout_ms
+        if self._learning.leaving.has_waited(within_ms):
+            return True  # witnesses may answer, but no other server does
         if self.context.role is Role.LEADER:
             return not self._leading.has_quorum_contact(within_ms)
         return not self._electing.has_heard_leader(within_ms)
@@ -149,6 +154,7 @@ class Router:
             self._electing,
             self._leading,
             self._learning,
+            self._learning.leaving,
             self._snapshot_receiver,
             self._restarting,
             self.origin,
@@ -342,6 +348,10 @@ class Router:
         if self.context.proposer is not None:
             self._electing.stand_down()
             self._electing.await_leader()
+
+    def has_stopped(self, server: MemberId) -> bool:
+        """See `ConfigurationListener`."""
+        return self.changing.is_fenced(server)
 
     def on_configuration(self, led_before: bool) -> None:
         """Enter a new configuration, and handle a `Prepare` for it that arrived early."""

@@ -5,9 +5,9 @@ import pytest
 from agreement.errors import NotAMember
 from agreement.identifiers import MemberId
 from agreement.output import ChangeRefused, ConfigurationChanged, Removed, ServerRestarted, ServerSuspected
-from agreement.paxos.messages import CatchUp, Entry, ServerJoined, ServerLeft
+from agreement.paxos.messages import Accepted, CatchUp, Decision, Entry, ServerJoined, ServerLeft
 from agreement.paxos.settings import AgreementSettings
-from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
+from tests.agreement.local_cell import S0, S1, S2, W0, W1, LocalCell
 
 
 def changes(cell: LocalCell) -> list[object]:
@@ -142,6 +142,75 @@ def test_the_leader_may_leave_too() -> None:
     cell.advance_until(lambda: b"after" in cell.payloads(S2))
     assert cell.leader.identity.member in (S1, S2)
     assert cell.node(S0).is_removed
+
+
+def is_removed(cell: LocalCell, server: MemberId) -> bool:
+    """Whether a server was told to exit."""
+    return any(isinstance(event, Removed) for event in cell.events[server])
+
+
+def leave_unheard(cell: LocalCell, server: MemberId) -> None:
+    """Have a server count the votes for its own departure, while its own vote reaches nobody."""
+    cell.propose_change(server, ServerLeft(server.number, fenced=False))
+    while cell.pool or cell.tokens:
+        cell.pool = [one for one in cell.pool if one[0] != server or not isinstance(one[2], Accepted | Decision)]
+        cell.deliver(0) if cell.pool else cell.sync(min(cell.tokens, default=server))
+
+
+@pytest.mark.parametrize("tolerated_faults", [1, 2])
+@pytest.mark.parametrize("leaving", [S0, S1], ids=["leader", "follower"])
+@pytest.mark.parametrize("silence_ms", [0, 20_000])
+def test_s9_a_server_leaves_only_when_another_knows_it(tolerated_faults, leaving, silence_ms) -> None:
+    """Without witnesses, the others are no quorum of the old configuration, so they could not find out."""
+    cell = LocalCell(tolerated_faults)
+    cell.elect()
+    cell.advance(200)
+    for witness in (W0, W1)[:tolerated_faults]:
+        cell.crash(witness)
+    leave_unheard(cell, leaving)
+    cell.cut.add(leaving)
+    cell.advance(silence_ms)
+    assert not is_removed(cell, leaving)
+    cell.cut.clear()
+    cell.advance_until(lambda: is_removed(cell, leaving), limit_ms=200)
+    assert cell.deliveries[leaving][-1].entry == ServerLeft(leaving.number, fenced=False)
+    cell.crash(leaving)
+    staying = S1 if leaving == S0 else S0
+    cell.propose(staying, b"after")
+    cell.advance_until(lambda: b"after" in cell.payloads(staying))
+
+
+def test_s9_a_server_leaves_only_when_the_other_would_know_it_after_a_restart() -> None:
+    cell = LocalCell()
+    cell.elect()
+    cell.advance(200)
+    leave_unheard(cell, S0)
+    cell.hung.add(S1)
+    cell.advance(300)
+    assert (cell.node(S1).configuration.number, is_removed(cell, S0)) == (2, False)
+    cell.hung.clear()
+    cell.run()
+    assert is_removed(cell, S0)
+
+
+@pytest.mark.parametrize("news", ["it restarts", "it has lost its log", "it is fenced"])
+def test_s9_a_leaving_leader_whose_successor_has_crashed_is_cut_off_until_there_is_news(news) -> None:
+    """The witness has voted in the successor's place, and only the leader has heard that vote."""
+    cell = LocalCell()
+    cell.elect()
+    cell.advance(200)
+    cell.crash(S1)
+    cell.propose_change(S0, ServerLeft(0, fenced=False))
+    cell.advance(20_000)
+    assert (cell.node(S0).is_cut_off, is_removed(cell, S0)) == (True, False)
+    if news == "it restarts":
+        cell.restart(S1)
+    elif news == "it has lost its log":
+        cell.restart_without_memory(S1, 2)
+    else:
+        cell.propose_change(S0, ServerLeft(1, fenced=True))
+    cell.advance_until(lambda: is_removed(cell, S0), limit_ms=2_000)
+    assert changes(cell) == [ServerLeft(0, fenced=False)]
 
 
 def test_a_server_that_could_stay_leaves_only_while_all_others_answer() -> None:

@@ -117,9 +117,16 @@ class Operator:
         self._starting_since: dict[MemberId, int] = {}
         self.restarts_all = False
         """Whether every member that does not run is started again: one may have been fenced."""
+        self._is_over = False
         self._act()
 
+    def stop(self) -> None:
+        """Bring nobody back any more."""
+        self._is_over = True
+
     def _act(self) -> None:
+        if self._is_over:
+            return
         if self._cluster.options.restores_copies:
             self._cluster.exchange_reports()
         for member in sorted(self._cluster.disks) if self.restarts_all else ():

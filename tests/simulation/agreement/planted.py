@@ -3,13 +3,16 @@
 Each class is the correct code but for the one rule that it leaves out.
 """
 
-from agreement.identifiers import Ballot
+from agreement.changes import Batch
+from agreement.identifiers import Ballot, Identity
 from agreement.paxos.configuration import Configuration, Seat
 from agreement.paxos.context import Role
 from agreement.paxos.election import Electing
+from agreement.paxos.leaving import Leaving
 from agreement.paxos.node import Node
 from agreement.paxos.proposer import Campaign
 from agreement.paxos.routing import Router
+from agreement.paxos.startup import Start
 from agreement.paxos.witness import Witness
 from tests.simulation.agreement.cluster import Cluster
 
@@ -102,6 +105,24 @@ class ClusterOfBelievedCopies(Cluster):
     """A member that was restored from an older copy votes as its former self."""
 
     believes_older_copies = True
+
+
+class HastyLeaving(Leaving):
+    """Delivers its own departure as soon as it has counted the votes."""
+
+    def maybe_hold(self, ballot: Ballot, slot: int, raw: bytes, batch: Batch) -> bool:
+        """Hold nothing."""
+        return False
+
+
+class ClusterWithHastyDepartures(Cluster):
+    """Servers that leave before another knows it. This stalls the cell, but does not split it."""
+
+    def _start(self, identity: Identity, start: Start, vouched: tuple[int, ...] = ()) -> None:
+        super()._start(identity, start, vouched)
+        node = self.processes[identity.member].node
+        if isinstance(node, Node):
+            node._router._learning.leaving.__class__ = HastyLeaving
 
 
 PLANTED: dict[str, type[Cluster]] = {

@@ -93,6 +93,7 @@ class Process:
         self.is_paused = False
         self.delivered = disk.sequence
         self.is_rejoin_wanted = False
+        self.on_removed: Callable[[], None] = lambda: None
         self._world = world
         self.does_disk_lie = False
         self.takes_proposals = True
@@ -281,6 +282,7 @@ class Process:
                 self._world.after(self._world.rng.randint(0, 100), lambda: self._give_snapshot(member))
             case Removed() | RejoinNeeded():
                 self.is_rejoin_wanted = True
+                self.on_removed()
         self._world.on_event(self, event)
 
     def _give_snapshot(self, member: MemberId) -> None:

@@ -13,6 +13,10 @@ from tests.simulation.agreement.options import Options
 
 LIVENESS_MS = 120_000
 """After the last fault everything must be done within this time."""
+AFTERMATH_MS = 6_000
+"""Stalled disks, pauses and delayed restarts outlast the safety phase by less than this."""
+LOSSY_MS = 2_000
+"""How long messages are lost while a server leaves without witnesses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +100,8 @@ def run_seed(
     recovered_after_ms = _run_liveness_phase(cluster, clients, liveness_ms)
     if options.loses_majority:
         _lose_majority(cluster, rng, liveness_ms)
+    elif options.has_witnesses:
+        _leave_without_witnesses(cluster, operator, rng, liveness_ms)
     return _report(seed, cluster, recovered_after_ms)
 
 
@@ -130,6 +136,32 @@ def _lose_majority(cluster: Cluster, rng: random.Random, liveness_ms: int) -> No
             cluster.lose_memory(member)
     cluster.restart(survivor, vouched=tuple(member.number for member in others if member.is_server))
     _run_liveness_phase(cluster, clients, liveness_ms)
+
+
+def _leave_without_witnesses(cluster: Cluster, operator: Operator, rng: random.Random, liveness_ms: int) -> None:
+    """A server leaves while all witnesses are down and messages are lost. The remaining servers must go on."""
+    cluster.run_until(cluster.now_ms + AFTERMATH_MS)
+    if not cluster.run_until(cluster.now_ms + liveness_ms, lambda: _is_complete(cluster)):
+        raise Liveness(f"not whole again: {_describe(cluster)}")
+    operator.stop()
+    cluster.network.is_perfect = False
+    for witness in cluster.cell.known_witness_ids:
+        cluster.crash(witness)
+    leaving = rng.choice(cluster.servers)
+    member, node = leaving.identity.member, leaving.node
+    assert isinstance(node, Node)
+    leaving.do(lambda: node.propose_change(ServerLeft(member.number, fenced=False), cluster.now_ms))
+    leaving.on_removed = lambda: cluster.crash(member)
+    cluster.run_until(cluster.now_ms + LOSSY_MS, lambda: not leaving.is_alive)
+    cluster.network.is_perfect = True
+    if not cluster.run_until(cluster.now_ms + liveness_ms, lambda: _has_gone_on_without(cluster, member)):
+        raise Liveness(f"no progress without {member}: {_describe(cluster)}")
+
+
+def _has_gone_on_without(cluster: Cluster, server: MemberId) -> bool:
+    members = [node for node in cluster.nodes() if node.is_member]
+    is_out = all(server not in node.configuration.server_ids for node in members)
+    return not cluster.is_running(server) and is_out and any(node.is_leader for node in members)
 
 
 def _is_complete(cluster: Cluster) -> bool:

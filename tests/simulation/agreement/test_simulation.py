@@ -8,8 +8,8 @@ import pytest
 from tests.simulation.agreement.checkers import TwoHistories
 from tests.simulation.agreement.cluster import Cluster
 from tests.simulation.agreement.options import Options
-from tests.simulation.agreement.planted import PLANTED
-from tests.simulation.agreement.run import run_seed
+from tests.simulation.agreement.planted import PLANTED, ClusterWithHastyDepartures
+from tests.simulation.agreement.run import Liveness, run_seed
 
 SEEDS_MAX = 60
 """Each planted mistake is found within this many schedules."""
@@ -92,6 +92,19 @@ def test_a_planted_mistake_splits_the_cell_within_few_schedules(mistake: str) ->
     found = next((seed for seed in range(SEEDS_MAX) if splits(PLANTED[mistake], seed, options)), None)
     assert found is not None, f"{mistake} was not found in {SEEDS_MAX} schedules"
     assert not splits(Cluster, found, options)
+
+
+def test_a_server_that_leaves_before_another_knows_it_stalls_the_cell_within_few_schedules() -> None:
+    options = dataclasses.replace(options_for_hunting(tolerated_faults=1), safety_ms=0, loss=0.2)
+    stalls = []
+    for seed in range(20):
+        run_seed(seed, options=options)
+        try:
+            run_seed(seed, ClusterWithHastyDepartures, options, liveness_ms=10_000)
+        except Liveness as error:
+            stalls.append(str(error))
+    assert stalls
+    assert all(stall.startswith("no progress without") for stall in stalls)
 
 
 def splits(cluster_type: type[Cluster], seed: int, options: Options) -> bool:
