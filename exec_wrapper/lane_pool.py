@@ -17,6 +17,9 @@ from exec_wrapper.lanes import Job
 from exec_wrapper.links import Channel
 from exec_wrapper.session import Session
 
+LANE_POLL_S = 0.02
+"""While a read waits for a lane that the adapter is starting, the pool looks this often whether it is ready."""
+
 
 class _Received(NamedTuple):
     """The result of one `Channel.read` that has not been fed to the session."""
@@ -71,7 +74,7 @@ class LanePool:
             try:
                 while True:
                     if self._channel is None or not self._advance(self._channel):
-                        self._wake_worker.wait()
+                        self._wake_worker.wait(LANE_POLL_S if self._session.awaits_lane else None)
             except BaseException as error:  # noqa: BLE001 - raised again in the main thread
                 self._failure = error
                 self._channel, self._is_receiving = None, False

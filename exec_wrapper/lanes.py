@@ -53,6 +53,11 @@ class Schedule:
         return len(self._free) == self._lanes
 
     @property
+    def busy_count(self) -> int:
+        """The number of running jobs."""
+        return self._lanes - len(self._free)
+
+    @property
     def has_room(self) -> bool:
         """Whether another frame may be accepted."""
         is_full = len(self._unanswered) >= UNANSWERED_MAX or self._reply_bytes >= UNANSWERED_BYTES_MAX

@@ -34,6 +34,7 @@ class Reads:
         self.lanes = self._reader.lanes if self.prefixes else 1
         _check_offer(self.prefixes, self.lanes)
         self.schedule = Schedule(self.lanes)
+        self._ready_lanes: Optional[Callable[[int], int]] = getattr(adapter, "ready_lanes", None)
         self.is_open = False
         self.reply_bytes_max = 0
         """A longer reply is declined, so that `execute` decides what the client gets instead."""
@@ -85,6 +86,15 @@ class Reads:
         """Return whether to try a request in a lane. A payload that has just been declined is not tried again."""
         payload = request.payload
         return payload.startswith(self.prefixes) and (isinstance(request, Read) or hash(payload) not in self._declined)
+
+    def has_ready_lane(self) -> bool:
+        """Return whether the adapter can begin another read at once.
+
+        A read that waited inside the adapter could be overtaken there, and would still run after an earlier request was
+        declined. The manager would count both waits against the execution limit of the oldest request.
+        """
+        busy_count = self.schedule.busy_count
+        return not busy_count or self._ready_lanes is None or self._ready_lanes(busy_count + 1) > busy_count
 
     def finish(self, job: Job, reply: Optional[bytes]) -> None:
         """Record the result of `run`, and emit the answers that may leave now."""

@@ -172,6 +172,11 @@ class ConcurrentReader(Protocol):
 
     A run stays open while the wrapper is idle, and a concurrent snapshot may stream during it. The two properties are
     read once, when the wrapper starts.
+
+    `read` must not wait for other reads, because the cell would count that time against its execution limit. An adapter
+    whose lanes are not always ready also has the method `ready_lanes(wanted: int) -> int`. It returns at once how many
+    lanes can take reads, and may start more if `wanted` is higher. The wrapper calls it in any thread during a run, and
+    keeps further reads in their order meanwhile.
     """
 
     @property

@@ -102,6 +102,8 @@ class Session:
         self._output: List[bytes] = []
         self.reads = Reads(adapter, self._output.append)
         self.has_lanes = use_lanes and self.reads.lanes > 1
+        self.awaits_lane = False
+        """Whether the last `start_read` found no lane ready. The caller must try again soon."""
         self._stream: Optional[StateStream] = None
         self._frame_bytes_max = 0
         self._part_bytes_max = 0
@@ -219,7 +221,7 @@ class Session:
 
     def start_read(self) -> Optional[Job]:
         """Return the next request to pass to `reads.run`, if one can start. Handle frames that need no lane."""
-        schedule = self.reads.schedule
+        schedule, self.awaits_lane = self.reads.schedule, False
         while self._messages:
             message = self._messages[0]
             if isinstance(message, (Ping, NextPart, CancelState)):
@@ -228,6 +230,9 @@ class Session:
                 self._messages.popleft()
                 schedule.postpone(message)
             elif isinstance(message, (Read, Execute)) and schedule.has_room and self._is_for_lane(message):
+                if not self.reads.has_ready_lane():
+                    self.awaits_lane = True
+                    break
                 self._messages.popleft()
                 if isinstance(message, Execute):
                     self._covered = message.sequence

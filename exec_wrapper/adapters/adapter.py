@@ -253,6 +253,10 @@ class GenericAdapter:
         reply = http.find_refusal(self._description.refusals, parsed) or self._lanes.read(parsed, context, bytes_max)
         return None if reply is None else http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
 
+    def ready_lanes(self, wanted: int) -> int:
+        """See `ConcurrentReader`."""
+        return self._lanes.ready_lanes(wanted)
+
     def end_reads(self, up_to: int) -> None:
         """See `ConcurrentReader`."""
         if self._lanes.has_failed:

@@ -68,7 +68,7 @@ class _Lane:
 
 
 class Lanes:
-    """The lanes of one service. Only `read` may be called by several threads at once."""
+    """The lanes of one service. Only `read` and `ready_lanes` may be called by several threads at once."""
 
     def __init__(self, description: Description, service: Service, stores: Iterable[Store], count: int) -> None:
         """`service` becomes the first of at most `count` lanes."""
@@ -91,6 +91,13 @@ class Lanes:
     def ready_count(self) -> int:
         """Return the number of lanes that take reads."""
         return len(self._ready)
+
+    def ready_lanes(self, wanted: int) -> int:
+        """Return `ready_count`, and start another lane in the background if that is less than `wanted`."""
+        with self._changed:
+            if wanted > len(self._ready) and self.is_read_only and not self.has_failed:
+                self._maybe_add_lane()
+            return len(self._ready)
 
     def close(self) -> None:
         """Stop the additional lanes and remove all mounts."""

@@ -62,6 +62,23 @@ def test_all_lanes_run_at_the_same_time_and_a_ping_is_still_answered() -> None:
         assert sorted(names(channel.hear(3))) == ["ReadDone 1", "ReadDone 2", "ReadDone 4"]
 
 
+def test_a_waiting_read_takes_a_lane_that_becomes_ready_while_nothing_else_happens() -> None:
+    class Late(Gated):
+        looks = 0
+
+        def ready_lanes(self, wanted: int) -> int:
+            self.looks += 1
+            return 1 if self.looks < 10 else 2
+
+    channel, service = MemoryChannel(), Late()
+    with serving(service, channel):
+        channel.say(HELLO, read(1, BLOCKED), read(2))
+        assert names(channel.hear(2)[1:]) == ["ReadDone 2"]
+        assert service.looks == 10
+        service.gate.set()
+        assert names(channel.hear()) == ["ReadDone 1"]
+
+
 def test_a_concurrent_snapshot_streams_during_a_blocked_read() -> None:
     channel, service = MemoryChannel(), Gated()
     service.snapshot = "concurrent"

@@ -259,3 +259,35 @@ def test_what_waits_behind_a_slow_request_is_bounded(count: int, reply_bytes: in
     assert not schedule.has_room
     assert len(schedule.finish(slow, b"")) == count + 1
     assert schedule.has_room
+
+
+class Starting(ReadingService):
+    """Announces three lanes, of which only `ready` can take reads."""
+
+    def __init__(self) -> None:
+        super().__init__(3)
+        self.ready, self.wanted = 1, 0
+
+    def ready_lanes(self, wanted: int) -> int:
+        self.wanted = wanted
+        return self.ready
+
+
+def test_reads_wait_in_their_order_for_the_lanes_that_are_ready() -> None:
+    service = Starting()
+    lanes = Lanes(service)
+    lanes.say(*map(read, (1, 2, 3, 4)))
+    assert (list(lanes.running), service.wanted) == ([1], 2)
+    lanes.finish(1)
+    assert list(lanes.running) == [2]
+    service.ready = 3
+    lanes.say()
+    assert (list(lanes.running), lanes.session.awaits_lane) == ([2, 3, 4], False)
+
+
+def test_a_declined_request_does_not_wait_for_reads_that_had_no_lane() -> None:
+    service = Starting()
+    lanes = Lanes(service)
+    lanes.say(execute(1, HIT), execute(2, GET), execute(3, GET))
+    assert names(lanes.finish(1)) == ["Executed 1"]
+    assert service.reads == [HIT]

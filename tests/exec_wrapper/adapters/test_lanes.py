@@ -70,7 +70,9 @@ class Site:
         deadline = time.monotonic() + 300
         while self.adapter._lanes.ready_count() < LANES:
             assert time.monotonic() < deadline, "the additional lane does not start"
-            self.read(*["time.sleep(0.05)"] * LANES)
+            self.adapter.begin_reads()
+            self.adapter.ready_lanes(LANES)
+            self.read("time.sleep(0.05)")
         return self.read(*[f"meet('{uuid.uuid4()}', {LANES}) or {expression}"] * LANES)
 
     def assert_reads_like_execute(self, expression: str) -> list[str]:
