@@ -4,9 +4,5 @@ A campaign also fails if an event in `named_events.py` occurs in under 1% of its
 protocol version 1, and one at version 2. A test that names a seed uses `draw_pinned_options`, so that new versions do
 not change the run. Managers are trusted, so two different votes from one domain are not simulated.
 
-The check of `REPLY_LOST` is stricter than the protocol when a server finishes joining after the others have restarted;
-about one seed in 10,000, such as 108009448, fails for it.
-
-The simulator lets only known defects pass: those of protocol version 1 in `tests/simulation/cell/version_1.py`, and
-`REPLY_LOST` for an existing write after every server has restarted or rejoined.
+The simulator lets only the known defects of protocol version 1 pass; `tests/simulation/cell/version_1.py` lists them.
 """

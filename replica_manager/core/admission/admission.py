@@ -41,6 +41,9 @@ class Admission:
         """Requests below this sequence number were decided before this server joined. Other servers have their
         replies.
         """
+        self._absent: set[int] = set()
+        self._joined_at: dict[int, int] = {}
+        """Per server: the position of its latest join, if this process has seen it."""
         self._skipped: deque[int] = deque(maxlen=SKIPPED_KEPT)
         self._failures: OrderedDict[ClientId, tuple[int, Outcome]] = OrderedDict()
         """Per client: the sequence number and outcome of its last request that ended without a reply."""
@@ -197,12 +200,26 @@ class Admission:
             self.answered += 1
             output.replies.append(new_tuple(ClientReply, (waiting.sink, client, number, outcome, reply)))
 
+    def on_membership_changed(self) -> None:
+        """Record which servers have just joined."""
+        live = self._cell.live_servers
+        self._joined_at.update(dict.fromkeys(self._absent.intersection(live), self._cell.sequence))
+        self._absent = set(self._cell.members).difference(live)
+
+    def may_have_reply(self, server: int, sequence: int) -> bool:
+        """Whether another live server may have been a member ever since request `sequence` was ordered.
+
+        If all servers have joined since, the one that joined first has seen the others do so. It reports that the reply
+        is lost, so the client is not sent from one server to the next for ever.
+        """
+        return self._joined_at.get(server, 0) < sequence
+
     def on_repeated(
         self, output: CoreOutput, effect: RequestRepeated, first: RequestRecord | None, *, has_others: bool
     ) -> None:
         """Answer a duplicate that this server proposed: now, or when the original request becomes stable.
 
-        A server that joined after the original request does not have its reply. If there are other servers
+        A server that joined after the original request does not have its reply. If other servers may have it
         (`has_others`), it answers `UNAVAILABLE`, so that the client tries one of them.
         """
         if effect.first_sequence in self._skipped or effect.first_sequence in self._cell.revival.skipped:

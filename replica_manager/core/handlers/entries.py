@@ -190,7 +190,8 @@ class EntryHandler:
     def _on_not_executed(self, effect: RequestRepeated | RequestRefused) -> None:
         core = self._core
         if isinstance(effect, RequestRepeated):
-            others = len(core.cell.live_servers) > 1
+            peers = (server for server in core.cell.live_servers if server != core.settings.server)
+            others = any(core.admission.may_have_reply(server, effect.first_sequence) for server in peers)
             first = core.requests.get(effect.first_sequence)
             core.admission.on_repeated(core.output, effect, first, has_others=others)
         else:
@@ -202,6 +203,7 @@ class EntryHandler:
         core.output.departures.clear()  # these evictions were planned for the previous membership
         if effect.left_server is not None:
             core.resolving.on_server_left()
+        core.admission.on_membership_changed()
         core.membership.on_membership_changed(core.output)
         core.membership.maybe_leave(core.output)
         core.catch_up.forget_peers_except((*effect.live_servers, *core.membership.learners))

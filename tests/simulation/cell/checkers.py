@@ -7,13 +7,21 @@ from typing import TYPE_CHECKING
 from agreement.changes import Entry
 from agreement.identifiers import NUMBER_MASK
 from benchmarks.linearizability.checker import check
-from replica_manager.core.cell.effects import Effect, RequestAccepted, RequestResolved
+from replica_manager.core.cell.effects import (
+    CellRestarted,
+    Effect,
+    MembershipChanged,
+    RequestAccepted,
+    RequestRepeated,
+    RequestResolved,
+)
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.components import LAG_FACTOR
 from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.protocol.modes import Mode
+from replica_manager.protocol.requests import Outcome
 from tests.simulation.cell.history import History, Operation
 from tests.simulation.cell.registers import RegisterModel, as_operations
 from tests.simulation.cell.rules import require
@@ -65,8 +73,18 @@ class Model:
         self.timestamps_us: list[int] = []
         self.skipped_requests: set[tuple[bytes, int]] = set()
         ordered: list[tuple[int, Effect]] = []
+        self.forgotten: set[tuple[bytes, int]] = set()
+        """The requests that were repeated when every live server had restarted or joined since they were ordered."""
+        serving_since = dict.fromkeys(state.live_servers, 0)
         for sequence, entry in enumerate(history.longest_order, 1):
-            ordered += [(sequence, effect) for effect in apply(state, sequence, entry)]
+            for effect in apply(state, sequence, entry):
+                ordered.append((sequence, effect))
+                if isinstance(effect, CellRestarted):
+                    serving_since = dict.fromkeys(state.live_servers, sequence)
+                elif isinstance(effect, MembershipChanged):
+                    serving_since = {server: serving_since.get(server, sequence) for server in effect.live_servers}
+                elif isinstance(effect, RequestRepeated) and effect.first_sequence < min(serving_since.values()):
+                    self.forgotten.add((bytes(effect.client), effect.number))
         self.skipped = {
             effect.sequence
             for _, effect in ordered
@@ -126,6 +144,8 @@ def check_linearizable(history: History, model: Model) -> None:
         identity = (operation.client, operation.number)
         require(not operation.is_skipped or identity in model.skipped_requests, "skipped requests", operation)
         require(not operation.is_lost or identity in model.replies, "a lost reply is one of an execution", operation)
+        is_lost = operation.is_lost or operation.failure is Outcome.UNDECIDED
+        require(not is_lost or identity in model.forgotten, "a reply lasts as long as a server that saw it", operation)
     answered = [operation for operation in ordered if operation.replied_us >= 0]
     placed = []
     for operation in answered:

@@ -3,7 +3,6 @@
 from typing import TYPE_CHECKING
 
 from replica_manager.protocol.identifiers import ClientId
-from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.requests import Outcome, Submission
 from tests.simulation.cell.history import History, Operation, Unordered
 from tests.simulation.cell.nondeterminism import CHOICES
@@ -147,12 +146,11 @@ class SimulatedClient:
             operation.is_skipped = True
             self._finish()
             return
-        if outcome is Outcome.REPLY_LOST and self._has_outlived_all(operation):
+        if outcome is Outcome.REPLY_LOST:
             operation.is_lost = True
             self._finish()
             return
-        is_forgotten = outcome is Outcome.UNDECIDED and self._has_outlived_all(operation)
-        if self._servers[0].options.is_best_effort and (is_forgotten or outcome in (Outcome.VOID, Outcome.DISPUTED)):
+        if self._servers[0].options.is_best_effort and outcome in (Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED):
             operation.failure = outcome
             self._finish()
             return
@@ -171,15 +169,6 @@ class SimulatedClient:
         operation.is_skipped = outcome is Outcome.SKIPPED
         self._finish()
         return True
-
-    def _has_outlived_all(self, operation: Operation) -> bool:
-        """Whether every server has come back, one after the other, since a request was sent first.
-
-        Who joins, or starts again from its disk, is not given replies to what was before; nobody may be left who has
-        this one.  A server that has not joined yet is still on its way back.
-        """
-        members = (one for one in self._servers if one.is_up and one.core.standing is not MemberState.LEARNING)
-        return all(server.started_us > operation.invoked_us for server in members)
 
     def _finish(self) -> None:
         self._operation = None
