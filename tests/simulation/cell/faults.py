@@ -133,8 +133,6 @@ class Faults:
             self._try(self._when(), lose_power)
 
     def _crash_witness(self) -> bool:
-        if self._options.commands and self.budget.is_poisoned:
-            return False  # the operator may take a server out, which would be a second acceptor that is down
         witness = self._world.random.choice(self._witnesses)
         if not self.budget.free_acceptors or not witness.is_up:
             return False

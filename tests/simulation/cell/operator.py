@@ -83,10 +83,8 @@ class Operator:
     def _look(self) -> None:
         servers = self._budget.remaining
         for server in servers:
-            # Who has lost all its domains leaves; with a witness down as well, too few are left to agree on anything.
-            is_split = self._budget.witnesses_down > 0 and not server.is_serving
             cell = server.core.cell
-            if not is_reviving(cell) and (is_split or len(present_voters(server)) < cell.threshold):
+            if not is_reviving(cell) and len(present_voters(server)) < cell.threshold:
                 self.has_lost = True
         resolution = self._history.resolutions.get(self._token)
         is_answered = resolution is not None or self._world.now_us >= self._ordered_us + ANSWER_US

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from agreement.changes import ServerLeft
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.effects import RequestRepeated
 from replica_manager.core.cell.state import CellState
@@ -206,6 +207,16 @@ def test_a_server_without_domains_leaves_soon_if_the_others_can_answer_only_then
     cell = run.servers[1].core.cell
     assert run.world.run_until(15_000_000, lambda: cell.live_servers == (1,))
     assert (cell.threshold, run.history.events["cell_reboots"]) == (2, 0)
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["leader", "follower"])
+def test_a_server_leaves_and_rejoins_while_the_witness_is_down(number: int) -> None:
+    run = Run(0, newest())
+    wait(run, 1)
+    run.witnesses[0].crash()
+    run.servers[number].propose_change(ServerLeft(number, fenced=False))
+    run.go()
+    assert run.history.events["rejoining"] == 1
 
 
 def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> None:
