@@ -164,6 +164,16 @@ def test_an_active_domain_that_needs_longer_for_its_state_is_not_taken_for_silen
     assert not halted.told("domain_suspected")
 
 
+def test_r4_a_write_behind_a_snapshot_that_kills_the_wrappers_is_not_blamed(halted: Cell) -> None:
+    """All active domains send their snapshots at the same position, so the same request is next on each of them."""
+    halted.pause(ACTIVE_0)
+    slow_state(halted, 100)
+    for core, domain in zip(halted.cores, (ACTIVE_0, ACTIVE_1), strict=True):
+        core.on_domain_gone(domain, "killed")
+    halted.pass_time(1_000)
+    assert (halted.answered, halted.told("request_held")) == (halted.number, [])
+
+
 def test_planted_without_the_rest_sleepers_step_in_and_the_recovery_is_aborted(
     halted: Cell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,6 +1,6 @@
 """Unordered reads: their position, the client table, faults, and limits.
 
-Source: docs/protocol.md, R1 to R3.
+Source: docs/protocol.md, R1 to R5.
 """
 
 from dataclasses import replace
@@ -405,12 +405,13 @@ def test_r3_a_fault_pauses_reads_for_a_second(fault):
     cell = ReadingCell("appbft")
     domain, holds = cell.domains[ACTIVE_1], cell.cores[1].read_execution.holds
     domain.lies_on = (ReadDone,) if fault == "difference" else ()
-    domain.omits = (ReadDone,) if fault == "timeout" else ()
+    cell.pause(*([ACTIVE_1] if fault == "timeout" else []))
     holds.update(["test"] if fault == "refusal" else [])
     cell.reader.send(b"get a")
     cell.pass_time(300)
     assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
-    domain.lies_on = domain.omits = ()
+    domain.lies_on = ()
+    cell.proceed(*cell.paused)
     holds.clear()
     cell.pass_time(600)
     assert not cell.is_reading()
@@ -450,16 +451,61 @@ def test_r3_a_read_that_a_domain_survives_is_ordered(victim, is_crash_first):
     assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
 
 
-def test_r3_a_write_behind_a_read_on_which_the_wrappers_fail_is_not_blamed():
+def with_lanes(cell, lanes):
+    for core, domain in zip(cell.cores, (ACTIVE_0, ACTIVE_1), strict=True):
+        core.feeds[domain].lanes = lanes
+    return cell
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["reported", "killed"])
+@pytest.mark.parametrize("lanes", [1, 4])
+@pytest.mark.parametrize("write", [b"set b new", b"append b new"], ids=["plain", "with a read prefix"])
+def test_r4_a_write_behind_a_read_that_ends_the_wrappers_is_not_blamed(is_killed, lanes, write):
+    cell = with_lanes(ReadingCell(resolves_held=True), lanes)
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    cell.reader.send(b"get a")
+    cell.writer.send(write, number=5)  # the gap in its numbers has it ordered
+    for core, domain in zip(cell.cores, (ACTIVE_0, ACTIVE_1), strict=True):
+        if is_killed:
+            core.on_domain_gone(domain, "killed")
+        else:
+            core.on_domain_frames(domain, [Failed("the service crashed")], cell.now_ms)
+    cell.pass_time(1_000, tick_ms=100)
+    assert [data["executing"] for data in cell.told("domain_gone")] == [0, 0]
+    assert (cell.reader.result, cell.told("request_held")) == (Outcome.SKIPPED, [])
+    assert cell.writer.result.endswith(b":new")
+
+
+def test_r4_a_deadly_read_cannot_take_the_answer_to_an_earlier_write_with_it():
+    """The domains answer what they have received in one batch, or not at all."""
     cell = ReadingCell(resolves_held=True)
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    cell.writer.send(b"set a new")
+    cell.reader.send(b"get crash")
+    assert not any(isinstance(frame, Read) for frames in cell.paused.values() for frame in frames)
+    cell.proceed(ACTIVE_0, ACTIVE_1)
+    assert [data["executing"] for data in cell.told("domain_gone")] == [0, 0]
+    assert cell.reader.result is Outcome.SKIPPED
+    assert cell.writer.result.endswith(b":new")
+
+
+def test_r4_a_read_behind_a_write_that_kills_the_wrappers_is_not_skipped():
+    cell = ReadingCell(resolves_held=True)
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    cell.writer.send(b"get crash", number=5)
+    cell.reader.send(b"get a")
+    cell.proceed(ACTIVE_0, ACTIVE_1)
+    cell.pass_time(3_000, tick_ms=100)
+    assert (cell.writer.result, cell.reader.result) == (Outcome.SKIPPED, b"old")
+
+
+def test_r4_a_write_is_sent_as_soon_as_the_read_before_it_is_answered():
+    cell = ReadingCell()
     cell.pause(ACTIVE_0, ACTIVE_1)
     cell.reader.send(b"get a")
     cell.writer.send(b"set a new")
-    for core, domain in zip(cell.cores, (ACTIVE_0, ACTIVE_1), strict=True):
-        core.on_domain_frames(domain, [Failed("the service crashed")], cell.now_ms)
-    cell.pass_time(1_000, tick_ms=100)
-    assert [data["executing"] for data in cell.told("domain_gone")] == [0, 0]
-    assert cell.reader.result is Outcome.SKIPPED
+    cell.proceed(ACTIVE_0, ACTIVE_1)
+    assert (cell.reader.result, cell.counts) == (b"old", (1, 0))
     assert cell.writer.result.endswith(b":new")
 
 
@@ -492,21 +538,47 @@ def test_r3_a_hanging_read_is_not_ordered_because_of_a_role_change():
     assert not cell.domains[PASSIVE_0].is_hanging
 
 
-def test_r3_a_domain_that_omits_a_read_is_stopped_although_it_answers_everything_else():
-    cell = ReadingCell(**SHORT_LIMITS, sync_ms=500)
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_r5_a_domain_that_omits_a_read_is_stopped_although_it_answers_all_later_ones(lanes):
+    cell = with_lanes(ReadingCell(**SHORT_LIMITS), lanes)
     cell.domains[ACTIVE_1].omits = (ReadDone,)
-    cell.reader.send(b"get a")
-    for _ in range(32):
-        cell.pause(ACTIVE_1)
-        cell.writer.send(b"set a new")
-        cell.tick(50)
-        cell.tick(50)
-        cell.proceed(ACTIVE_1)
+    for _ in range(30 * lanes + 2):
+        assert cell.told("domain_gone") == []
+        cell.cores[1].on_peer_message(0, Reads(0, cell.random(), cell.sequence, 0, [b"get a"]), cell.now_ms)
+        cell.tick(100)
+        cell.domains[ACTIVE_1].omits = ()
     assert [(data["domain"], data["reason"]) for data in cell.told("domain_gone")] == [(ACTIVE_1, READ_OVERDUE)]
 
 
+def test_r5_a_domain_that_omits_a_read_holds_up_a_write_only_until_the_vote_stalls():
+    cell = ReadingCell()
+    cell.domains[ACTIVE_1].omits = (ReadDone,)
+    cell.reader.send(b"get a")
+    cell.writer.send(b"set a new")
+    cell.pass_time(700)
+    assert cell.writer.result.endswith(b":new")
+    assert cell.suspected == {ACTIVE_1}
+
+
+def test_r5_the_time_that_a_read_waits_for_a_lane_does_not_count():
+    """Only one of four lanes is ready, and the wrapper gives it to the newest read. Each takes most of the limit."""
+    cell = with_lanes(ReadingCell(**SHORT_LIMITS, sync_ms=100_000), 4)
+    clients = [Client(cell) for _ in range(4)]
+    cell.pause(ACTIVE_0, ACTIVE_1)
+    for client in clients:
+        client.send(b"get a")
+    for frames in cell.paused.values():
+        frames.reverse()
+    for _ in clients:
+        cell.pass_time(2_800, tick_ms=100)
+        cell.proceed_with_one(ACTIVE_0)
+        cell.proceed_with_one(ACTIVE_1)
+    assert (cell.told("domain_gone"), cell.suspected) == ([], set())
+    assert [client.result for client in clients] == [b"old"] * 4
+
+
 @pytest.mark.parametrize("payloads", [[b"get a"] * 4 + [b"set a new"], [b"set a new"] * 4 + [b"get a"]])
-def test_r3_slow_requests_do_not_add_up_to_the_execution_limit(payloads):
+def test_r5_slow_requests_do_not_add_up_to_the_execution_limit(payloads):
     cell = ReadingCell(**SHORT_LIMITS, sync_ms=100_000)
     clients = [Client(cell) for _ in payloads]
     cell.pause(ACTIVE_0, ACTIVE_1)

@@ -10,13 +10,17 @@ sequence number s", it could not vote on an older request that is not yet stable
 
 Unordered reads do not move the cursor. They are sent when it has just passed their position.
 
+A wrapper that is killed may lose answers that it has not sent yet, so everything that is outstanding shares the blame.
+Requests and unordered reads are therefore never outstanding together, and neither is sent during a blocking snapshot.
+A wrapper could not begin them any earlier, and the wait costs one round trip to the domain.
+
 There are three special cases:
 
 - Requests that a cell restart has settled have no updates. The domain executes them itself, whatever its role.
 - In a mode without updates (`FeedSettings.has_updates`), the domain executes every request.
 - A fresh domain receives nothing until it has loaded a snapshot. From that position on it is fed like a passive one.
 
-Source: docs/protocol.md, L1: one feed per domain.
+Source: docs/protocol.md, L1: one feed per domain; R4: blame for a crash.
 """
 
 from hashlib import sha256
@@ -132,7 +136,7 @@ class Feed(FeedProgress):
         return self._execute(record, out)
 
     def _send_reads(self, out: list[ToWrapper]) -> bool:
-        if len(self.reading) >= EXECUTES_IN_FLIGHT_MAX:
+        if self.executing or self.applying_up_to or self.is_held_up or len(self.reading) >= EXECUTES_IN_FLIGHT_MAX:
             return False
         position, timestamp_us, reads = self.reads.popleft()
         assert position + 1 == self.cursor, "the feed has passed the position of a read"
@@ -153,6 +157,8 @@ class Feed(FeedProgress):
         return is_late and not record.votes and record.stable_digest is None
 
     def _execute(self, record: RequestRecord, out: list[ToWrapper]) -> bool:
+        if self.reading or (self.state_point and self.is_blocking):
+            return False
         if self.executing and self._bytes_in_flight + record.payload_bytes > EXECUTE_BYTES_IN_FLIGHT_MAX:
             return False
         if self.answers.usual_bytes and not self.answers.has_room(len(self.executing)):

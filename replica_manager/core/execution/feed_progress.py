@@ -265,6 +265,11 @@ class FeedProgress:
         return (self.domain, self.executing[0]) if self.executing else None
 
     @property
+    def answered_read_count(self) -> int:
+        """How many unordered reads the domain has answered."""
+        return self._read_token - len(self.reading)
+
+    @property
     def is_held_up(self) -> bool:
         """Whether the service is blocked by a snapshot, and so cannot process what was sent after it."""
         return self.is_blocking and self.state_point > 0 and not self.executing

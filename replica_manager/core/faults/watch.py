@@ -51,8 +51,11 @@ class _Waiting:
     owed: tuple[int, int, bool, int, int, bool] = (0, 0, False, 0, 0, False)
     since_ms: int = 0
     read: int = 0
-    """The token of the read that it must answer before anything else; 0 if none."""
+    """The token of its oldest unanswered read."""
     read_since_ms: int = 0
+    answered_read_count: int = 0
+    answered_ms: int = 0
+    """When `read` became the oldest, or the domain last answered a later read."""
     withheld: dict[str, tuple[object, set[int], int]] = field(default_factory=dict)
     """For a sync and a snapshot part: which is awaited, the unanswered work before it, and when that last existed."""
 
@@ -84,8 +87,7 @@ class DomainWatch:
         self._looked_ms = now_ms
         stopped = []
         for feed in self._feeds.values():
-            read = _first_read(feed) if feed.reading else 0
-            waited_ms = self._waited_ms(feed, now_ms, is_late, is_reading=read > 0)
+            waited_ms = self._waited_ms(feed, now_ms, is_late)
             if feed.role is Role.STARTING:
                 # Suspecting it would boot another domain and slow it down further. Stop it after the long timeout.
                 if waited_ms >= self._settings.state_timeout_ms:
@@ -96,12 +98,12 @@ class DomainWatch:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms * self._attempts(feed):
                 stopped.append((feed.domain, f"request {feed.executing[0]} {OVERDUE}"))
-            elif read and self._read_ms(feed, read, now_ms, is_late) >= self._settings.execution_limit_ms:
+            elif feed.reading and self._is_read_overdue(feed, now_ms, is_late):
                 stopped.append((feed.domain, READ_OVERDUE))
         self._waiting = {domain: waiting for domain, waiting in self._waiting.items() if domain in self._feeds}
         return stopped
 
-    def _waited_ms(self, feed: Feed, now_ms: int, is_late: bool, *, is_reading: bool) -> int:
+    def _waited_ms(self, feed: Feed, now_ms: int, is_late: bool) -> int:
         """Return how long the same response has been awaited from the domain while it was running."""
         waiting = self._waiting.setdefault(feed.domain, _Waiting())
         executing = feed.executing[0] if feed.executing else 0
@@ -109,7 +111,7 @@ class DomainWatch:
         is_late_vote = executing > 0 and self._is_agreed(executing)
         changing = feed.applying_up_to or feed.rewinding_to
         owed = (executing, changing, feed.is_syncing, feed.state_point, feed.state_part_count, is_late_vote)
-        is_idle = owed[:4] == (0, 0, False, 0) or feed.power is not Power.RUNNING or (is_reading and not is_late_vote)
+        is_idle = owed[:4] == (0, 0, False, 0) or feed.power is not Power.RUNNING or bool(feed.reading)
         # `is_late` means that this process was paused. Responses that arrived meanwhile were not late.
         if is_idle or is_late or owed != waiting.owed:
             waiting.owed, waiting.since_ms = owed, now_ms
@@ -121,16 +123,32 @@ class DomainWatch:
         return int((now_ms - since_ms) / self._overload.factor(feed.domain, now_ms))
 
     def _attempts(self, feed: Feed) -> int:
-        """Return how often the oldest request may run. One that times out or writes in a lane runs again alone."""
-        record = self._requests.get(feed.executing[0]) if feed.lanes > 1 else None
-        return 2 if record is not None and bytes(record.payload[:TEXT_BYTES_MAX]).startswith(feed.read_prefixes) else 1
+        """Return how many execution limits the oldest request may take.
 
-    def _read_ms(self, feed: Feed, read: int, now_ms: int, is_late: bool) -> int:
-        """Return how long the domain has been working on the same read."""
-        waiting = self._waiting[feed.domain]
+        One that times out or writes in a lane runs again alone. Before that, it waits for the later requests in the
+        other lanes, of which one may have only just begun.
+        """
+        record = self._requests.get(feed.executing[0]) if feed.lanes > 1 else None
+        if record is None or not bytes(record.payload[:TEXT_BYTES_MAX]).startswith(feed.read_prefixes):
+            return 1
+        return 2 if len(feed.executing) == 1 else 3
+
+    def _is_read_overdue(self, feed: Feed, now_ms: int, is_late: bool) -> bool:
+        """Whether the oldest unanswered read has exceeded the execution limit.
+
+        Only the oldest is timed. Otherwise many slow reads would add up to a timeout, and any client could have correct
+        domains stopped. It may still be waiting for a lane: an adapter may have fewer ready than it announces, and a
+        wrapper of release 0.2.0 lets later reads take them. Each answer to a later read therefore restarts the time, up
+        to one limit per lane in all (docs/protocol.md, R5).
+        """
+        waiting, limit_ms = self._waiting[feed.domain], self._settings.execution_limit_ms
+        read, answered_count = next(iter(feed.reading)), feed.answered_read_count
         if is_late or read != waiting.read:
-            waiting.read, waiting.read_since_ms = read, now_ms
-        return self._scaled_ms(feed, waiting.read_since_ms, now_ms)
+            waiting.read, waiting.read_since_ms, waiting.answered_ms = read, now_ms, now_ms
+        if answered_count != waiting.answered_read_count:
+            waiting.answered_read_count, waiting.answered_ms = answered_count, now_ms
+        is_silent = self._scaled_ms(feed, waiting.answered_ms, now_ms) >= limit_ms
+        return is_silent or self._scaled_ms(feed, waiting.read_since_ms, now_ms) >= feed.lanes * limit_ms
 
     def _is_agreed(self, sequence: int) -> bool:
         record = self._requests.get(sequence)
@@ -175,23 +193,12 @@ class DomainWatch:
                 return reason
         return ""
 
-    def is_behind_read(self, feed: Feed) -> bool:
-        """Whether the oldest request cannot have begun, because it needs all lanes and an earlier read is open."""
-        return bool(feed.reading and _first_read(feed)) and self._attempts(feed) == 1
-
     def _suspect(self, domain: DomainId, reason: str, output: CoreOutput) -> None:
         record = self._cell.domains.get(domain)
         if record is not None and not record.suspicion and domain not in self._suspected:
             self._suspected.add(domain)
             output.proposals.append(encode_entry(Suspected(domain, reason, self._cell.sequence)))
 
-
-def _first_read(feed: Feed) -> int:
-    """Return the token of the oldest unanswered read, or 0 if it waits behind other work.
-
-    Only the work at the front of the queue is timed. Otherwise many slow requests would add up to a timeout, and any
-    client could have correct domains stopped.
-    """
-    token, (reads, _) = next(iter(feed.reading.items()))
-    ahead = (feed.executing[0] if feed.executing else 0, feed.applying_up_to, feed.is_blocking * feed.state_point)
-    return 0 if any(0 < sequence <= reads.position for sequence in ahead) else token
+    def is_behind_read(self, feed: Feed) -> bool:
+        """Whether a request is outstanding together with a read, which `Feed` prevents. Kept for release 0.2.0."""
+        return bool(feed.reading and feed.executing)

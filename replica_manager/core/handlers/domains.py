@@ -8,7 +8,6 @@ from replica_manager.core.cell.revival import end_entry
 from replica_manager.core.components import Components
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Power, PowerAction
-from replica_manager.core.faults.watch import OVERDUE, READ_OVERDUE
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import (
@@ -62,10 +61,12 @@ class DomainHandler:
     def on_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:
         """Process a domain's frames, and stop the domain if one of them violates the wrapper protocol."""
         core = self._core
-        if core.feeds[domain].power is Power.GONE:
+        feed = core.feeds[domain]
+        if feed.power is Power.GONE:
             return  # the frames were in flight when the domain's exit was noticed
         misuse = core.answers.take(domain, frames, core.output)
-        if misuse is None and {*map(type, frames)} == _ONLY_READS:
+        is_request_next = not feed.reading and feed.cursor <= core.cell.sequence
+        if misuse is None and not is_request_next and {*map(type, frames)} == _ONLY_READS:
             core.has_new_reads = True  # the domain can take more reads, and nothing else has changed
             return
         if points := core.answers.take_completed_points():
@@ -85,16 +86,12 @@ class DomainHandler:
         feed = core.feeds.get(domain)
         if feed is None or feed.power is Power.GONE:
             return
-        executing = feed.executing[0] if feed.executing and reason != READ_OVERDUE else 0
-        # A wrapper that reports a failure sends its earlier answers first, so the oldest open request or read caused
-        # it. A killed wrapper may lose answers, so any outstanding request may have been the cause.
-        is_reported = reason.startswith(WRAPPER_FAILED)
-        culprit = executing if is_reported or reason.endswith(OVERDUE) else 0
-        if executing and is_reported and core.watch.is_behind_read(feed):
-            executing = 0
-        through = feed.executing[-1] if executing and not is_reported else executing
+        executing = feed.executing[0] if feed.executing else 0
+        # A wrapper that reports a failure sends its earlier answers first, so the oldest open request caused it. A
+        # killed wrapper may lose answers, so any outstanding request may have been the cause.
+        through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing
         feed.on_gone()
-        core.read_execution.withdraw(feed, has_crashed=True, culprit=culprit)
+        core.read_execution.withdraw(feed, has_crashed=True)
         core.emit("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in core.cell.domains
         if core.membership.standing is MemberState.RESTARTING:

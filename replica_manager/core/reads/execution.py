@@ -59,8 +59,10 @@ class ReadExecution:
         return best
 
     def executing(self) -> set[bytes]:
-        """Return the keys of the batches that a local domain has received and not fully answered."""
-        return {reads.key for feed in self._feeds.values() for reads, _ in feed.reading.values()}
+        """Return the keys of the batches that a local domain is executing, or receives when it has answered."""
+        busy = [feed for feed in self._feeds.values() if feed.reading or feed.executing or feed.applying_up_to]
+        sent = {reads.key for feed in busy for reads, _ in feed.reading.values()}
+        return sent | {placed.reads.key for feed in busy for placed in feed.reads}
 
     def take(self, reads: Reads) -> None:
         """Accept a batch, unless this server may have answered a later request (R1)."""

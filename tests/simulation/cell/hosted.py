@@ -63,6 +63,8 @@ class HostedDomains:
         self._handed: dict[DomainId, deque[ToWrapper]] = {}
         """Frames that were not answered yet."""
         self.on_boot: Callable[[DomainId], None] = lambda _domain: None
+        self.choose_read: Callable[[list[ToWrapper]], ToWrapper] = server.world.random.choice
+        """Which of the reads in a domain's lanes finishes first."""
 
     # -- life --------------------------------------------------------------------------------------------------
 
@@ -277,7 +279,7 @@ class HostedDomains:
         """Move the read whose lane finishes first to the front, and return whether it is harmless."""
         handed, replica, history = self._handed[domain], self.running[domain], self._server.history
         running = list(takewhile(lambda frame: isinstance(frame, Read), handed))[: replica.lanes]
-        read = self._server.world.random.choice(running)
+        read = self.choose_read(running)
         assert isinstance(read, Read)
         handed.remove(read)
         handed.appendleft(read)

@@ -2,7 +2,7 @@
 
 The checkers are not told the position that the cell used for a read. They search for one that explains the reply.
 
-Source: docs/protocol.md, R1 to R3.
+Source: docs/protocol.md, R1 to R5.
 """
 
 from typing import TYPE_CHECKING
@@ -14,7 +14,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.client import SimulatedClient
-from tests.simulation.cell.history import History, Operation, Unordered
+from tests.simulation.cell.history import KILLED_BY_READ, History, Operation, Unordered
 from tests.simulation.cell.named_events import BEFORE_READS
 from tests.simulation.cell.nondeterminism import choices_of, resolve
 from tests.simulation.cell.rules import require
@@ -71,6 +71,8 @@ def check_reads(history: History, model: Model, server_count: int) -> None:
         if kind == "read_disputed":
             has_liar = any(domain in history.faulty for domain in data["domains"])
             require(has_liar, "correct domains agree on reads", f"server {server}: {data}")
+        elif kind == "domain_gone" and data["reason"] == KILLED_BY_READ:
+            require(not data["executing"], "a deadly read gets no request blamed", f"server {server}: {data}")
 
 
 def _check_positions(history: History, model: Model) -> None:

@@ -6,8 +6,10 @@ from functools import partial
 
 import pytest
 
+from exec_wrapper.protocol.wire import Read
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.tentative_feed import TentativeFeed
+from replica_manager.core.faults.watch import DomainWatch
 from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.reads.origin import ReadOrigin
 from replica_manager.protocol.identifiers import DomainId
@@ -89,6 +91,28 @@ def first_read_vote_is_lost(server: SimulatedServer) -> None:
     server.post = lose_one
 
 
+class _SlowAtFirst(Misbehaviour):
+    """A correct domain whose first reads each take more than a third of the execution limit."""
+
+    slow_count = 8
+
+    def delay_us(self, frame):
+        self.slow_count -= isinstance(frame, Read)
+        return 3_000_000 if isinstance(frame, Read) and self.slow_count >= 0 else 0
+
+
+def reads_queue_for_one_lane(server: SimulatedServer) -> None:
+    """A simulated domain executes one read at a time. These take the newest first."""
+    server.hosted.choose_read = lambda reads: reads[-1]
+    for domain in server.domains:
+        server.hosted.misbehaviours[domain] = _SlowAtFirst(server.world.random)
+
+
+def domains_are_slow(server: SimulatedServer) -> None:
+    for domain in server.domains:
+        server.slow_down(domain, 40)
+
+
 def faulty(kind: type[Misbehaviour]) -> Plant:
     def plant(server: SimulatedServer) -> None:
         if server.number == 0:
@@ -148,6 +172,20 @@ class PausesForEver(ReadOrigin):
         super()._pause(1 << 40)
 
 
+class SendsRequestsBehindReads(Feed):
+    def _execute(self, record, out):
+        reading, self.reading = self.reading, {}
+        is_sent = super()._execute(record, out)
+        self.reading = reading
+        return is_sent
+
+
+class CountsTimeInTheQueue(DomainWatch):
+    def _is_read_overdue(self, feed, now_ms, is_late):
+        self._waiting[feed.domain].answered_read_count = feed.answered_read_count
+        return super()._is_read_overdue(feed, now_ms, is_late)
+
+
 @dataclass(frozen=True)
 class ReadCanary:
     mistake: Plant
@@ -175,6 +213,20 @@ CANARIES = {
         seed=3,
     ),
     "skips-after-one-crash": ReadCanary(in_origin(SkipsAfterOneCrash), "^only deadly", busy(), faulty(DiesOfRead)),
+    "sends-requests-behind-reads": ReadCanary(
+        for_every_feed(SendsRequestsBehindReads),
+        "^a deadly read gets no request blamed",
+        busy(
+            is_poisoned=True, resolves_held=True, clients=8, requests_per_client=20, reads=ReadOptions(lethal_share=1)
+        ),
+        domains_are_slow,
+    ),
+    "counts-time-in-the-queue": ReadCanary(
+        in_part("watch", CountsTimeInTheQueue),
+        "^suspicion alone gives nobody up: .* a read exceeded the execution limit",
+        busy(clients=8, requests_per_client=3, reads=ReadOptions(lanes=8, extra_max=3)),
+        reads_queue_for_one_lane,
+    ),
     "waits-for-ever": ReadCanary(in_origin(WaitsForEver), "^rest: .* wait", busy(), first_read_vote_is_lost),
     "pauses-for-ever": ReadCanary(in_origin(PausesForEver), "every read is ordered", busy(), first_read_vote_is_lost),
 }

@@ -728,7 +728,7 @@ def test_a_state_that_nobody_needs_is_not_given() -> None:
 
 
 def test_a_domain_is_held_up_while_its_service_blocks_for_the_state_that_it_gives() -> None:
-    """A request that it was handed has a time of its own."""
+    """It is sent no request meanwhile."""
     bench = Bench(Role.ACTIVE)
     bench.feed.request_state(1, 1)
     bench.pump()
@@ -737,11 +737,10 @@ def test_a_domain_is_held_up_while_its_service_blocks_for_the_state_that_it_give
     assert bench.feed.is_held_up
     bench.order()
     bench.pump()
-    assert not bench.feed.is_held_up
-    bench.feed.on_executed(1, has_update=False)
-    assert bench.feed.is_held_up
+    assert (bench.feed.is_held_up, list(bench.feed.executing)) == (True, [])
     bench.feed.on_snapshot_sent(1)
-    assert not bench.feed.is_held_up
+    bench.pump()
+    assert (bench.feed.is_held_up, list(bench.feed.executing)) == (False, [1])
 
 
 def test_a_domain_owes_a_state_from_when_it_is_wanted_until_it_is_given() -> None:

@@ -244,6 +244,19 @@ def test_a_request_that_is_tried_in_a_lane_has_time_to_run_again(lanes: int, pre
     assert bench.stopped == [(ACTIVE, "request 1 exceeded the execution limit")]
 
 
+def test_a_request_that_is_tried_in_a_lane_has_time_to_wait_for_the_other_lanes() -> None:
+    """A later request may begin just before this one turns out to write, and must end before this one runs again."""
+    bench = Bench()
+    bench.feeds[ACTIVE].lanes, bench.feeds[ACTIVE].read_prefixes = 2, (b"p",)
+    bench.execute(is_stable=False)
+    bench.execute(is_stable=False)
+    bench.tick(TICK_MS)
+    bench.run(3 * EXECUTION_MS - 1)
+    assert bench.stopped == []
+    bench.tick(1)
+    assert bench.stopped == [(ACTIVE, "request 1 exceeded the execution limit")]
+
+
 def test_each_request_has_its_own_time() -> None:
     bench = Bench()
     bench.execute(is_stable=False)
