@@ -88,7 +88,8 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """For one-machine cells: whether a supervisor restarts members that exit, with a delay that grows from 1 s to 30 s.
     On hosts, use `Restart=` in the systemd unit."""
     max_clock_skew_ms: Milliseconds = 1000
-    """A request timestamp that is more than this ahead of the leader's clock is lowered."""
+    """A request timestamp that is more than this ahead of the leader's clock is lowered. Clocks that differ by
+    more raise the alarm `clock_wrong`."""
     speak_at_most: ProtocolVersion = NEWEST_VERSION
     """Highest protocol version to use: the cell upgrades once all members support a version and then cannot return to
     an older release, so a lower value keeps a downgrade possible. Write it as `max_protocol_version`, or as

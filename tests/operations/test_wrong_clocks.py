@@ -9,6 +9,7 @@ import pytest
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.admin.commands import send_command
 from tests.operations.live_cell import LiveCell, SteadyClient
+from tests.operations.test_recovery_runbook import commands
 
 pytestmark = pytest.mark.slow
 DAY_US = 86_400_000_000
@@ -61,12 +62,13 @@ def test_clocks_that_were_ahead_raise_an_alarm_and_the_operator_releases_the_tim
     assert service_lead_s(cell) > 80_000
     step(cell, 0, 0, 1)
     await_conditions(cell, "service_time_ahead")
-    assert "the service's time stands still: it is 24 h ahead" in cell.ok("status")
     assert "service_time_ahead" in {event["data"]["condition"] for event in cell.events("clock_wrong")}
     assert cell.ask(0)["alarms"]["clock_wrong"]
 
-    assert "would set the service's time back by 24 h" in cell.ok("clock", "accept", "--dry-run")
-    assert "runs again" in cell.ok("clock", "accept", "--yes")
+    status, dry_run, accept = commands("A clock was wrong")
+    assert "the service's time stands still: it is 24 h ahead" in cell.ok(*status)
+    assert "would set the service's time back by 24 h" in cell.ok(*dry_run)
+    assert "runs again" in cell.ok(*accept, "--yes")
     assert -600 < service_lead_s(cell) < 1
     await_conditions(cell)
 

@@ -124,6 +124,7 @@ def test_a_log_that_ends_early_is_told_if_its_server_lives(logs: list[ServerLog]
         "the log of server 1 ends at position 9, but that of server 0 continues to 15: the log was truncated,"
         " or server 1 was killed and has not restarted"
     )
+    assert differences(logs, now_us=0) == [words], "dates from a clock that was ahead hide nothing"
 
 
 def close_in_order(log: ServerLog) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
+from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
-from replica_manager.protocol.health import Kind, takes_commands
+from replica_manager.protocol.health import Condition, Kind, takes_commands
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.records.events.alarms import alarm_of
@@ -39,6 +40,14 @@ def cell(f: int = 1, name: ModeName = "spare", *, dead: str = "", cut: str = "",
         clean_domains=dict.fromkeys(range(mode.server_count), len(mode.first_roles)),
     )
     return replace(whole, **changes)
+
+
+def wrong_clocks() -> tuple[Condition, ...]:
+    watch, now = ClockWatch(S0, 1000, 0), Instant(0, 10**9)
+    watch.on_offset(S1, 10**9, now)
+    for _ in range(LOOKS_MIN):
+        watch.look(now, 2 * 10**9)
+    return watch.conditions
 
 
 TABLE = {
@@ -89,6 +98,7 @@ TABLE = {
     "learning": (cell(standing=MemberState.LEARNING, active_count=0), "learning", 0, ""),
     "version 2": (cell(version=2, version_max=2), "serving", 1, "version_held_back"),
     "version 1": (cell(version=1), "serving", 1, "version_held_back version_defects"),
+    "clocks": (cell(clock_conditions=wrong_clocks()), "serving", 1, "clock_skew clock_jumped service_time_ahead"),
     "emulation": (cell(emulation_reason="no /dev/kvm"), "serving", 1, "emulation"),
     "unconfined": (cell(host_warnings=("QEMU runs as root",)), "serving", 1, "host_warning"),
 }  # fmt: skip

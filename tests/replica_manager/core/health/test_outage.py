@@ -43,6 +43,7 @@ def test_a_server_with_its_log(
     if outage is not None:
         assert f"`spare server run --id 0 {flags}`" in outage.hint
         assert outage.is_final is is_final
+        assert ("that this server was not replaced" in outage.hint) is ("no link" in outage.reason)
 
 
 @pytest.mark.parametrize(
