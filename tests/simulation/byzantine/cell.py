@@ -11,7 +11,9 @@ from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import Output
 from tests.agreement.pbft.fake_signer import key_of
 from tests.simulation.byzantine import checkers, situations
+from tests.simulation.byzantine.bandwidth import Bandwidth
 from tests.simulation.byzantine.clients import SimulatedClient
+from tests.simulation.byzantine.fragile import Fragile
 from tests.simulation.byzantine.options import CLIENTS, Options
 from tests.simulation.byzantine.order import Order
 from tests.simulation.byzantine.server import SimulatedServer
@@ -39,7 +41,7 @@ class Cell:
         faults = NetworkFaults(options.loss, options.duplication, options.latency_ms * 1000, options.spike)
         self.network: Any = Network(self.world, faults)
         self.order = (SettledOrder if options.is_best_effort else Order)(self.first)
-        self.votes = checkers.Votes(self)
+        self.votes, self.fragile, self.bandwidth = checkers.Votes(self), Fragile(self), Bandwidth(self)
         self.situations: Counter[str] = Counter()
         self.faulty_keys: set[bytes] = set()
         """The keys that the adversary holds."""
@@ -95,7 +97,9 @@ class Cell:
         if self.trace is not None:
             for message in messages:
                 self.log(f"{sender.address} -> {address} {situations.describe(message)}")
-        if messages:
+        if messages and self.options.bytes_per_ms:
+            self.bandwidth.send(sender, address, messages)
+        elif messages:
             self.network.send(sender.address, address, messages)
 
     def on_links_changed(self) -> None:
@@ -114,6 +118,10 @@ class Cell:
     def observe(self, server: SimulatedServer, output: Output) -> None:
         """Check an honest server's output, before it is carried out."""
         self.order.observe(server.address, server.context.history)
+        if server.is_correct:
+            server.conduct.observe(output)
+            if not self.options.is_best_effort:
+                self.fragile.observe(server, output)
         last = None
         for _, message in output.sends:
             if message is not last:

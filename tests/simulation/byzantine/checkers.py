@@ -115,11 +115,10 @@ def check_blame(cell: "Cell", server: SimulatedServer, output: Output) -> None:
 def check_calls(cell: "Cell", calls: list[Call]) -> None:
     """Each outcome is the one that the order implies, and the history is linearizable without regard to the order."""
     effects, history = cell.order.effects, []
-    ordered = {operation.payload for operation in cell.order.operations}
     for call in calls:
         effect = effects.get(call.payload)
         if call.outcome is Outcome.REPLY_LOST:
-            is_right = call.payload in ordered and (effect is None or effect.outcome is not Outcome.VOID)
+            is_right = effect is not None and effect.outcome in (Outcome.ANSWERED, Outcome.DISPUTED)
         else:
             is_right = call.outcome in UNKNOWN or (effect is not None and effect[:2] == (call.outcome, call.reply))
         require(is_right, "clients see the results of the order", f"{call}, but the order says {effect}")

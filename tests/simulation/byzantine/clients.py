@@ -8,12 +8,13 @@ from msgspec.structs import replace
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.messages import Command, Handover, Reconfigure, Request
+from agreement.pbft.pending import SMALL_FRACTION
 from replica_manager.byzantine.client_messages import Recall, Submit
 from replica_manager.byzantine.messages import StateWanted
 from replica_manager.client.voting_core import Decided, Noted, Send, VotingCore, VotingSettings
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
-from tests.simulation.byzantine.options import FAULTY_CLIENT
+from tests.simulation.byzantine.options import ELECTION_MS, FAULTY_CLIENT
 from tests.simulation.byzantine.order import FORGED
 from tests.simulation.byzantine.server import START_US
 from tests.simulation.cell.rules import require
@@ -49,7 +50,8 @@ class SimulatedClient:
             stall_ms=120,
             pause_ms_max=500,
             last_chance_ms=1000,
-            is_delivery_final=not cell.options.is_best_effort,
+            ms_per_mib=2 * ELECTION_MS * 2**20 // cell.options.timely_bytes,
+            large_bytes=cell.options.timely_bytes // SMALL_FRACTION,
         )
         self.core = VotingCore(name, Epochs(cell.first, signatures), signatures, settings, self._wall_us)
         self.calls: list[Call] = []
@@ -130,10 +132,10 @@ class FaultyClient:
 
     address = FAULTY_CLIENT
 
-    def __init__(self, cell: "Cell") -> None:
+    def __init__(self, cell: "Cell", first_count: int = 0) -> None:
         self._cell, self._draw = cell, cell.world.random
         self._signatures = Signatures(FakeSigner(key_of(FAULTY_CLIENT)))
-        self._count = 0
+        self._count = first_count
         self._sent: list[Request] = []
 
     def act(self) -> None:
@@ -159,6 +161,12 @@ class FaultyClient:
                 choices = [Recall(summary, (0, 255)), Recall(replace(summary, operation_count=256), (7,))]
         for address in cell.servers:
             cell.send(self, address, [draw.choice(choices)])
+
+    def replace_request(self, addresses: list[str], count: int) -> None:
+        """Send these servers a series of requests, each of which replaces the one before it."""
+        messages = [Submit(self._request(2**40 + self._count, session=0)) for _ in range(count)]
+        for address in addresses:
+            self._cell.send(self, address, messages)
 
     def _invalid_fields(self) -> list[dict[str, Any]]:
         return [

@@ -8,7 +8,6 @@ from exec_wrapper.protocol.wire import ApplyUpdates, Execute, FromWrapper, SetPa
 from replica_manager.byzantine.output import Boot, Output
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
-from tests.simulation.byzantine.order import LETHAL
 from tests.simulation.byzantine.situations import describe
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
 
 BOOT_US, POWER_US, ANSWER_US = 120_000, 20_000, 10_000
 """The longest time for a boot, for a hypervisor action, and for the frames that a domain has been sent."""
+SLOW_FACTOR = 80
 ROWS_PER_PART = 1
 
 
@@ -31,6 +31,7 @@ class Running:
     frames: deque[ToWrapper] = field(default_factory=deque)
     is_busy: bool = False
     is_suspended: bool = False
+    has_loaded: bool = False
     lie: Misbehaviour | None = None
 
 
@@ -41,6 +42,10 @@ class Domains:
         self._server, self._cell, self._draw = server, server.cell, server.cell.world.random
         self.disks: dict[DomainId, FakeDisk] = {}
         self.running: dict[DomainId, Running] = {}
+        self.boot_delay_us = 0
+        """How much longer the next boot takes."""
+        self.slow_until_us = 0
+        """Until then, a domain that has loaded a snapshot takes long for each frame."""
 
     def perform(self, output: Output) -> None:
         """Carry out the parts of a core's output that concern domains."""
@@ -95,7 +100,8 @@ class Domains:
                 server.core.on_domain_linked(name, service.hello(), self._cell.world.now_ms)
                 server.touch()
 
-        server.later(self._draw.randrange(BOOT_US), link)
+        server.later(self._draw.randrange(BOOT_US) + self.boot_delay_us, link)
+        self.boot_delay_us = 0
 
     def _power(self, name: DomainId, action: PowerAction) -> None:
         domain = self.running.get(name)
@@ -117,7 +123,9 @@ class Domains:
     def _schedule(self, name: DomainId, domain: Running) -> None:
         if domain.frames and not domain.is_busy:
             domain.is_busy = True
-            self._server.later(int(self._draw.random() * ANSWER_US), lambda: self._work(name, domain))
+            is_slow = domain.has_loaded and self._cell.world.now_us < self.slow_until_us
+            delay_us = int(self._draw.random() * ANSWER_US * (SLOW_FACTOR if is_slow else 1))
+            self._server.later(delay_us, lambda: self._work(name, domain))
 
     def _work(self, name: DomainId, domain: Running) -> None:
         """Answer the oldest frame, and most likely those behind it."""
@@ -141,9 +149,10 @@ class Domains:
         """Return a domain's answers to a frame; None if it dies."""
         if self._cell.trace is not None:
             self._cell.log(f"{name} gets {describe(frame)}")
-        if isinstance(frame, Execute) and frame.payload.startswith(LETHAL):
+        if isinstance(frame, Execute) and self._cell.fragile.kills(self._server.address, frame.payload):
             return None
         answers = domain.service.receive(frame)
+        domain.has_loaded |= isinstance(frame, SetPart) and frame.is_last
         if self._server.is_correct:
             self._check(name, domain.service, frame)
         elif domain.lie is not None:

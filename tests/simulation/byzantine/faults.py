@@ -208,6 +208,40 @@ class Faults:
     def _lethal_operation(self) -> None:
         self._after(self._draw.random(), lambda: self._cell.clients[CLIENTS[0]].submit(LETHAL + b"a now"))
 
+    def _fragile_operation(self) -> None:
+        """Let a write stop the domains of some correct servers a few times. Others may restart, and boot slowly."""
+        cell, draw = self._cell, self._draw
+
+        def submit() -> None:
+            payload, correct = b"append a fragile%d," % len(cell.fragile.deaths), cell.correct
+            victims = draw.sample(correct, max(1, len(correct) - draw.choice((0, 1, 1, 1, 2, 2))))
+            cell.fragile.deaths[payload] = {one.address: draw.choice((1, 2, 2, 2, 3)) for one in victims}
+            cell.clients[CLIENTS[0]].submit(payload)
+            for server in correct:
+                if draw.random() < (0.1 if server in victims else 0.5):
+                    cell.world.after(draw.randrange(400_000), partial(self._restart_slowly, server))
+
+        self._sometimes(2, submit)
+
+    def _restart_slowly(self, server: SimulatedServer) -> None:
+        if not self._is_over:
+            self._cell.log(f"{server.address} restarts, and boots slowly")
+            self._cell.note("restart")
+            server.stop()
+            server.domains.boot_delay_us = self._draw.randrange(1_500_000)
+            server.start()
+
+    def _slow_domain(self) -> None:
+        """Replace a domain by one that takes long to catch up."""
+
+        def recover() -> None:
+            if (server := self._victim()).is_up:
+                server.domains.slow_until_us = self._options.faults_ms * 1000
+                server.core.recover()
+                server.touch()
+
+        self._after(self._draw.random() / 3, recover)
+
     def _recovery(self) -> None:
         def recover() -> None:
             if (server := self._victim()).is_up:
@@ -226,6 +260,16 @@ class Faults:
 
     def _snapshot(self) -> None:
         self._sometimes(2, lambda: self.operator.client.submit(StateWanted().command))
+
+    def _impatient_client(self) -> None:
+        """Replace one request again and again, at the servers but the first, which may be cut off from them."""
+        cell, client = self._cell, FaultyClient(self._cell, first_count=10**6)
+        first, *others = cell.servers
+        if self._draw.random() < 0.5:
+            self._after(0, lambda: self._cut([(other, first) for other in others], self._draw.random()))
+        for time_ms in range(0, min(self._options.faults_ms, 1200), 100):
+            count = 1 if time_ms else self._draw.choice((1, 24))
+            self._after(time_ms / self._options.faults_ms, partial(client.replace_request, others, count))
 
     def _faulty_client(self) -> None:
         self._sometimes(8, FaultyClient(self._cell).act)

@@ -3,6 +3,7 @@
 It reads all messages, and never signs with another key. Its lies are the same on all faulty servers, so they collude.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from hashlib import sha256
 from typing import Any
@@ -44,8 +45,8 @@ from replica_manager.protocol.state_digest import part_digest
 from tests.agreement.pbft.fake_signer import FakeSigner
 from tests.simulation.byzantine.cell import Cell, through_codec
 from tests.simulation.byzantine.checkers import check_memory, memory_bound
-from tests.simulation.byzantine.options import CLIENTS, SKEW_MS
-from tests.simulation.byzantine.order import FORGED, LETHAL
+from tests.simulation.byzantine.options import CLIENTS, ELECTION_MS, SKEW_MS
+from tests.simulation.byzantine.order import FORGED
 from tests.simulation.byzantine.server import SimulatedServer
 
 WRONG = sha256(b"wrong").digest()
@@ -72,6 +73,12 @@ class Mutator:
         """What the victims were proposed instead, by epoch, view and slot."""
         self._heard: list[Any] = []
         self._has_flooded = False
+        self._parts: deque[tuple[int, StateFetched]] = deque(maxlen=8)
+        """Correct parts of a state that are sent as slowly as the receiver allows."""
+        self._part_ms = 0
+        if "slow parts" in options.attacks:
+            self._begins_ms["slow parts"] = 0
+            cell.clients[CLIENTS[1]].submit(*[b"set ballast%d 1" % number for number in range(12)])
         self._lies: list[tuple[str, Any, Lie]] = [
             ("equivocation", PrePrepare | Prepare | Commit, self._equivocate),
             ("proposals", PrePrepare, self._propose_badly),
@@ -81,6 +88,8 @@ class Mutator:
             ("checkpoints", Checkpoint | Stable | Handover, self._checkpoint),
             ("updates", Update, self._update),
             ("states", StateOffer | StateFetched, self._state),
+            ("slow parts", StateFetched, self._hold_part),
+            ("slow slots", Fetched, lambda _, answer: [replace(answer, decisions=answer.decisions[:1])]),
             ("decisions", Decided | Fetched, self._decision),
             ("results", ResultVote, lambda _, vote: [self._result_vote(vote)]),
             ("omission", self._omitted, lambda peer, message: [] if peer in self._victims else [message]),
@@ -123,7 +132,7 @@ class Mutator:
             return
         if self._does("replay") and self._heard:
             messages += draw.choices(self._heard, k=2)
-        if self._does("commands") and draw.random() < 0.3:
+        if self._does("commands") and draw.random() < self._rate:
             messages.append(Forward(self._membership.epoch, self._command()))
         if self._does("results"):
             messages += self._claims()
@@ -131,8 +140,28 @@ class Mutator:
             messages.append(StateOffer(server.context.delivered_slot + draw.choice((0, 1000)), WRONG))
         messages = _decodable(messages)
         self._cell.post(server, [(peer, message) for peer in server.context.peers for message in messages])
+        self._supply_slowly(server)
         if self._does("flood") and not self._has_flooded:
             self._flood()
+
+    def _hold_part(self, peer: int, answer: StateFetched) -> list[Any]:
+        if answer.data is None:
+            return [answer]
+        self._parts.append((peer, answer))
+        return []
+
+    def _supply_slowly(self, server: SimulatedServer) -> None:
+        """Send one slot to each server that is behind, and now and then one part, so that neither asks elsewhere."""
+        cell, context = self._cell, server.context
+        for peer in cell.correct if self._does("slow slots") else ():
+            is_behind = peer.is_up and peer.context.delivered_slot < peer.context.stable_slot
+            if is_behind and (decided := context.history.decided(peer.context.delivered_slot + 1)):
+                cell.note("slow supply")
+                cell.post(server, [(peer.id, decided)])
+        if self._parts and cell.world.now_ms >= self._part_ms:
+            self._part_ms = cell.world.now_ms + ELECTION_MS * 5 // 8
+            cell.note("slow supply")
+            cell.post(server, [self._parts.popleft()])
 
     # -- signatures ------------------------------------------------------------------------------------------------
 
@@ -289,8 +318,8 @@ class Mutator:
         """Claim that an operation stops the domain, or settle one with a choice of votes and a wrong update."""
         order, draw = self._cell.order, self._draw
         if not self._cell.options.is_best_effort:
-            lethal = [number for number, one in enumerate(order.operations, 1) if one.payload.startswith(LETHAL)]
-            return [Stuck(max(lethal, default=len(order.operations)), draw.random() < 0.5, is_unanswered=True)]
+            sequence = draw.choice(self._cell.fragile.sequences or [len(order.operations)])
+            return [Stuck(sequence, *draw.choice(((False, True), (True, True), (True, False))))]
         first, votes = len(order.states), self._cell.votes.results
         chosen = {server: vote for server, vote in votes.items() if vote.first == first and draw.random() < 0.7}
         if not chosen:
@@ -312,11 +341,11 @@ class Mutator:
     def _command(self) -> Request:
         """Ask for the state without end, or order a command that means nothing."""
         commands = (StateWanted().command, StateWanted(7, keeps_parts=False).command, Command(b"\x92\x79\xc1"))
-        return self._request(self._draw.choice(commands))
+        return self._request(self._draw.choice(commands), (bytes(2000),) * (self._draw.random() < 0.1))
 
     def _request(self, command: Command, attachments: tuple[bytes, ...] = ()) -> Request:
         name, number = client_name_of(self._server.id), self._server.wall_us()
-        request = Request(name, self._draw.randrange(4), number, 0, attachments, command)
+        request = Request(name, self._draw.choice((0, 1, 1, 1, 1, 1, 2, 3)), number, 0, attachments, command)
         return Signatures(self._signer).signed_request(self._membership, request)
 
     # -- floods ----------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from agreement.pbft.membership import Membership, Rules
 from replica_manager.byzantine.settings import Application, Settings
 from tests.agreement.pbft.fake_signer import membership_of
 
-HEARTBEAT_MS = 160
+HEARTBEAT_MS, ELECTION_MS, STATE_MS = 160, 320, 2000
 SKEW_MS = 400
 CHECKPOINT_SLOTS_MAX = 5
 CLIENTS = ("alice", "bob")
@@ -41,6 +41,9 @@ FAULTS = {
     "recovery": 0.2,
     "snapshot": 0.08,
     "faulty client": 0.25,
+    "fragile operation": 0.2,
+    "impatient client": 0.08,
+    "slow domain": 0.08,
 }
 """The chance of each class in a run. `faults.Faults` has a method for each."""
 ATTACKS = (
@@ -59,6 +62,8 @@ ATTACKS = (
     "commands",
     "replay",
     "flood",
+    "slow slots",
+    "slow parts",
 )
 """What `mutator.Mutator` may do."""
 VIEW_LOSSES = ("", "Prepare", "Commit", "Commit", "PrePrepare Commit", "ViewChange", "NewView")
@@ -95,6 +100,8 @@ class Options:
     pass_ms: int
     """How long a server collects inputs before it takes the output."""
     loss: float
+    bytes_per_ms: int
+    """The bandwidth of each link; 0 if it is unlimited."""
     duplication: float
     spike: float
     adversary: str
@@ -106,6 +113,16 @@ class Options:
     view_losses: tuple[str, ...]
     """The choices for each view, with Twins or the fault `views`."""
 
+    @property
+    def timely_bytes(self) -> int:
+        """What the servers expect a leader to order per election timeout. A link carries at least twice as much."""
+        return 1024 if self.has_small_buffers else self.bytes_per_ms * ELECTION_MS // 2 or 2**22
+
+    @property
+    def has_large_requests(self) -> bool:
+        """Whether the clients pad their reads, so that the links are busy."""
+        return bool(self.bytes_per_ms) and not self.has_small_buffers
+
     def membership(self) -> Membership:
         """Return the membership of epoch 0."""
         application = Application(is_best_effort=self.is_best_effort).encode()
@@ -116,12 +133,12 @@ class Options:
         """Return a server's settings. The timeouts are a few heartbeats, because idle heartbeats cost the most."""
         agreement = AgreementSettings(
             HEARTBEAT_MS,
-            election_ms=320,
+            election_ms=ELECTION_MS,
             stall_ms=160,
             calm_slots=self.calm_slots,
             history_bytes=4096 * self.history_slots,
             history_slots=self.history_slots,
-            timely_bytes=1024 if self.has_small_buffers else 2**22,
+            timely_bytes=self.timely_bytes,
             undecided_bytes_max=20 if self.has_small_buffers else 2**25,
         )
         buffer_bytes = 20 if self.has_small_buffers else 2**20
@@ -133,7 +150,7 @@ class Options:
             buffer_bytes_max=buffer_bytes,
             reply_bytes_max=1500 if self.has_small_buffers else 2**20,
             execution_limit_ms=2000,
-            state_ms=2000,
+            state_ms=STATE_MS,
             recovery_interval_ms=self.recovery_interval_ms,
         )
 
@@ -169,7 +186,8 @@ def draw_options(seed: int, **steered: Any) -> Options:
         faults=tuple(name for name, chance in FAULTS.items() if draw.random() < chance),
         view_losses=tuple(draw.sample(VIEW_LOSSES, draw.randint(2, len(VIEW_LOSSES)))),
         is_persistent=draw.random() < 0.4,
+        bytes_per_ms=draw.choice((0,) * 12 + (20, 50, 200)),
     )
-    if options.adversary == "mutator" and "states" in options.attacks:
+    if options.adversary == "mutator" and {"states", "slow parts"} & set(options.attacks):
         options = replace(options, faults=(*options.faults, "recovery", "recovery"))  # someone must fetch a state
     return replace(options, **steered)

@@ -54,6 +54,9 @@ class Order:
         """The state after each number of operations that have a result."""
         self.effects: dict[bytes, Effect] = {}
         """By payload. No client sends one payload in two requests."""
+        self.first_sequences: dict[bytes, int] = {}
+        """The first sequence number of each request with operations, by its digest."""
+        self._skipped: set[int] = set()
         self._positions = [(b"", 0)]
         """The hash chain and the last sequence number after each slot."""
         self._numbers: dict[tuple[bytes, int], int] = {}
@@ -88,6 +91,7 @@ class Order:
         self._settle(batch)
 
     def _number(self, batch: Batch, request: Request) -> None:
+        self.first_sequences[request.digest] = len(self.operations) + 1
         for payload in request.operations:
             require(payload not in self._payloads, "at most once", payload)
             self._payloads.add(payload)
@@ -95,10 +99,16 @@ class Order:
             seed = sha256(batch.digest + (len(self.operations) + 1).to_bytes(8)).digest()
             self.operations.append(Ordered(time_us, seed, payload))
 
+    def skip(self, sequence: int) -> None:
+        """Take an operation's effect out of the order. `fragile` judges whether that is allowed."""
+        self._skipped.add(sequence)
+        del self.states[sequence:]
+        self._settle(self.batches[-1])
+
     def _settle(self, batch: Batch) -> None:
         """Give results to the operations that this batch makes final."""
         for operation in self.operations[len(self.states) - 1 :]:
-            if operation.payload.startswith(LETHAL):
+            if operation.payload.startswith(LETHAL) or len(self.states) in self._skipped:
                 self._record(operation, Effect(Outcome.SKIPPED), {})
             else:
                 reply, written = execute(self.states[-1], operation.payload, operation.time_us)

@@ -7,6 +7,7 @@ from replica_manager.byzantine.messages import StateWanted
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.byzantine import checkers
 from tests.simulation.byzantine.cell import Cell
+from tests.simulation.byzantine.conduct import check_waste
 from tests.simulation.byzantine.faults import Faults
 from tests.simulation.byzantine.operator import is_live
 from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
@@ -18,7 +19,12 @@ from tests.simulation.cell.rules import RuleBroken, require
 CALM_US = 60_000_000
 """How long each step after the faults may take. The view timeout may have doubled several times."""
 OPEN_CALLS_MAX = 8
+LARGE_BYTES = 4000
 KEYS = (b"a", b"b", b"c")
+
+
+class _Split(Exception):
+    """The cell has stopped where it may. See `Fragile.is_split`."""
 
 
 class Run:
@@ -51,10 +57,14 @@ class Run:
             if is_live(cell, cell.first):
                 self._finish()
                 self._probe()
+        except _Split:
+            cell.note("stop beyond the fault bound")
         finally:
             checkers.check_calls(cell, [call for client in self._clients for call in client.calls])
         for server in self._members[:1]:
             checkers.check_memory(cell, server)
+        check_waste(cell)
+        cell.bandwidth.check()
 
     # -- load ------------------------------------------------------------------------------------------------------
 
@@ -70,7 +80,8 @@ class Run:
         draw, self._count = self._world.random, self._count + 1
         is_random = self._options.is_best_effort and draw.random() < 0.3
         command = draw.choice(list(CHOICES) if is_random else (b"get", b"set", b"append", b"append"))
-        return b"%s %s %d," % (command, draw.choice(KEYS), self._count)
+        payload = b"%s %s %d," % (command, draw.choice(KEYS), self._count)
+        return payload.ljust(LARGE_BYTES) if command == b"get" and self._options.has_large_requests else payload
 
     # -- the calm --------------------------------------------------------------------------------------------------
 
@@ -79,13 +90,14 @@ class Run:
         return [server for server in self.cell.correct if server.id in self._faults.operator.wanted.weights]
 
     def _resolve(self) -> None:
-        """Consent to a skip, as the operator must if a server has restarted since the operation was delivered."""
-        cores = [server.core for server in self.cell.correct if server.is_up]
-        for sequence in filter(None, {core.status().stuck_sequence for core in cores}):
-            found = [(core.explain(sequence), core.context.restart_slot) for core in cores]
-            if any(one and one.slot <= slot and (one.payload or b"").startswith(LETHAL) for one, slot in found):
-                for core in cores:
-                    core.resolve(sequence, skip=True)
+        """Consent to a skip that takes back no answer, if some server may be unable or unwilling to promise it."""
+        cell, servers = self.cell, [server for server in self._members if server.is_up]
+        is_needed = cell.suspects or any(cell.situations[one] for one in ("restart", "wiped server"))
+        for sequence in filter(None, {server.core.status().stuck_sequence for server in servers if is_needed}):
+            is_lethal = cell.order.operations[sequence - 1].payload.startswith(LETHAL)
+            if is_lethal or cell.fragile.is_promised_by_all(servers, sequence):
+                for server in cell.correct:
+                    server.core.resolve(sequence, skip=True)
         self._world.after(1_000_000, self._resolve)
 
     def _await(self, unfinished: Callable[[], str]) -> None:
@@ -95,6 +107,8 @@ class Run:
                 return
         for server in self.cell.correct:
             self.cell.log(f"{server.address} ends with {server.core.status()}")
+        if self.cell.fragile.is_split(self._members):
+            raise _Split
         raise RuleBroken(f"liveness: {unfinished()}")
 
     def _finish(self) -> None:

@@ -9,6 +9,7 @@ from agreement.pbft.messages import Handover
 from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.output import Output
 from tests.agreement.pbft.fake_signer import FakeSigner
+from tests.simulation.byzantine.conduct import Conduct
 from tests.simulation.byzantine.domains import Domains
 from tests.simulation.byzantine.options import CLIENTS, HEARTBEAT_MS, SKEW_MS
 from tests.simulation.cell.rules import require
@@ -59,6 +60,7 @@ class SimulatedServer:
             now_ms=world.now_ms,
         )
         self.context = self.core.replica.context
+        self.conduct = Conduct(self)
         self.is_up, self._is_pass_due, self._synced_us = True, False, 0
         cell.network.join(self.address, self._receive)
         self._follow(self.context.membership)
@@ -105,6 +107,8 @@ class SimulatedServer:
     def _tick(self) -> None:
         self.core.on_timer(self.world.now_ms)
         self.later(TICK_US, self._tick)
+        if self.is_correct:
+            self.conduct.on_tick()
         if self.mutator is not None:
             self.mutator.on_tick(self)
         self.touch()

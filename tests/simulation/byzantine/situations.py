@@ -40,15 +40,21 @@ SITUATIONS = (
     "lost reply",
     "outvoted reply",
     "flood",
+    "death of some domains",
+    "slow supply",
+    "large requests in a calm cell",
     "wiped server",
     *_CHANGES,
 )
+CALM_AND_BUSY = {"adversary": "", "faults": (), "loss": 0, "spike": 0, "bytes_per_ms": 20, "has_small_buffers": False}
 RARE: dict[str, dict[str, Any]] = {
     "skipped operation": {"faults": ("lethal operation",)},
     "contradicted domain": {"adversary": "domain", "faults": ()},
     "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 3},
     "state transfer at the limit": {"adversary": "silence", "faults": ("isolation", "wipe"), "checkpoint_slots": 2},
     "lost reply": {"faults": ("power cut",), "has_small_buffers": True},
+    "slow supply": {"adversary": "mutator", "attacks": ("slow slots",), "faults": ("isolation",)},
+    "large requests in a calm cell": CALM_AND_BUSY,
     **{change: {"adversary": "", "faults": ("reconfiguration",) * 3} for change in _CHANGES},
 }
 """The situations that a hundred seeds may miss, each with options that make it frequent."""
