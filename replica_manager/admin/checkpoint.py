@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from replica_manager.admin.cell_view import connect_to_servers
+from replica_manager.admin.cell_view import connect_to_servers, look_at_servers
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 
@@ -18,6 +18,8 @@ class Checkpoint:
     """The hexadecimal state digest, by domain id."""
     missing: Mapping[int, str] = field(default_factory=dict)
     """With `pbft` and `rebft`: why each of the other servers has sent no digest."""
+    lost: Mapping[str, str] = field(default_factory=dict)
+    """The domains that ran at the start, but have failed or have sent no digest, each with the reason."""
 
     @property
     def is_equal(self) -> bool:
@@ -39,7 +41,7 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
     for _, client in connect_to_servers(config, timeout_s):
         try:
             answer = client.call("checkpoint")
-            return Checkpoint(int(answer["point"]), answer["digests"])
+            return Checkpoint(int(answer["point"]), answer["digests"], lost=answer.get("lost", {}))
         except RequestRefused as error:
             refusal = error
     raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} responds")
@@ -48,6 +50,19 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
 def _count_offers(config: Config, timeout_s: float) -> Checkpoint:
     from replica_manager.admin.byzantine.snapshots import Snapshot
 
+    # A server speaks only for its own domains.
+    before = {
+        server: {row["domain"]: row["role"] for row in answer["domains"] if row["domain"].startswith(f"s{server}.")}
+        for server, answer in look_at_servers(config).answers.items()
+    }
     snapshot = Snapshot.compared(config, timeout_s)
     digests = {one.domain: one.digest for one in snapshot.offers.values()}
-    return Checkpoint(snapshot.point, digests, {server: str(error) for server, error in snapshot.errors.items()})
+    missing = {server: str(error) for server, error in snapshot.errors.items()}
+    lost: dict[str, str] = {}
+    for server, roles in before.items():
+        offer = snapshot.offers.get(server)
+        # A domain that was already starting is a planned replacement.
+        if offer is None or offer.domain not in roles:
+            reason = f"it was replaced by {offer.domain}" if offer else missing.get(server)
+            lost |= {domain: reason for domain, role in roles.items() if reason and role != "starting"}
+    return Checkpoint(snapshot.point, digests, missing, lost)

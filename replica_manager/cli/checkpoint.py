@@ -4,7 +4,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import console, print_json, report_missing, table
+from replica_manager.cli.output import console, inert, print_json, report_missing, table
 
 
 @click.command()
@@ -16,17 +16,25 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     """Compare the state of all domains.
 
     Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
-    differ. With pbft and rebft, it is 3 if they are equal but a server has sent none.
+    differ. It is 3 if they are equal, but a domain was lost on the way or, with pbft and rebft, a server has sent none.
     """
     from replica_manager.admin.checkpoint import take_checkpoint
 
     taken = take_checkpoint(settings.load(), timeout_s)
     if output == "json":
-        print_json({"point": taken.point, "digests": dict(taken.digests), "equal": taken.is_equal})
+        document = {"point": taken.point, "digests": dict(taken.digests), "equal": taken.is_equal}
+        print_json(document | {"lost": dict(taken.lost)})
     else:
         console().print(table(("DOMAIN", "STATE DIGEST"), sorted(taken.digests.items())))
         verdict = "all equal" if taken.is_equal else "NOT EQUAL"
+        if taken.lost:
+            verdict = f"{'equal' if taken.is_equal else verdict}, but INCOMPLETE without {', '.join(taken.lost)}"
         click.echo(f"{len(taken.digests)} domains at sequence {taken.point}: {verdict}")
     for server, reason in sorted(taken.missing.items()):
         report_missing(f"s{server}", reason)
-    return ExitCode.ERROR if not taken.is_equal else ExitCode.DEGRADED if taken.missing else ExitCode.OK
+    for domain, reason in taken.lost.items():
+        click.echo(inert(f"error: {domain} was lost during the checkpoint: {reason}"), err=True)
+    if taken.lost:
+        click.echo("hint: see `spare status` and `spare events` before you stop the cell", err=True)
+    is_incomplete = taken.missing or taken.lost
+    return ExitCode.ERROR if not taken.is_equal else ExitCode.DEGRADED if is_incomplete else ExitCode.OK

@@ -54,7 +54,7 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
     other. Each domain was already compared with the file before it served.
 
     Raises:
-        ImportFailed: the states differ. The message lists the digests that do not match the file.
+        ImportFailed: the states differ, or a domain was lost. The message names the domains.
     """
     taken = take_checkpoint(config, COMPARE_S)
     view = look(config)
@@ -66,6 +66,11 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
         again = "spare cell up --fresh --import" if has_clients else "spare cell up --import"
         again = again if config.cell.kind == "one-machine" else "spare restore --fresh"
         raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then retry with {again}")
+    if taken.lost:
+        words = "; ".join(f"{domain} was lost during the comparison: {reason}" for domain, reason in taken.lost.items())
+        if not config.cell.is_byzantine:  # One server of such a cell must not be able to fail the import.
+            raise ImportFailed(words, "see spare events; the other domains hold the imported state")
+        report(words)
     is_changed = imported.digest not in taken.digests.values()
     compared = "equal to each other (clients have already connected)" if is_changed else f"equal to {imported.path}"
     report(f"{len(taken.digests)} domains hold the imported state: {compared}, digest {imported.digest}")

@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from replica_manager.core.cell.effects import StateCompared, StateRefused
 from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.reasons import REPLACED, display_reason
+from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.server.storage.recorder import Recorder
 from replica_manager.server.transfer.state_export import until_no_transfer
 from replica_manager.system.errors import CheckpointUnderWay
@@ -22,14 +25,23 @@ class Checkpoints:
         self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
 
     async def take(self) -> dict[str, Any]:
-        """Compare the state of all domains at one agreed position, and return `{"point", "digests"}`.
+        """Compare the state of all domains at one agreed position, and return `{"point", "digests", "lost"}`.
 
         If a repair, a recovery, an export or another checkpoint is running or gets in first, wait for it and retry.
+        `lost` covers all attempts: a domain that dies of its snapshot starts the repair that preempts the checkpoint.
         """
+        expected: set[DomainId] = set()
         while True:
+            expected |= self._replicas()
             await until_no_transfer(self._core.cell)
+            expected |= self._replicas()
             with contextlib.suppress(CheckpointUnderWay):
-                return await self._try_checkpoint()
+                taken = await self._try_checkpoint()
+                return taken | {"lost": lost_domains(expected, taken["digests"], self._core.cell.domains)}
+
+    def _replicas(self) -> set[DomainId]:
+        records = self._core.cell.domains.values()
+        return {one.domain for one in records if one.role in (Role.ACTIVE, Role.PASSIVE) and not one.suspicion}
 
     async def _try_checkpoint(self) -> dict[str, Any]:
         token = int.from_bytes(os.urandom(7))
@@ -55,3 +67,21 @@ class Checkpoints:
             recorder.record_checkpoint(ended.point, dict(ended.digests))
         if future is not None and not future.done():
             future.set_result({"point": ended.point, "digests": digests})
+
+
+def lost_domains(
+    expected: Iterable[DomainId], digests: Mapping[str, str], records: Mapping[DomainId, DomainRecord]
+) -> dict[str, str]:
+    """Return the expected domains that have failed or have sent no digest, each with the reason."""
+    lost: dict[str, str] = {}
+    for domain in sorted(expected):
+        record = records.get(domain)
+        if record is None:
+            lost[domain] = "it was retired"
+        elif record.role is Role.RETIRED:
+            # A proactive recovery retires a healthy domain once its successor is ready.
+            if record.suspicion or not record.reason.startswith(REPLACED.format(domain="")):
+                lost[domain] = display_reason(record.reason)
+        elif domain not in digests:
+            lost[domain] = display_reason(record.suspicion) or "it sent no snapshot"
+    return lost
