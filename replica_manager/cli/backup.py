@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import bytes_text, console, print_json, progress, table
+from replica_manager.cli.options import Settings, config_option, load_option, output_option
+from replica_manager.cli.output import bytes_text, console, inert, print_json, progress, table
 
 if TYPE_CHECKING:
+    from replica_manager.admin.backups.directory import Backup
     from replica_manager.admin.backups.writing import Outcome
+    from replica_manager.admin.services.loading import Trial
     from replica_manager.config.schema import BackupSection, Config
 
 CHECK_S = 60.0
@@ -19,6 +21,9 @@ CHECK_S = 60.0
 RETRY_S = 300.0
 """With --schedule, the longest pause after a failed backup."""
 SETTING_MAX = 1_000_000_000
+UNLOADABLE_HINT = (
+    "hint: a repair or a restart may fail too, so keep the cell running; see backup_overdue in the runbook"
+)
 _COUNT = click.IntRange(0, SETTING_MAX)
 _POSITIVE = click.IntRange(1, SETTING_MAX)
 
@@ -32,7 +37,8 @@ _POSITIVE = click.IntRange(1, SETTING_MAX)
 @click.option("--if-due", is_flag=True, help="For timers: write a backup only if this interval has none.")
 @click.option("--schedule", is_flag=True, help="Keep running, and write a backup in every interval.")
 @click.option("--list", "is_listing", is_flag=True, help="List the backups, and why each is kept.")
-@click.option("--verify", is_flag=True, help="List them and read each in full. The exit code is 1 if one is damaged.")
+@click.option("--verify", is_flag=True, help="List them and load each. The exit code is 1 if one fails.")
+@load_option
 @config_option
 @output_option
 @click.pass_obj
@@ -45,11 +51,15 @@ def backup(
     is_listing: bool,
     verify: bool,
     output: str,
+    may_load: bool = True,
     **overrides: int | None,
 ) -> int:
-    """Write a verified backup to DIRECTORY, then delete expired ones.
+    """Write a backup to DIRECTORY, verify it, then delete expired ones.
 
     The cell keeps serving. DIRECTORY is on this machine. The defaults come from [backup].
+
+    A backup is verified when a fresh instance of the service on this machine has loaded it and given the same digest.
+    If it does not load, it is kept, nothing is deleted, and the exit code is 1.
     """
     if sum((if_due, schedule, is_listing or verify)) > 1:
         raise click.UsageError("use only one of --if-due, --schedule and --list")
@@ -62,10 +72,10 @@ def backup(
     if not rules.directory:
         raise click.UsageError("name a directory, or set `directory` in [backup]")
     if is_listing or verify:
-        return _list(config, rules, output, verify=verify)
+        return _list(config, rules, output, verify=verify, may_load=may_load)
     if schedule:
-        return _run_schedule(config, rules, output)
-    return _run_once(config, rules, output, if_due=if_due)
+        return _run_schedule(config, rules, output, may_load=may_load)
+    return _run_once(config, rules, output, if_due=if_due, may_load=may_load)
 
 
 def _rules(config: "Config", directory: str | None, overrides: dict[str, int | None]) -> "BackupSection":
@@ -91,12 +101,12 @@ def _reason_to_skip(config: "Config", rules: "BackupSection", *, is_named: bool)
     return "this host runs only a witness" if has_witness and not is_named and not servers_here(config) else ""
 
 
-def _run_once(config: "Config", rules: "BackupSection", output: str, *, if_due: bool) -> int:
+def _run_once(config: "Config", rules: "BackupSection", output: str, *, if_due: bool, may_load: bool) -> int:
     from replica_manager.admin.backups.directory import BackupRunning
     from replica_manager.admin.backups.writing import take_backup
 
     try:
-        outcome = take_backup(config, rules, progress(), only_if_due=if_due)
+        outcome = take_backup(config, rules, progress(), only_if_due=if_due, may_load=may_load)
     except BackupRunning as error:
         if not if_due:
             raise
@@ -104,7 +114,7 @@ def _run_once(config: "Config", rules: "BackupSection", output: str, *, if_due: 
     return _show_skipped("none is due", output) if outcome is None else _show_outcome(outcome, output, indent=2)
 
 
-def _run_schedule(config: "Config", rules: "BackupSection", output: str) -> int:
+def _run_schedule(config: "Config", rules: "BackupSection", output: str, *, may_load: bool) -> int:
     """Write backups until the process is interrupted. A failed backup is reported and tried again."""
     from replica_manager.admin.backups.writing import take_backup
     from replica_manager.cli.failures import failure_of
@@ -115,7 +125,7 @@ def _run_schedule(config: "Config", rules: "BackupSection", output: str) -> int:
     try:
         while True:
             try:
-                if outcome := take_backup(config, rules, progress(), only_if_due=True):
+                if outcome := take_backup(config, rules, progress(), only_if_due=True, may_load=may_load):
                     _show_outcome(outcome, output, indent=None)
             except (ControlError, StateFileError, OSError) as error:
                 click.echo("\n".join(failure_of(error).lines), err=True)
@@ -135,39 +145,75 @@ def _show_skipped(reason: str, output: str) -> int:
 
 
 def _show_outcome(outcome: "Outcome", output: str, *, indent: int | None) -> int:
-    done = outcome.exported
+    done, trial = outcome.exported, outcome.trial
     if output == "json":
-        print_json({**done, "file": str(outcome.path), "deleted": list(map(str, outcome.deleted))}, indent=indent)
+        files = {"file": str(outcome.path), "deleted": list(map(str, outcome.deleted))}
+        print_json({**done, **files, **trial.document}, indent=indent)
     else:
-        click.echo(f"wrote {outcome.path}\n{bytes_text(done['bytes'])} at sequence {done['point']}, verified")
+        click.echo(f"wrote {outcome.path}\n{bytes_text(done['bytes'])} at sequence {done['point']}")
+        click.echo(inert(trial.text))
         click.echo(f"digest {done['digest']}")
         for path in outcome.deleted:
             click.echo(f"deleted {path.name}")
     for path, reason in outcome.undeletable.items():
         click.echo(f"error: {path} has expired but cannot be deleted: {reason}", err=True)
-    return ExitCode.ERROR if outcome.undeletable else ExitCode.OK
+    if trial.result == "failed":
+        click.echo(f"error: {outcome.path} does not load; it was kept, and no backup was deleted", err=True)
+        click.echo(UNLOADABLE_HINT, err=True)
+    return ExitCode.ERROR if outcome.undeletable or trial.result == "failed" else ExitCode.OK
 
 
-def _list(config: "Config", rules: "BackupSection", output: str, *, verify: bool) -> int:
-    from replica_manager.admin.backups.directory import find_damage, list_backups
+def _list(config: "Config", rules: "BackupSection", output: str, *, verify: bool, may_load: bool) -> int:
+    from replica_manager.admin.backups.directory import list_backups
     from replica_manager.admin.backups.retention import reasons_to_keep
 
-    kept = reasons_to_keep(list_backups(Path(rules.directory), config.cell.name), rules)
-    problems = {one: find_damage(one) if verify else one.problem for one in kept}
+    directory, cell = Path(rules.directory), config.cell.name
+    checked = _verify(config, list_backups(directory, cell), may_load=may_load) if verify else {}
+    kept = reasons_to_keep(list_backups(directory, cell), rules)
+    rows = [_row(one, reasons, checked.get(one.path)) for one, reasons in kept.items()]
+    verified_count = sum(row["verified"] for row in rows)
     if output == "json":
-        rows = [
-            {"file": str(one.path), "taken": one.taken.isoformat(), "point": one.point, "bytes": one.size_bytes}
-            | {"digest": one.digest, "kept_as": reasons, "problem": problems[one] or None}
-            for one, reasons in kept.items()
-        ]
-        print_json({"directory": rules.directory, "verified": verify, "backups": rows})
+        is_verified = verify and verified_count == len(rows) > 0
+        print_json({"directory": rules.directory, "verified": is_verified, "backups": rows})
     elif kept:
-        cells = [(one.path.name, bytes_text(one.size_bytes), ", ".join(why) or "expired") for one, why in kept.items()]
-        console().print(table(("FILE", "SIZE", "KEPT AS"), cells, right=("SIZE",)))
-        for one in filter(problems.get, kept):
-            click.echo(f"{one.path.name}: {problems[one]}")
+        cells = [
+            (one.path.name, bytes_text(one.size_bytes), ", ".join(why) or "expired", "yes" if row["verified"] else "no")
+            for (one, why), row in zip(kept.items(), rows, strict=True)
+        ]
+        console().print(table(("FILE", "SIZE", "KEPT AS", "VERIFIED"), cells, right=("SIZE",)))
+        for one, row in zip(kept, rows, strict=True):
+            if remark := row["problem"] or row["not_loaded"]:
+                click.echo(inert(f"{one.path.name}: {remark}"))
         if verify:
-            click.echo(f"{sum(not problem for problem in problems.values())} of {len(kept)} are intact")
+            intact_count = sum(not isinstance(result, str) for result in checked.values())
+            click.echo(f"{intact_count} of {len(checked)} are intact, and {verified_count} loaded with the same digest")
     else:
-        click.echo(f"{rules.directory} has no backups of cell {config.cell.name}")
-    return ExitCode.ERROR if verify and (not kept or any(problems.values())) else ExitCode.OK
+        click.echo(f"{rules.directory} has no backups of cell {cell}")
+    return ExitCode.ERROR if verify and (not rows or any(row["problem"] for row in rows)) else ExitCode.OK
+
+
+def _verify(config: "Config", backups: list["Backup"], *, may_load: bool) -> dict[Path, "Trial | str"]:
+    """Return for each backup its damage, or else the result of loading it."""
+    from replica_manager.admin.backups.directory import find_damage
+    from replica_manager.admin.backups.writing import verify_backup
+
+    report = progress()
+    return {one.path: find_damage(one) or verify_backup(config, one, report, may_load=may_load) for one in backups}
+
+
+def _row(backup: "Backup", reasons: list[str], checked: "Trial | str | None") -> dict[str, Any]:
+    """Describe a backup by what `--verify` has just found, and otherwise by the directory's record."""
+    is_verified, not_loaded = backup.is_verified, None
+    problem = backup.problem or (backup.load_problem and f"it did not load: {backup.load_problem}")
+    if isinstance(checked, str):
+        is_verified, problem = False, checked
+    elif checked is not None and checked.result == "untried":
+        is_verified, not_loaded = False, checked.text
+    elif checked is not None:
+        is_verified = checked.result == "verified"
+        problem = "" if is_verified else checked.text
+    return (
+        {"file": str(backup.path), "taken": backup.taken.isoformat(), "point": backup.point, "bytes": backup.size_bytes}
+        | {"digest": backup.digest, "kept_as": reasons, "problem": problem or None}
+        | {"verified": is_verified, "not_loaded": not_loaded}
+    )

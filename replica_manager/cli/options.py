@@ -61,6 +61,12 @@ def config_option(function: FunctionT) -> FunctionT:
     )(function)
 
 
+def load_option(function: FunctionT) -> FunctionT:
+    """Add `--no-load`, which the command receives as `may_load`."""
+    words = "Check only the checksums, without loading the state into a fresh instance."
+    return click.option("--no-load", "may_load", is_flag=True, flag_value=False, default=True, help=words)(function)
+
+
 def output_option(function: FunctionT) -> FunctionT:
     """Add `-o table|wide|json`. `output.table` handles `wide`, so a command tests only for `json`."""
     return click.option(

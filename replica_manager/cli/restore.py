@@ -31,7 +31,8 @@ def restore(
 ) -> int:
     """Create the cell from a state file, or from the newest backup in DIRECTORY.
 
-    The file is verified first, and the new cell is compared with it at the end. Hosts are set up as by `spare deploy`.
+    The file's checksums are checked first, and the new cell is compared with it at the end. Hosts are set up as by
+    `spare deploy`.
     """
     from replica_manager.admin.backups.directory import newest_backup
     from replica_manager.lab.import_state import read_import

@@ -50,7 +50,7 @@ COMMANDS: Mapping[str, _Lazy] = {
     "drill": _Lazy(".drill", "drill", "Make a domain lie, hang or crash, and see it masked."),
     "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains."),
     "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),
-    "backup": _Lazy(".backup", "backup", "Write a verified backup, and delete expired ones."),
+    "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
     "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
     "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
     "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),

@@ -1,12 +1,13 @@
 """`spare state export|import|show`."""
 
+import os
 from pathlib import Path
 
 import click
 
 from replica_manager.cli.cell import up
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.options import Settings, config_option, load_option, output_option, plan_options
 from replica_manager.cli.output import bytes_text, inert, print_json, progress, time_text
 
 
@@ -27,15 +28,19 @@ def state() -> None:
     metavar="N",
     help="Server that exports the state.  [default: any that serves]",
 )
-@click.option("--overwrite", is_flag=True, help="Replace an existing FILE once the new one is complete.")
+@click.option("--overwrite", is_flag=True, help="Replace an existing FILE unless the new one fails its checks.")
+@load_option
 @config_option
 @output_option
 @click.pass_obj
-def export_command(settings: Settings, file: Path, server_id: int | None, overwrite: bool, output: str) -> int:
+def export_command(
+    settings: Settings, file: Path, server_id: int | None, overwrite: bool, output: str, may_load: bool = True
+) -> int:
     """Write a snapshot of the agreed state to FILE.
 
     The cell keeps serving. FILE is on this machine and has mode 0600. It appears only when it is complete, so Ctrl-C
-    leaves no partial file.
+    leaves no partial file. It is then loaded into a fresh instance, as by `spare backup`. If it does not load, it is
+    kept, and the exit code is 1.
 
     Note the printed digest and pass it to `spare state import`. `spare checkpoint` prints the same digest for the same
     state.
@@ -46,15 +51,32 @@ def export_command(settings: Settings, file: Path, server_id: int | None, overwr
 
         require_server(config, server_id)
     from replica_manager.admin.export import export_state
+    from replica_manager.admin.services.loading import try_loading
+    from replica_manager.cli.backup import UNLOADABLE_HINT
+    from replica_manager.system.durable_files import sync_directory
 
-    done = export_state(config, file.absolute(), progress(), server=server_id, may_overwrite=overwrite)
+    # The existing file may be the last one that loads, so it stays until the new one has been tried.
+    file, report = file.absolute(), progress()
+    written = file.with_name(f"{file.name}.{os.getpid()}.new") if overwrite and may_load and file.is_file() else file
+    done = dict(export_state(config, written, report, server=server_id, may_overwrite=overwrite))
+    trial = try_loading(config, written, report, may_load=may_load) if os.access(written, os.R_OK) else None
+    has_failed = trial is not None and trial.result == "failed"
+    if written != file and not has_failed:
+        done["file"] = str(written.replace(file))
+        sync_directory(file.parent)
     if output == "json":
-        print_json(dict(done))
+        print_json(done | (trial.document if trial else {}))
     else:
         size = bytes_text(done["bytes"])
         click.echo(f"{done['file']}: {done['parts']} parts, {size}, at sequence {done['point']}")
+        if trial is not None:
+            click.echo(inert(trial.text))
         click.echo(f"digest {done['digest']}")
-    return ExitCode.OK
+    if trial is None:
+        click.echo(f"warning: the server wrote {written}, but this user cannot read it; it was not checked", err=True)
+    if has_failed:
+        click.echo(f"error: {written} does not load; it was kept\n{UNLOADABLE_HINT}", err=True)
+    return ExitCode.ERROR if has_failed else ExitCode.OK
 
 
 @state.command("import")
@@ -80,7 +102,7 @@ def import_command(context: click.Context, file: Path, digest: str, fresh: bool,
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @output_option
 def show_command(file: Path, output: str) -> int:
-    """Verify a state file and describe its contents.
+    """Check the checksums of a state file, and describe its contents.
 
     For a truncated or modified FILE, the error names the damaged part.
     """

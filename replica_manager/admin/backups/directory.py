@@ -2,6 +2,8 @@
 
 A backup is called `CELL-NUMBER-TIME.state`. The numbers give the order, so a clock that jumps cannot make an old backup
 look like the newest one. Several cells can share a directory.
+
+The file `.CELL.loads` records which backups a fresh instance has loaded, and which it could not.
 """
 
 import fcntl
@@ -9,14 +11,17 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
+
+import msgspec
 
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import read_summary
+from replica_manager.system.durable_files import replace_file
 
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?P<cell>[a-z0-9-]+)-(?P<number>[0-9]{6,18})-(?P<time>[0-9]{8}T[0-9]{6}Z)\.state")
@@ -45,6 +50,17 @@ class Backup:
     digest: str = ""
     problem: str = ""
     """Why the file is unusable or not a backup of `cell`. If it is empty, the parts may still be damaged."""
+    is_verified: bool = False
+    """Whether a fresh instance has loaded it and given the same digest."""
+    load_problem: str = ""
+    """Why a fresh instance could not, at the last attempt."""
+
+
+class _Load(msgspec.Struct):
+    """The last attempt to load one backup."""
+
+    digest: str
+    problem: str
 
 
 def backup_name(cell: str, number: int, taken: datetime) -> str:
@@ -65,7 +81,34 @@ def list_backups(directory: Path, cell: str | None = None) -> list[Backup]:
         named = _NAME.fullmatch(path.name)
         if named and cell in (None, named["cell"]) and (taken := _parse_time(named["time"])):
             found.append(_read(path, named["cell"], int(named["number"]), taken))
+    loads = {name: _read_loads(directory, name) for name in {one.cell for one in found}}
+    found = [_with_load(one, loads[one.cell].get(one.path.name)) for one in found]
     return sorted(found, key=lambda one: (one.number, one.taken))
+
+
+def record_load(backup: Backup, problem: str) -> None:
+    """Record that `backup` has loaded, or with `problem`, that it has not. The caller holds the directory's lock.
+
+    Raises:
+        OSError: the record cannot be written.
+    """
+    directory = backup.path.parent
+    loads = {name: load for name, load in _read_loads(directory, backup.cell).items() if (directory / name).exists()}
+    loads[backup.path.name] = _Load(backup.digest, problem)
+    replace_file(directory / f".{backup.cell}.loads", msgspec.json.encode(loads))
+
+
+def _read_loads(directory: Path, cell: str) -> dict[str, _Load]:
+    try:
+        return msgspec.json.decode((directory / f".{cell}.loads").read_bytes(), type=dict[str, _Load])
+    except (OSError, msgspec.DecodeError):  # The backups then count as never loaded.
+        return {}
+
+
+def _with_load(backup: Backup, load: _Load | None) -> Backup:
+    if load is None or load.digest != backup.digest:
+        return backup
+    return replace(backup, is_verified=not load.problem, load_problem=load.problem)
 
 
 def _parse_time(text: str) -> datetime | None:
@@ -104,10 +147,11 @@ def _problem_text(error: OSError | StateFileError) -> str:
 
 
 def newest_backup(directory: Path, cell: str) -> Backup:
-    """Return the newest backup of `cell`, or of the only cell that has backups here, after verifying it.
+    """Return the newest backup of `cell`, or of the only cell that has backups here, after checking its checksums.
 
     Raises:
-        BackupError: there is none, or it is damaged. An older one lacks writes, so the operator must choose it.
+        BackupError: there is none, or it is damaged or has failed to load. An older one lacks writes, so the operator
+            must choose it.
     """
     backups = list_backups(directory, cell) or list_backups(directory)
     cells = sorted({one.cell for one in backups})
@@ -116,9 +160,11 @@ def newest_backup(directory: Path, cell: str) -> Backup:
     if len(cells) > 1:
         raise BackupError(f"{directory} has backups of {', '.join(cells)}, but none of {cell}", "name one file")
     *older, newest = backups
-    if damage := find_damage(newest):
-        intact = next((one for one in reversed(older) if not find_damage(one)), None)
-        hint = f"to go back further, restore {intact.path}" if intact else "no older backup here is intact"
+    if damage := find_damage(newest) or newest.load_problem:
+        intact = next((one for one in reversed(older) if not (one.load_problem or find_damage(one))), None)
+        hint = f"to go back further, restore {intact.path}" if intact else "no older backup here is usable"
+        if damage == newest.load_problem:
+            hint = f"a corrected image may load it: name the file to try; {hint}"
         raise BackupError(f"the newest backup, {newest.path}, is unusable: {damage}", hint)
     return newest
 

@@ -14,10 +14,14 @@ from replica_manager.config.schema import BackupSection
 
 def reasons_to_keep(backups: Sequence[Backup], rules: BackupSection) -> dict[Backup, list[str]]:
     """Return the reasons to keep each of one cell's `backups`, given oldest first. One without a reason has expired."""
-    reasons: dict[Backup, list[str]] = {one: ["unusable"] if one.problem else [] for one in backups}
-    for reason, kept in _kept([one for one in backups if not one.problem], rules):
+    # A backup that does not load takes no place of one that does. It is kept, because a corrected image may load it.
+    reasons = {one: ["unusable"] if one.problem else ["unloadable"] if one.load_problem else [] for one in backups}
+    usable = [one for one in backups if not reasons[one]]
+    for reason, kept in _kept(usable, rules):
         for one in kept:
             reasons[one].append(reason)
+    for one in [one for one in usable if one.is_verified][-1:]:
+        reasons[one] = reasons[one] or ["verified"]  # The later ones were never loaded, and may all fail.
     return reasons
 
 
@@ -44,6 +48,7 @@ def is_due(backups: Sequence[Backup], interval_s: int, now: datetime) -> bool:
     """Return whether the newest backup is from another interval than `now`.
 
     Intervals are counted from 1970 and not from the last backup, so that a late timer does not shift the schedule.
+    A backup that does not load counts: the next one would probably fail too, and all of them are kept.
     """
     usable = [one for one in backups if not one.problem]
     return not usable or usable[-1].taken.timestamp() // interval_s != now.timestamp() // interval_s

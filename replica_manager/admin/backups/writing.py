@@ -1,15 +1,24 @@
-"""Takes one backup: exports the state, verifies the file, and only then deletes the backups that have expired."""
+"""Takes one backup: exports the state, loads the file, and only then deletes the backups that have expired."""
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from replica_manager.admin.backups.directory import Backup, backup_name, list_backups, locked
+from replica_manager.admin.backups.directory import (
+    Backup,
+    BackupError,
+    backup_name,
+    list_backups,
+    locked,
+    record_load,
+)
 from replica_manager.admin.backups.retention import is_due, reasons_to_keep
 from replica_manager.admin.export import fetch_state, serving_server
 from replica_manager.admin.members import ask_members, servers_of
+from replica_manager.admin.services.loading import Trial, try_loading
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.records.processes import Reporter
@@ -30,6 +39,8 @@ class Outcome(NamedTuple):
     deleted: Sequence[Path]
     undeletable: Mapping[Path, str]
     """Expired backups that could not be deleted, with the reason."""
+    trial: Trial = Trial("untried")
+    """Whether the file loads. If it has failed to, nothing was deleted."""
 
 
 def take_backup(
@@ -40,10 +51,11 @@ def take_backup(
     only_if_due: bool = False,
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
     retry_delays_s: Sequence[float] = RETRY_DELAYS_S,
+    may_load: bool = True,
 ) -> Outcome | None:
-    """Write a verified backup to `rules.directory` and apply the retention. Return None if no backup was due.
+    """Write a backup to `rules.directory`, try to load it, and apply the retention.
 
-    After any error, the directory holds the same backups as before.
+    Return None if no backup was due. After any error, the directory still holds all earlier backups.
 
     Raises:
         BackupError: the directory is not writable, or another backup is running.
@@ -61,13 +73,36 @@ def take_backup(
         path = directory / backup_name(cell, max((one.number for one in earlier), default=0) + 1, taken)
         incoming.rename(path)
         sync_directory(directory)
+        trial = try_loading(config, path, report, may_load=may_load)
+        _record(next(one for one in list_backups(directory, cell) if one.path == path), trial)
+        if trial.result == "failed":
+            return Outcome(path, exported, [], {}, trial)
         # The servers keep the time for the alert on stale backups. One that misses this is covered by the others.
         ask_members(config, servers_of(config), lambda _, client: client.call("note_backup"), NOTE_TIMEOUT_S)
-        return Outcome(path, exported, *_expire(list_backups(directory, cell), path, rules))
+        return Outcome(path, exported, *_expire(list_backups(directory, cell), path, rules), trial)
+
+
+def verify_backup(config: Config, backup: Backup, report: Reporter, *, may_load: bool) -> Trial:
+    """Read an existing backup in full, and try to load it.
+
+    Raises:
+        StateFileError, OSError: the file is damaged or cannot be read.
+    """
+    trial = try_loading(config, backup.path, report, may_load=may_load)
+    if trial.result != "untried":
+        # The directory may be read-only, or a backup may be running. The result is then only reported.
+        with contextlib.suppress(BackupError, OSError), locked(backup.path.parent, backup.cell):
+            _record(backup, trial)
+    return trial
+
+
+def _record(backup: Backup, trial: Trial) -> None:
+    if trial.result != "untried":
+        record_load(backup, trial.reason)
 
 
 def _export(config: Config, path: Path, report: Reporter, retry_delays_s: Sequence[float]) -> Mapping[str, Any]:
-    """Export and verify the state. A cell that does not serve at the start is an error at once."""
+    """Export the state. A cell that does not serve at the start is an error at once."""
     server: int | None = serving_server(config)
     for delay_s in retry_delays_s:
         try:
@@ -81,11 +116,11 @@ def _export(config: Config, path: Path, report: Reporter, retry_delays_s: Sequen
     return fetch_state(config, path, report, server=server, may_overwrite=True)
 
 
-def _expire(backups: Sequence[Backup], verified: Path, rules: BackupSection) -> tuple[list[Path], dict[Path, str]]:
+def _expire(backups: Sequence[Backup], newest: Path, rules: BackupSection) -> tuple[list[Path], dict[Path, str]]:
     deleted: list[Path] = []
     undeletable: dict[Path, str] = {}
     for backup, reasons in reasons_to_keep(backups, rules).items():
-        if not reasons and backup.path != verified:
+        if not reasons and backup.path != newest:
             try:
                 backup.path.unlink()
                 deleted.append(backup.path)

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -59,23 +60,22 @@ class Trial(NamedTuple):
         return {"verified": self.result == "verified", "load": self.result, "load_problem": self.reason or None}
 
 
-DECLINED: Final = Trial("untried", "--no-load was given")
-
-
-def try_loading(config: Config, path: Path, report: Reporter) -> Trial:
-    """Load the state file `path` into a fresh instance of the cell's service.
+def try_loading(config: Config, path: Path, report: Reporter, *, may_load: bool = True) -> Trial:
+    """Check the checksums of the state file `path`, and with `may_load`, load it into a fresh instance of the service.
 
     Raises:
         StateFileError, OSError: the file is damaged or cannot be read.
     """
     with OpenStateFile(path) as file, contextlib.ExitStack() as stack:
         state = file.verify()
+        if not may_load:
+            return Trial("untried", "--no-load was given")
         report(f"loading {path.name} into a fresh instance")
         try:
             fresh = _fresh_command if runs_command(config) else _fresh_image
             wrapper = stack.enter_context(fresh(config, state))
         except (ServiceError, ImageError, HypervisorError, OSError) as error:
-            return Trial("untried", f"no instance of the service starts on this machine: {_one_line(error)}")
+            return Trial("untried", f"no instance of the service starts here: {_one_line(error)}")
         try:
             require_loads(wrapper, state)
         except InstanceFailed as error:
@@ -134,8 +134,8 @@ def _fresh_image(config: Config, state: StateFile) -> Iterator[WrapperClient]:
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.admin.services.instance import Instance
 
-    if os.geteuid() != 0:
-        raise InstanceFailed("Only root can run an image.")
+    if os.geteuid() != 0 or subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
+        raise InstanceFailed("Running an image needs root, outside the confinement of spare-backup.service.")
     catalog = local_catalog(config)
     here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog.directory)))
     with Instance(catalog, boot_image(here, config.server[0].id, _image_name(config))) as instance:

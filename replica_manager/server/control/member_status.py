@@ -19,7 +19,7 @@ IsUp = Callable[[MemberId], bool]
 
 
 class BackupMark:
-    """An empty file in a server's state directory. Its modification time is that of the last verified backup."""
+    """An empty file in a server's state directory. Its modification time is that of the last good backup."""
 
     def __init__(self, config: Config, server: int) -> None:
         self._file = CellPaths.of(config).state("server", server) / "last-backup"
@@ -34,7 +34,7 @@ class BackupMark:
         return {"last_backup_s": last_s, "backup_interval_s": self._interval_s}
 
     async def note(self, _parameters: dict[str, Any]) -> dict[str, Any]:
-        """Remember that a backup of the cell has just been written and verified."""
+        """Remember that a backup of the cell has just been written and has passed its checks."""
         try:
             await asyncio.to_thread(replace_file, self._file, b"")
         except OSError as error:

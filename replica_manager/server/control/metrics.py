@@ -107,7 +107,11 @@ _SERVER_MEASURES = (
         False,
         1e-6,
     ),
-    _Measure("spare_last_backup_timestamp_seconds", "Unix time of the last verified backup.", ("last_backup_s",)),
+    _Measure(
+        "spare_last_backup_timestamp_seconds",
+        "Unix time of the last backup that passed its checks.",
+        ("last_backup_s",),
+    ),
     _Measure("spare_backup_interval_seconds", "Configured time between backups; 0 if none.", ("backup_interval_s",)),
 )
 _LINK_UP = _Measure("spare_link_up", "Whether the link to another member is open.", ("up",))

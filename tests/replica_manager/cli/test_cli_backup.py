@@ -97,12 +97,25 @@ def files(directory: Path) -> set[Path]:
     return {path for path in directory.iterdir() if path.suffix != ".lock"}
 
 
-def test_a_backup_is_private_verified_and_reported_to_the_servers(cell: FakeCell, tmp_path: Path) -> None:
+def test_a_backup_is_private_intact_and_reported_to_the_servers(cell: FakeCell, tmp_path: Path) -> None:
     result = json.loads(cell.run("backup", str(tmp_path / "new"), "-o", "json").stdout)
     [path] = files(tmp_path / "new")
     assert (result["file"], result["digest"], path.stat().st_mode & 0o777) == (str(path), DIGEST, 0o600)
     assert json.loads(cell.run("state", "show", str(path), "-o", "json").stdout)["digest"] == DIGEST
     assert [one.orders for one in cell.servers] == [[("note", {})]] * 2
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"), [((), "no instance of the service starts"), (("--no-load",), "--no-load")]
+)
+def test_a_backup_that_was_not_loaded_is_not_called_verified(
+    cell: FakeCell, directory: Path, words: tuple[str, ...], reason: str
+) -> None:
+    for more in ((), ("--verify",)):
+        result = cell.run("backup", str(directory), *words, *more)
+        assert (result.exit_code, "verified" in result.output) == (0, False)
+        assert f"its checksums are correct, but it was not loaded: {reason}" in result.stdout
+        assert json.loads(cell.run("backup", str(directory), *words, *more, "-o", "json").stdout)["verified"] is False
 
 
 def test_retention_deletes_only_backups_of_this_cell(cell: FakeCell, directory: Path) -> None:

@@ -1,6 +1,7 @@
 """Which backups are kept, and when one is due, also when the clock jumps."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -78,3 +79,16 @@ def test_one_backup_is_due_in_each_interval() -> None:
     assert is_due_on(1, backup(0, 0.9)), "a late backup does not shift the schedule"
     assert is_due_on(0, backup(0, 3650)), "a backup from the future does not stop the schedule"
     assert is_due_on(0, backup(0, 0, problem="truncated"))
+
+
+def test_backups_that_do_not_load_take_no_place_of_those_that_do() -> None:
+    backups = on_days(*[0] * 6)
+    backups[2:5] = [replace(one, load_problem="a row is refused") for one in backups[2:5]]
+    assert survivors(backups) == [1, 2, 3, 4, 5]
+    assert not is_due(backups[2:3], 86400, MONDAY)
+
+
+def test_the_newest_verified_backup_outlasts_those_that_were_never_loaded() -> None:
+    backups = on_days(*[0] * 6)
+    backups[:2] = [replace(one, is_verified=True) for one in backups[:2]]
+    assert survivors(backups) == [1, 4, 5]
