@@ -69,12 +69,23 @@ class KeyCollector:
         self._roll_out()
         self._skip_a_request()
         self._export()
+        self._export_by_control_socket()
         self._read()
         self._command("server leave", "1", "--yes")
         self._command("server join", "1")
         for event in self._cell.events():
             self.event_keys.setdefault(event["kind"], []).append(set(event["data"]))
         self._call("stop", server=1)
+
+    def collect_byzantine(self) -> None:
+        """Run the commands of a cell with `pbft` or `rebft`."""
+        self._export()
+        self._command("keys refresh", "s2", "operator", "--yes")
+        self._command("cell reconfigure", "--dry-run")
+        self._cell.put_and_get()
+        self._cell.wait_whole()
+        self._command("explain", str(self._call("status")["stable"]))
+        self._read_reports()
 
     def _change_roles(self) -> None:
         """`activate`, `retire` and `resolve` print the answer of the control method unchanged."""
@@ -109,20 +120,28 @@ class KeyCollector:
     def _export(self) -> None:
         file = str(self._cell.directory / "exported.state")
         self._command("checkpoint")
-        self._call("checkpoint")
         self._command("state export", file)
         self._command("state show", file)
+        self._command("backup", str(self._cell.directory / "more-backups"))
+
+    def _export_by_control_socket(self) -> None:
+        file = str(self._cell.directory / "exported.state")
+        self._call("checkpoint")
         with ControlClient(self._cell.paths.control_socket(0), COMMAND_S) as client:
             self._add("control export", list(client.stream("export", path=file, overwrite=True))[-1])
 
     def _read(self) -> None:
         self._cell.wait("a refresh", lambda: self._cell.put_and_get() and self._cell.ask(0).get("last_refresh"))
         self._cell.wait("an explanation with the size of the reply", self._explain)
+        self._command("image history")
+        self._read_reports()
+
+    def _read_reports(self) -> None:
         self._call("events")
         for name in ("version", "cell check", "status", "topology", "replicas", "events", "history", "keys show"):
             self._command(name)
-        self._command("history --verify")
-        self._command("image history")
+        for name in ("history --verify", "disks list", "keys operator list"):
+            self._command(name)
         self._add("GET /healthz", json.loads(self._get("/healthz")))
         self.keys |= {f"GET /metrics: {name}" for name in metric_names(self._get("/metrics"))}
 

@@ -27,6 +27,8 @@ def public_names() -> dict[str, Parameters | None]:
         parts = path.relative_to(ROOT).with_suffix("").parts
         if parts[-1] in PROGRAMS or not all(part.isidentifier() for part in parts):
             continue
+        if not all(ROOT.joinpath(*parts[:depth], "__init__.py").exists() for depth in range(1, len(parts))):
+            continue  # a file that is copied into an image
         module = ".".join(parts).removesuffix(".__init__")
         for name in _definitions(ast.parse(path.read_text()).body):
             names[f"{module}:{name}"] = parameters_of(_resolve(f"{module}:{name}"))
@@ -100,7 +102,7 @@ def _resolve(name: str) -> Any:
     module, _, path = name.partition(":")
     value: Any = importlib.import_module(module)
     for part in path.split("."):
-        # A dataclass field with a default factory is no attribute of its class.
-        fields = getattr(value, "__dataclass_fields__", {})
+        # Neither a field of a pydantic model nor a dataclass field with a default factory is an attribute of its class.
+        fields = getattr(value, "__dataclass_fields__", None) or getattr(value, "__pydantic_fields__", {})
         value = fields[part] if part in fields else getattr(value, part)
     return value

@@ -5,18 +5,17 @@ Run it once for each release, as root, after `record`, in a checkout of the rele
 
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from tests.operations.live_cell import LiveCell
 from tests.upgrade.json_keys import KeyCollector, image_keys
 from tests.upgrade.python_names import public_names
 from tests.upgrade.recordings import packed, unpack
-from tests.upgrade.stored_files import make_stored, require_every_write, restore_cell
+from tests.upgrade.stored_byzantine import make_byzantine
+from tests.upgrade.stored_files import make_stored, new_cell, require_every_write, restore_cell, wait_for_the_operator
+from tests.upgrade.stored_stores import make_stores
 from tests.upgrade.vocabulary import required_inputs, vocabulary
 
 RUNS = 3
@@ -24,10 +23,17 @@ RUNS = 3
 
 
 def record_release(directory: Path) -> None:
-    """Write `stored.tar.xz` and `interface.xz`."""
+    """Write what the release stores, and its interface."""
+    with new_cell() as cell:
+        (directory / "stored.tar.xz").write_bytes(packed(make_stored(cell)))
+    (directory / "byzantine.tar.xz").write_bytes(packed(make_byzantine()))
+    (directory / "stores.tar.xz").write_bytes(packed(make_stores()))
+    record_interface(directory)
+
+
+def record_interface(directory: Path) -> None:
+    """Write `interface.xz`, with the help of the stored cell."""
     archive = directory / "stored.tar.xz"
-    with _new_cell() as cell:
-        archive.write_bytes(packed(make_stored(cell)))
     interface = {"python": public_names(), "words": vocabulary(), "required": required_inputs(), **_keys(archive)}
     (directory / "interface.xz").write_bytes(packed(msgspec.msgpack.encode(interface)))
 
@@ -35,8 +41,9 @@ def record_release(directory: Path) -> None:
 def _keys(archive: Path) -> dict[str, Any]:
     runs, events = [], {}
     for _ in range(RUNS):
-        with _new_cell() as cell:
-            restore_cell(cell, unpack(archive, cell.directory / "stored"))
+        with new_cell() as cell:
+            restore_cell(cell, unpack(archive, cell.directory / "stored") / "cell")
+            wait_for_the_operator(cell)
             cell.ok("cell", "up")
             require_every_write(cell)
             collector = KeyCollector(cell)
@@ -51,16 +58,6 @@ def _keys(archive: Path) -> dict[str, Any]:
         "image keys": sorted(of_images),
         "event keys": {kind: sorted(set.intersection(*keys)) for kind, keys in sorted(events.items())},
     }
-
-
-@contextmanager
-def _new_cell() -> Iterator[LiveCell]:
-    with tempfile.TemporaryDirectory(prefix="spare-") as directory:
-        cell = LiveCell(Path(directory))
-        try:
-            yield cell
-        finally:
-            cell.ok("cell", "down", "--purge", "--yes")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ import msgspec
 
 RECORDED = Path(__file__).parent / "recorded"
 VERSIONS = tuple(sorted(int(path.name.removeprefix("version-")) for path in RECORDED.glob("version-*")))
-RELEASES = tuple(version for version in VERSIONS if (RECORDED / f"version-{version}" / "interface.xz").exists())
+RELEASES = tuple(version for version in VERSIONS if version > 1)
 """The versions that were released; `record_release` has recorded their interfaces and stored files."""
 
 
@@ -25,6 +25,15 @@ def versions_with(name: str) -> list[int]:
 def content(version: int, name: str) -> Any:
     """Return what one of the files of a version holds."""
     return msgspec.msgpack.decode(lzma.decompress((RECORDED / f"version-{version}" / f"{name}.xz").read_bytes()))
+
+
+def is_contained(recorded: Any, today: Any) -> bool:
+    """Whether `today` has every value of `recorded`; objects may have more keys."""
+    if isinstance(recorded, dict):
+        return all(key in today and is_contained(value, today[key]) for key, value in recorded.items())
+    if isinstance(recorded, list):
+        return len(recorded) == len(today) and all(map(is_contained, recorded, today))
+    return recorded == today
 
 
 def unpack_program(version: int, directory: Path) -> Path:

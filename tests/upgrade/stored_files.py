@@ -3,7 +3,7 @@
 | path in `stored.tar.xz` | content |
 | --- | --- |
 | `cell/spare.toml`, `cell/images/` | the configuration and the program image |
-| `cell/state/` | logs, disks, audit logs and events; no keys, since certificates expire |
+| `cell/state/` | logs, disks, audit logs and events; from version 3 also keys, which protect nothing |
 | `cell/recordings/`, `cell/shop.state` | every request, and the state after the last one |
 | `catalog/` | a configuration, the manifest of a built image without the image's files, and its approval |
 | `facts.json` | what the release printed about these |
@@ -15,7 +15,8 @@ import re
 import shutil
 import sys
 import tempfile
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +76,17 @@ APPENDS = [b"%d," % number for number in range(120)]
 """To each key, so that a lost write shows and a repeated one too.  More than `log_entries_max` in all."""
 
 
+@contextmanager
+def new_cell() -> Iterator[LiveCell]:
+    """Give a cell that has not run; remove it afterwards."""
+    with tempfile.TemporaryDirectory(prefix="spare-") as directory:
+        cell = LiveCell(Path(directory))
+        try:
+            yield cell
+        finally:
+            cell.ok("cell", "down", "--purge", "--yes")
+
+
 def make_stored(cell: LiveCell) -> bytes:
     """Fill and stop `cell`; return the archive."""
     configure(cell, CONFIGURATION)
@@ -82,7 +94,7 @@ def make_stored(cell: LiveCell) -> bytes:
     cell.ok("cell", "up")
     cell.ok("retire", "s0.g2", "--reason", "its disk is old", "--yes")
     cell.wait_whole()
-    asyncio.run(_append_all(cell))
+    append_all(cell, APPENDS)
     cell.wait("logs that are cut", lambda: cell.put_and_get() and all(_is_cut(cell, server) for server in (0, 1)))
     facts = {
         "checkpoint": json.loads(cell.ok("checkpoint", "-o", "json")),
@@ -91,7 +103,7 @@ def make_stored(cell: LiveCell) -> bytes:
     }
     cell.ok("cell", "down")
     facts["events"] = cell.events()
-    files = {f"cell/{name}": data for name, data in _read_all(cell.directory, "state/keys", "run", "source").items()}
+    files = {f"cell/{name}": data for name, data in read_all(cell.directory, "run", "source").items()}
     files["cell/spare.toml"] = CONFIGURATION.encode()
     catalog, facts["image"] = _approved_catalog(cell.directory / "desk")
     files |= {f"catalog/{name}": data for name, data in catalog.items()}
@@ -99,8 +111,8 @@ def make_stored(cell: LiveCell) -> bytes:
 
 
 def restore_cell(cell: LiveCell, stored: Path) -> None:
-    """Put the unpacked cell in the place of `cell`, which has not run."""
-    shutil.copytree(stored / "cell", cell.directory, dirs_exist_ok=True)
+    """Put a copy of the cell in the directory `stored` in the place of `cell`, which has not run."""
+    shutil.copytree(stored, cell.directory, ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
     configure(cell, cell.file.read_text())
 
 
@@ -111,6 +123,16 @@ def configure(cell: LiveCell, text: str) -> None:
     cell.paths = CellPaths.of(cell.config)
 
 
+def wait_for_the_operator(cell: LiveCell) -> None:
+    """Keep the cell from resolving a held request by itself, so that `spare resolve` has something to print."""
+    configure(cell, cell.file.read_text().replace("[cell]\n", '[cell]\nheld_requests = "wait"\n'))
+
+
+def state_digests(cell: LiveCell) -> list[str]:
+    """Return the digest of the state of each domain."""
+    return list(json.loads(cell.ok("checkpoint", "-o", "json"))["digests"].values())
+
+
 def add_image(cell: LiveCell, program: str) -> dict[str, Any]:
     """Make `program` the newest image of the service; return what the command printed."""
     source = cell.directory / "source"
@@ -119,8 +141,8 @@ def add_image(cell: LiveCell, program: str) -> dict[str, Any]:
     return json.loads(cell.ok("image", "add", "shop", str(source), "-o", "json"))
 
 
-def require_every_write(cell: LiveCell) -> None:
-    """Assert that the cell has each write of `make_stored` exactly once."""
+def require_every_write(cell: LiveCell, values: Sequence[bytes] = APPENDS) -> None:
+    """Assert that each of `KEYS` has each of `values` exactly once."""
 
     async def read() -> list[bytes]:
         client = SteadyClient(cell)
@@ -128,17 +150,22 @@ def require_every_write(cell: LiveCell) -> None:
         client.close()
         return replies
 
-    assert asyncio.run(asyncio.wait_for(read(), 180)) == [OK + encode_field(b"".join(APPENDS))] * len(KEYS)
+    assert asyncio.run(asyncio.wait_for(read(), 180)) == [OK + encode_field(b"".join(values))] * len(KEYS)
 
 
-async def _append_all(cell: LiveCell) -> None:
+def append_all(cell: LiveCell, values: Sequence[bytes]) -> None:
+    """Append each of `values` to each of `KEYS`."""
+
     async def append(key: bytes) -> None:
         client = SteadyClient(cell)
-        for value in APPENDS:
+        for value in values:
             await client.request(encode_append(key, value))
         client.close()
 
-    await asyncio.gather(*map(append, KEYS))
+    async def append_to_all() -> None:
+        await asyncio.gather(*map(append, KEYS))
+
+    asyncio.run(append_to_all())
 
 
 def _is_cut(cell: LiveCell, server: int) -> bool:
@@ -163,10 +190,11 @@ def _approved_catalog(directory: Path) -> tuple[dict[str, bytes], dict[str, Any]
     (row,) = json.loads(desk.ok("list", "-o", "json"))["images"]
     for name in image.manifest.files:
         (copy / name).unlink()
-    return _read_all(directory, "approval.key"), row
+    return read_all(directory, "approval.key"), row
 
 
-def _read_all(directory: Path, *left_out: str) -> dict[str, bytes]:
+def read_all(directory: Path, *left_out: str) -> dict[str, bytes]:
+    """Return the files below `directory` by their relative paths."""
     paths = (path.relative_to(directory) for path in sorted(directory.rglob("*")) if path.is_file())
     return {
         str(path): (directory / path).read_bytes()

@@ -1,4 +1,4 @@
-"""Makes and reads what the stores of a release have written: `python -m tests.upgrade.stored_stores DIRECTORY`.
+"""Makes and reads what the stores of a release have written.
 
 `stores.tar.xz` has these files for each of `CASES`:
 
@@ -12,7 +12,6 @@
 import json
 import os
 import stat
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -26,7 +25,7 @@ from tests.exec_wrapper.adapters.stores.file_subject import FileSubject
 from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS
 from tests.exec_wrapper.database_servers import database_server
 from tests.replica_manager.records.state_files.memory_file import file_of
-from tests.upgrade.recordings import archive_of, packed
+from tests.upgrade.recordings import archive_of
 
 PART_BYTES = 1 << 16
 
@@ -154,7 +153,3 @@ def _execute(case: Case, subject: Any, directory: Path) -> dict[str, bytes]:
             "backup.state": file_of(list(state.take_state(PART_BYTES)), head),
             "content.json": json.dumps(content_of(subject, case)).encode(),
         }
-
-
-if __name__ == "__main__":
-    (Path(sys.argv[1]) / "stores.tar.xz").write_bytes(packed(make_stores()))

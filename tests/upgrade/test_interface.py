@@ -26,8 +26,9 @@ PROMISED_OF_BENCHMARKS = {
 @releases
 def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
     recorded = content(version, "interface")["python"]
-    assert recorded.keys() >= PROMISED_OF_BENCHMARKS
-    promised = {name for name in recorded if not name.startswith("benchmarks")} | PROMISED_OF_BENCHMARKS
+    promised = set(recorded)
+    if version == 2:
+        promised = {name for name in recorded if not name.startswith("benchmarks")} | PROMISED_OF_BENCHMARKS
     broken = broken_names({name: recorded[name] for name in sorted(promised)})
     assert not broken, "\n".join(broken)
 

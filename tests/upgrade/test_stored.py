@@ -24,8 +24,15 @@ from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.event_loop import run as run_event_loop
 from tests.operations.live_cell import SERVICE, LiveCell
 from tests.upgrade.json_keys import KeyCollector
-from tests.upgrade.recordings import RELEASES, content, unpack_recorded
-from tests.upgrade.stored_files import APPENDS, KEYS, configure, require_every_write, restore_cell
+from tests.upgrade.recordings import RELEASES, content, is_contained, unpack_recorded
+from tests.upgrade.stored_files import (
+    APPENDS,
+    KEYS,
+    require_every_write,
+    restore_cell,
+    state_digests,
+    wait_for_the_operator,
+)
 
 pytestmark = pytest.mark.parametrize("version", RELEASES)
 
@@ -40,28 +47,14 @@ def facts(stored: Path) -> dict[str, Any]:
     return json.loads((stored / "facts.json").read_text())
 
 
-def is_contained(recorded: Any, today: Any) -> bool:
-    """Whether `today` has every value of `recorded`; objects may have more keys."""
-    if isinstance(recorded, dict):
-        return all(key in today and is_contained(value, today[key]) for key, value in recorded.items())
-    if isinstance(recorded, list):
-        return len(recorded) == len(today) and all(map(is_contained, recorded, today))
-    return recorded == today
-
-
-def state_digests(cell: LiveCell) -> list[str]:
-    return list(json.loads(cell.ok("checkpoint", "-o", "json"))["digests"].values())
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
     make_cell: Callable[..., LiveCell], stored: Path, facts: dict[str, Any], version: int
 ) -> None:
     cell = make_cell()
-    restore_cell(cell, stored)
-    # By default the cell resolves a held request by itself, and `spare resolve` would have nothing to print.
-    configure(cell, cell.file.read_text().replace("[cell]\n", '[cell]\nheld_requests = "wait"\n'))
+    restore_cell(cell, stored / "cell")
+    wait_for_the_operator(cell)
     assert is_contained(facts["events"], cell.events())
     assert "restarting the cell from its disks" in cell.ok("cell", "up")
     require_every_write(cell)

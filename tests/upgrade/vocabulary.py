@@ -1,11 +1,15 @@
-"""The words that scripts, files and dashboards use: commands, flags, keys, event kinds and metric names."""
+"""The words that scripts, files and dashboards use: commands, flags, keys, routes, event kinds and metric names."""
 
 import ast
 import re
 from collections.abc import Iterator
 
 import click
+import msgspec
+from fastapi import FastAPI
 
+from images.services import schema as service_schema
+from replica_manager.api.app import router
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.root import spare
 from replica_manager.config.decode import describe_type
@@ -26,6 +30,10 @@ def vocabulary() -> dict[str, list[str]]:
         "exit codes": (f"{code.name} {code.value}" for code in ExitCode),
         "environment": (text for text in texts if isinstance(text, str) and re.fullmatch("SPARE_[A-Z_]+", text)),
         "configuration": _configuration(),
+        "service description": _service_description(),
+        "api": _api(),
+        "alerts": re.findall(r"alert: (\w+)", (ROOT / "packaging/monitoring/rules.yml").read_text()),
+        "units": (path.name for path in (ROOT / "packaging/systemd").iterdir()),
         "events": texts & catalog.EVENT_KINDS,
         "alarms": ALARM_KINDS,
         "metrics": metric_names(render(new_registry(lambda: STATUS)).decode()),
@@ -74,6 +82,25 @@ def _configuration() -> Iterator[str]:
         for field in fields:
             yield f"{heading} {field.name}"
             yield from (f"{heading} {field.name} {one}" for one in re.findall("`(.*?)`", describe_type(field.type)))
+
+
+def _service_description() -> Iterator[str]:
+    for name, section in vars(service_schema).items():
+        if isinstance(section, type) and issubclass(section, msgspec.Struct):
+            yield from (f"{name} {field.encode_name}" for field in msgspec.structs.fields(section))
+
+
+def _api() -> Iterator[str]:
+    """Yield each route of the REST API with its parameters and status codes, and each key of each document."""
+    app = FastAPI()
+    app.include_router(router)
+    description = app.openapi()
+    for path, methods in description["paths"].items():
+        for method, route in methods.items():
+            yield from (f"{method} {path} {status}" for status in route["responses"])
+            yield from (f"{method} {path} {parameter['name']}" for parameter in route.get("parameters", ()))
+    for name, document in description["components"]["schemas"].items():
+        yield from (f"{name}.{key}" for key in document.get("properties", ()))
 
 
 def _dictionary_keys(*directories: str) -> Iterator[str]:
