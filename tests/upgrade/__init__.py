@@ -7,8 +7,8 @@ Owns:   the recordings.
 Never:  looks into the history of the repository: a shallow checkout has none.
 Source: docs/decisions.md, 0026.
 
-Version 2 is release 0.1.0, and version 3 is release 0.2.0. Version 1 has only the first two kinds of file, and version 2
-the first four:
+Version 2 is release 0.1.0, and version 3 is release 0.2.0. Version 1 has only the first two kinds of file, and
+version 2 the first four:
 
 - `program.tar.xz`: a mixed cell serves during a rolling upgrade;
 - `messages.xz`, `orders.xz`: encodings and state digests are unchanged;
