@@ -15,38 +15,33 @@ from pymysql.constants import CLIENT, SERVER_STATUS
 from exec_wrapper.adapters.dumps.ending import MARIADB, Ending
 from exec_wrapper.adapters.dumps.errors import DumpError, Notes, shown
 from exec_wrapper.adapters.dumps.mariadb_script import NAME, Splitter, without_origin
-from exec_wrapper.adapters.dumps.scanner import Kind, Piece
+from exec_wrapper.adapters.dumps.scanner import Kind, Piece, code_pattern
 from exec_wrapper.adapters.dumps.sources import Script, opened
 
 WARNINGS_MAX = 65535
 """The most warnings of one statement that the server keeps."""
 
 
-def _pattern(text: bytes) -> "re.Pattern[bytes]":
-    """Compile a pattern for the code of a statement. A space stands for any white space."""
-    return re.compile(text.replace(b" ", rb"\s+"), re.IGNORECASE | re.DOTALL)
-
-
-_REPLICATION = _pattern(
+_REPLICATION = code_pattern(
     rb"SET (@@GLOBAL\.|GLOBAL )(GTID_PURGED|GTID_SLAVE_POS)\b[^,;]*|SET (@@SESSION\.|SESSION )?SQL_LOG_BIN\b[^,;]*"
     rb"|(CHANGE (MASTER|REPLICATION)|(START|STOP) (ALL )?(SLAVES?|REPLICAS?)|FLUSH)\b[^;]*"
 )
-_ACCOUNTS = _pattern(rb"(GRANT|REVOKE|(CREATE( OR REPLACE)?|ALTER|DROP) (USER|ROLE)|SET DEFAULT ROLE)\b[^;]*")
-_USE = _pattern(rb"\s*USE\b\s*(%s)\s*" % NAME)
-_DROP_DATABASE = _pattern(rb"DROP (DATABASE|SCHEMA)\b[^;]*")
-_CREATE_DATABASE = _pattern(rb"\s*CREATE (?:OR REPLACE )?(?:DATABASE|SCHEMA) (?:IF NOT EXISTS )?(%s)([^;]*)" % NAME)
-_DATABASE_OPTION = _pattern(rb"(CHARACTER SET|CHARSET|COLLATE)\b\s*=?\s*%s" % NAME)
-_READS_FILE = _pattern(rb"LOAD (DATA|XML)\b")
-_WRITES_ROWS = _pattern(rb"(INSERT|REPLACE|UPDATE)\b")
-_CONTENT = _pattern(rb"(CREATE|INSERT|REPLACE)\b")
-_TABLE = _pattern(rb"\s*(CREATE (OR REPLACE )?|ALTER )TABLE\b")
-_TARGET = _pattern(rb"\s*(?:INSERT|REPLACE)(?: (?:IGNORE|DELAYED|LOW_PRIORITY))* INTO (%s)" % NAME)
-_BEGIN = _pattern(rb"START TRANSACTION\b[^;]*|BEGIN( WORK)?")
-_COMMIT = _pattern(rb"COMMIT( WORK)?")
+_ACCOUNTS = code_pattern(rb"(GRANT|REVOKE|(CREATE( OR REPLACE)?|ALTER|DROP) (USER|ROLE)|SET DEFAULT ROLE)\b[^;]*")
+_USE = code_pattern(rb"\s*USE\b\s*(%s)\s*" % NAME)
+_DROP_DATABASE = code_pattern(rb"DROP (DATABASE|SCHEMA)\b[^;]*")
+_CREATE_DATABASE = code_pattern(rb"\s*CREATE (?:OR REPLACE )?(?:DATABASE|SCHEMA) (?:IF NOT EXISTS )?(%s)([^;]*)" % NAME)
+_DATABASE_OPTION = code_pattern(rb"(CHARACTER SET|CHARSET|COLLATE)\b\s*=?\s*%s" % NAME)
+_READS_FILE = code_pattern(rb"LOAD (DATA|XML)\b")
+_WRITES_ROWS = code_pattern(rb"(INSERT|REPLACE|UPDATE)\b")
+_CONTENT = code_pattern(rb"(CREATE|INSERT|REPLACE)\b")
+_TABLE = code_pattern(rb"\s*(CREATE (OR REPLACE )?|ALTER )TABLE\b")
+_TARGET = code_pattern(rb"\s*(?:INSERT|REPLACE)(?: (?:IGNORE|DELAYED|LOW_PRIORITY))* INTO (%s)" % NAME)
+_BEGIN = code_pattern(rb"START TRANSACTION\b[^;]*|BEGIN( WORK)?")
+_COMMIT = code_pattern(rb"COMMIT( WORK)?")
 _SAVED_SETTING = rb"@OLD_(CHARACTER_SET_CLIENT|SQL_MODE|FOREIGN_KEY_CHECKS)\b"
-_SAVES = _pattern(_SAVED_SETTING + rb"\s*=")
-_RESTORES = _pattern(rb"=\s*(IFNULL\()?" + _SAVED_SETTING)
-_COLLATION = _pattern(rb"\b(?:COLLATE\b\s*=?|collation_(?:connection|database)\s*=)\s*(%s)" % NAME)
+_SAVES = code_pattern(_SAVED_SETTING + rb"\s*=")
+_RESTORES = code_pattern(rb"=\s*(IFNULL\()?" + _SAVED_SETTING)
+_COLLATION = code_pattern(rb"\b(?:COLLATE\b\s*=?|collation_(?:connection|database)\s*=)\s*(%s)" % NAME)
 _COLLATIONS = {
     b"utf8mb4_0900_ai_ci": b"utf8mb4_uca1400_nopad_ai_ci",
     b"utf8mb4_0900_as_ci": b"utf8mb4_uca1400_nopad_as_ci",
@@ -54,11 +49,11 @@ _COLLATIONS = {
     b"utf8mb4_0900_bin": b"utf8mb4_nopad_bin",
 }
 """MariaDB's counterparts of the collations of MySQL 8: the same rules, from a later version of Unicode."""
-_STORAGE_OPTION = _pattern(
+_STORAGE_OPTION = code_pattern(
     rb"(?<=[\s)])(ROW_FORMAT\s*=\s*COMPRESSED|(KEY_BLOCK_SIZE|COMPRESSION|ENCRYPTION|(DATA|INDEX) DIRECTORY)\s*=\s*%s"
     rb"|`_+`\s*=\s*%s|(PAGE_COMPRESS\w+|ENCRYPTED|ENCRYPTION_KEY_ID)\s*=\s*%s)" % (NAME, NAME, NAME)
 )
-_QUERY = _pattern(rb"\bSELECT\b|\Z")
+_QUERY = code_pattern(rb"\bSELECT\b|\Z")
 _MYSQL_CLAUSE = re.compile(rb"/\*!([89]\d{4}) ([^*]*?) ?\*/")
 _UNSAFE_CHARSETS = (b"big5", b"cp932", b"gbk", b"sjis")
 """In these, the second byte of a character can be a backslash or a backtick."""

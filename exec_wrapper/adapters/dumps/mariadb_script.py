@@ -33,6 +33,9 @@ _DEFINER = re.compile(
 _ALTER_DATABASE = re.compile(
     rb"(?i)\s*ALTER\s+(?:DATABASE|SCHEMA)(\s+(?!(?:DEFAULT|CHARACTER|CHARSET|COLLATE|COMMENT)\b)%s)" % NAME
 )
+_OF_SOURCE = re.compile(
+    rb"(?i)\s*(USE|(CREATE|DROP)\s+DATABASE|SET\s+@@(GLOBAL.GTID_PURGED|SESSION.SQL_LOG_BIN))\b[^;]*"
+)
 _SQL_MODE = re.compile(rb"(?i)\s*SET\b.*[\s,]sql_mode\s*=")
 
 
@@ -129,9 +132,13 @@ def without_origin(statement: Piece) -> Piece:
 
 
 def portable(lines: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the output of `mariadb-dump` for one database, with `without_origin` applied to each statement."""
+    """Yield the output of `mariadb-dump` for one database, without the names of that database and its accounts."""
     splitter = Splitter(lines, server_version=999998)
-    for piece in splitter:
+    pieces = iter(splitter)
+    for piece in pieces:
+        if piece.kind is Kind.STATEMENT and _OF_SOURCE.fullmatch(piece.code):
+            next(pieces)  # its delimiter
+            continue
         if piece.kind is Kind.STATEMENT and _SQL_MODE.match(piece.code):
             splitter.sql_mode = piece.text  # The program names every mode that it sets, or restores a plain one.
         yield (without_origin(piece) if piece.kind is Kind.STATEMENT else piece).text

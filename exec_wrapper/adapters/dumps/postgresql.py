@@ -11,8 +11,8 @@ from psycopg2.extensions import TRANSACTION_STATUS_IDLE
 
 from exec_wrapper.adapters.dumps.ending import POSTGRESQL, Ending
 from exec_wrapper.adapters.dumps.errors import NOTES_MAX, DumpError, Notes, client_command, shown
-from exec_wrapper.adapters.dumps.postgresql_script import COPY_FROM_STDIN, END_OF_DATA, Splitter
-from exec_wrapper.adapters.dumps.scanner import Kind, Piece
+from exec_wrapper.adapters.dumps.postgresql_script import COPY_FROM_STDIN, END_OF_DATA, NAME, OF_INSTALLATION, Splitter
+from exec_wrapper.adapters.dumps.scanner import Kind, Piece, code_pattern
 from exec_wrapper.adapters.dumps.sources import Script, opened
 from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
@@ -21,27 +21,13 @@ from exec_wrapper.adapters.stores.store import StoreError
 _COPY_BYTES = 1 << 16
 
 
-def _pattern(text: bytes) -> "re.Pattern[bytes]":
-    """Compile a pattern for the code of a statement. A space stands for any white space."""
-    return re.compile(text.replace(b" ", rb"\s+"), re.IGNORECASE | re.DOTALL)
-
-
-_NAME = rb'(?:"_*"|[\w$\x80-\xff]+)'
-_OF_INSTALLATION = _pattern(
-    rb"(GRANT|REVOKE|ALTER DEFAULT PRIVILEGES|(RE)?SET (SESSION AUTHORIZATION|ROLE)|COMMENT ON EXTENSION"
-    rb"|(CREATE|ALTER|DROP|COMMENT ON) (DATABASE|TABLESPACE|ROLE|USER(?! MAPPING))"
-    rb"|SET (transaction_timeout|default_tablespace)|UPDATE pg_catalog\.pg_database"
-    rb"|SELECT \* FROM pg_catalog\.pg_restore_(relation|attribute|extended)_stats)\b"
-    rb"|ALTER (?!.*\bRENAME (COLUMN |CONSTRAINT |ATTRIBUTE )?OWNER TO\b).*[^,\s] OWNER TO %s\s*;\Z" % _NAME
-)
-"""Statements about accounts, the database as a whole, and the planner's statistics, and a setting of version 17."""
-_DATABASE_SETTING = _pattern(rb"ALTER (?:DATABASE|ROLE %s IN DATABASE) %s SET (%s)" % (_NAME, _NAME, _NAME))
-_LOCALE = _pattern(rb"\b(?:LOCALE|LC_COLLATE|ICU_LOCALE)\s*=\s*('_*')")
-_CLEANS = _pattern(rb"DROP\b|ALTER (FOREIGN )?TABLE\b.*\bDROP (CONSTRAINT|DEFAULT)\b")
-_DUMMY_VIEW = _pattern(rb"CREATE OR REPLACE VIEW\b")
-_PUBLIC_SCHEMA = _pattern(rb'CREATE SCHEMA (public|"public")\s*;')
-_NO_CONTENT = _pattern(rb"(SET|RESET|BEGIN|START|COMMIT|END|SELECT (pg_catalog\.)?set_config)\b")
-_COPY = _pattern(rb"COPY\b")
+_DATABASE_SETTING = code_pattern(rb"ALTER (?:DATABASE|ROLE %s IN DATABASE) %s SET (%s)" % (NAME, NAME, NAME))
+_LOCALE = code_pattern(rb"\b(?:LOCALE|LC_COLLATE|ICU_LOCALE)\s*=\s*('_*')")
+_CLEANS = code_pattern(rb"DROP\b|ALTER (FOREIGN )?TABLE\b.*\bDROP (CONSTRAINT|DEFAULT)\b")
+_DUMMY_VIEW = code_pattern(rb"CREATE OR REPLACE VIEW\b")
+_PUBLIC_SCHEMA = code_pattern(rb'CREATE SCHEMA (public|"public")\s*;')
+_NO_CONTENT = code_pattern(rb"(SET|RESET|BEGIN|START|COMMIT|END|SELECT (pg_catalog\.)?set_config)\b")
+_COPY = code_pattern(rb"COPY\b")
 _CONNECT = re.compile(rb"\\(?:c|connect)\s+(?:-reuse-previous=on\s+)?(\S.*?)\s*")
 _ENCODING = re.compile(rb"\\encoding\s+(\w+)\s*")
 _HARMLESS_COMMAND = re.compile(rb"\\((un)?restrict|echo|timing|set\s+(ON_ERROR_STOP|QUIET|VERBOSITY))\b[^\\`]*")
@@ -136,7 +122,7 @@ class _Loader:
         if found := _DATABASE_SETTING.match(code):
             name = shown(statement.text[slice(*found.span(1))])
             self._notes.add("the database's setting %s is left out; add it to `settings` under [postgresql]" % name)
-        if _OF_INSTALLATION.match(code):
+        if OF_INSTALLATION.match(code):
             for locale in _LOCALE.finditer(code):
                 name = shown(statement.text[slice(*locale.span(1))])
                 if not name.upper().startswith(("'C'", "'C.")):

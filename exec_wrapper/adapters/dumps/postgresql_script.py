@@ -4,12 +4,21 @@ Source: "Lexical Structure", "COPY" and "psql" in PostgreSQL's documentation.
 """
 
 import re
-from typing import Iterator, Match, Pattern
+from typing import Iterator, Match
 
 from exec_wrapper.adapters.dumps.ending import refuse_program_message
 from exec_wrapper.adapters.dumps.errors import DumpError, client_command, truncated
-from exec_wrapper.adapters.dumps.scanner import QUOTED, Kind, Piece, Scanner, quoted_content
+from exec_wrapper.adapters.dumps.scanner import QUOTED, Kind, Piece, Scanner, code_pattern, quoted_content
 
+NAME = rb'(?:"_*"|[\w$\x80-\xff]+)'
+OF_INSTALLATION = code_pattern(
+    rb"(GRANT|REVOKE|ALTER DEFAULT PRIVILEGES|(RE)?SET (SESSION AUTHORIZATION|ROLE)|COMMENT ON EXTENSION"
+    rb"|(CREATE|ALTER|DROP|COMMENT ON) (DATABASE|TABLESPACE|ROLE|USER(?! MAPPING))"
+    rb"|SET (transaction_timeout|default_tablespace)|UPDATE pg_catalog\.pg_database"
+    rb"|SELECT \* FROM pg_catalog\.pg_restore_(relation|attribute|extended)_stats)\b"
+    rb"|ALTER (?!.*\bRENAME (COLUMN |CONSTRAINT |ATTRIBUTE )?OWNER TO\b).*[^,\s] OWNER TO %s\s*;\Z" % NAME
+)
+"""Statements about accounts, the database as a whole, and the planner's statistics, and a setting of version 17."""
 COPY_FROM_STDIN = re.compile(rb"(?is)COPY\b.*\bFROM\s+STDIN\b")
 END_OF_DATA = (b"\\.\n", b"\\.\r\n", b"\\.")
 _FILLER = re.compile(rb"[\s;]+")
@@ -109,22 +118,15 @@ class Splitter:
             mark = self._scanner.take_until(_COMMENT_MARK, "a comment or statement", b" ")
 
 
-def without_pieces(script: bytes, pattern: Pattern[bytes]) -> bytes:
-    """Return the output of `pg_dump` without the statements, commands and comments that `pattern` matches.
-
-    The pattern is tried at the start of each piece, never within one, so a function body or a value stays as it is.
-    A match must end where a piece or a line between pieces ends. It may cover several pieces.
-    """
-    splitter, kept = Splitter(iter(re.findall(rb"[^\n]*\n|[^\n]+", script))), []
-    start = removed_until = 0
+def portable(lines: Iterator[bytes]) -> Iterator[Piece]:
+    """Yield the plain output of `pg_dump` without the commands of `psql` and the statements `OF_INSTALLATION`."""
+    splitter = Splitter(lines)
     for piece in splitter:
-        if piece.kind is Kind.STATEMENT and (setting := _CONFORMING.match(piece.text)):
+        is_statement = piece.kind is Kind.STATEMENT
+        if is_statement and (setting := _CONFORMING.match(piece.text)):
             splitter.has_standard_strings = setting[1].lower() == b"on"
-        if start >= removed_until and piece.kind is not Kind.DATA and (found := pattern.match(script, start)):
-            removed_until = found.end()
-        kept.append(piece.text[max(0, removed_until - start) :])
-        start += len(piece.text)
-    return b"".join(kept)
+        if piece.kind is not Kind.COMMAND and not (is_statement and OF_INSTALLATION.match(piece.code)):
+            yield piece
 
 
 def _is_whole(code: bytearray) -> bool:

@@ -1,6 +1,7 @@
 """What the tokenizers of both SQL dialects share: a cursor over lines, and the pieces into which they cut a script."""
 
 import enum
+import re
 from typing import Iterator, Match, NamedTuple, Optional, Pattern
 
 from exec_wrapper.adapters.dumps.errors import truncated
@@ -127,6 +128,11 @@ class Scanner:
         self._text += text
         self._code += mask * len(text) if mask else text
         self._position = end
+
+
+def code_pattern(text: bytes) -> Pattern[bytes]:
+    """Compile a pattern for the code of a statement. A space stands for any white space, and case is ignored."""
+    return re.compile(text.replace(b" ", rb"\s+"), re.IGNORECASE | re.DOTALL)
 
 
 def quoted_content(quote: bytes, has_backslash_escapes: bool) -> bytes:

@@ -1,45 +1,31 @@
-"""Filters for SQL dumps from other installations, and helpers that run the database client programs.
+"""Runs the database client programs, and keeps the dump functions of release 0.2.0.
 
-A dump names the database and the accounts of the server that created it. The filters remove these names, so that
-everything is created in the store's database and belongs to the service's account.
+The stores use only `output_of`. They load dumps with `exec_wrapper.adapters.dumps`, on which the filters here are
+built too.
 """
 
-import gzip
+import io
 import re
 import subprocess
 import tempfile
-import zlib
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Generator, Iterable, Iterator, List, Set
+from typing import IO, Generator, Iterable, Iterator, List
 
+from exec_wrapper.adapters.dumps import mariadb_script, postgresql_script
+from exec_wrapper.adapters.dumps.errors import Notes
+from exec_wrapper.adapters.dumps.scanner import Kind
+from exec_wrapper.adapters.dumps.sources import opened
 from exec_wrapper.adapters.stores.sql_records import text
 from exec_wrapper.adapters.stores.store import StoreError
 
 _ERROR_BYTES_MAX = 600
-_ACCOUNT_PART = rb"(?:`[^`]*`|'[^']*'|[\w.%-]+)"
-_DEFINER = re.compile(rb"\bDEFINER\s*=\s*%s@%s ?" % (_ACCOUNT_PART, _ACCOUNT_PART))
-_MARIADB_DEFINITION = re.compile(rb"/\*M?!\d+ |CREATE ")
-_MARIADB_SKIPPED = re.compile(
-    rb"(/\*!\d+ )?(CREATE|DROP) DATABASE .*;\s*$|SET @@(GLOBAL.GTID_PURGED|SESSION.SQL_LOG_BIN)\b.*;\s*$"
-)
-_MARIADB_USE = re.compile(rb"USE (\S+);\s*$")
-_MARIADB_ALTER_DATABASE = re.compile(rb"^ALTER DATABASE `[^`]+`")
-_POSTGRESQL_SKIPPED = re.compile(
-    rb"(ALTER .* OWNER TO |(GRANT|REVOKE) .* (TO|FROM) |ALTER DEFAULT PRIVILEGES |SET SESSION AUTHORIZATION "
-    rb"|(CREATE|DROP|ALTER|COMMENT ON) DATABASE |COMMENT ON EXTENSION |SET transaction_timeout ).*;\s*$"
-    rb"|\\(un)?restrict "
-)
-_POSTGRESQL_CONNECT = re.compile(rb"\\connect (.*)")
 
 
 def read_dump(path: Path) -> Generator[bytes, None, None]:
-    """Yield the lines of a dump, which may be compressed with gzip."""
-    try:
-        with path.open("rb") as file:
-            yield from gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-    except (OSError, EOFError, zlib.error) as error:
-        raise StoreError("cannot read the dump %s: %s" % (path.name, error)) from error
+    """Yield the lines of a dump, which may be compressed or in an archive."""
+    with opened(path, lambda archive: iter(io.BytesIO(archive.read_bytes())), Notes()) as script:
+        yield from script.lines
 
 
 def require_complete(lines: Iterable[bytes], first: bytes, last: bytes) -> Iterator[bytes]:
@@ -54,36 +40,16 @@ def require_complete(lines: Iterable[bytes], first: bytes, last: bytes) -> Itera
 
 
 def portable_mariadb_dump(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Filter the output of `mariadb-dump`, `mysqldump` or phpMyAdmin."""
-    databases: Set[bytes] = set()
-    for line in require_complete(lines, rb"-- (MariaDB|MySQL) dump ", b"-- Dump completed"):
-        use = _MARIADB_USE.match(line)
-        if use:
-            _note_database(databases, use[1])
-        elif _MARIADB_SKIPPED.match(line):
-            continue
-        elif _MARIADB_DEFINITION.match(line):
-            yield _DEFINER.sub(b"", line, count=1)
-        else:
-            yield _MARIADB_ALTER_DATABASE.sub(b"ALTER DATABASE", line)
+    """Yield the lines of a dump without the names of its database and accounts."""
+    whole = require_complete(lines, rb"-- (MariaDB|MySQL) dump ", b"-- Dump completed")
+    return _as_lines(mariadb_script.portable(whole))
 
 
 def portable_postgresql_dump(lines: Iterable[bytes], omitted: bytes = b"") -> Iterator[bytes]:
-    """Filter the plain output of `pg_dump`. The line `omitted` is removed too, unless it is data."""
-    databases: Set[bytes] = set()
-    is_data = False
-    for line in require_complete(lines, rb"-- PostgreSQL database dump\s*$", b"-- PostgreSQL database dump complete"):
-        connect = _POSTGRESQL_CONNECT.match(line)
-        if is_data:
-            is_data = line.rstrip(b"\r\n") != b"\\."
-        elif connect:
-            _note_database(databases, connect[1])
-            continue
-        elif line == omitted or _POSTGRESQL_SKIPPED.match(line):
-            continue
-        else:
-            is_data = line.startswith(b"COPY ") and line.rstrip().endswith(b"FROM stdin;")
-        yield line
+    """Like `portable_mariadb_dump`, for the plain output of `pg_dump`. The comment `omitted` is removed too."""
+    whole = require_complete(lines, rb"-- PostgreSQL database dump\s*$", b"-- PostgreSQL database dump complete")
+    pieces = postgresql_script.portable(whole)
+    return _as_lines(piece.text for piece in pieces if piece.kind is Kind.DATA or piece.text != omitted)
 
 
 def output_of(command: List[str]) -> Iterator[bytes]:
@@ -124,8 +90,10 @@ def _error_line(errors: IO[bytes]) -> str:
     return text(found[-1][:_ERROR_BYTES_MAX])
 
 
-def _note_database(databases: Set[bytes], name: bytes) -> None:
-    databases.add(name)
-    if len(databases) > 1:
-        names = ", ".join(sorted(map(text, databases)))
-        raise StoreError("the dump contains several databases (%s); dump only the service's database" % names)
+def _as_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    start = b""
+    for piece in pieces:
+        *whole, start = (start + piece).split(b"\n")
+        yield from (line + b"\n" for line in whole)
+    if start:
+        yield start

@@ -2,13 +2,13 @@
 
 import io
 import random
-import re
 
 import pytest
 
 from exec_wrapper.adapters.dumps import mariadb_script, postgresql_script
 from exec_wrapper.adapters.dumps.errors import DumpError
 from exec_wrapper.adapters.dumps.scanner import Kind, Piece
+from exec_wrapper.adapters.stores.sql_dumps import portable_mariadb_dump, portable_postgresql_dump
 
 
 def split(dialect: str, script: bytes) -> list[Piece]:
@@ -87,7 +87,8 @@ def test_a_portable_dump_loses_its_definers_but_no_text_that_looks_like_one() ->
     assert b"".join(mariadb_script.portable(io.BytesIO(head + b"DEFINER=`a b`@`%` " + body))) == head + b" " + body
 
 
-def test_only_whole_pieces_are_removed_from_a_script() -> None:
-    line = b"ALTER TABLE t CLUSTER ON i;\n"
-    function = b"CREATE FUNCTION f() AS $$\n" + line + b"$$;\n"
-    assert postgresql_script.without_pieces(line + function + line, re.compile(rb"ALTER .*;\n")) == function
+def test_the_filters_of_the_last_release_remove_statements_but_no_lines_of_a_value() -> None:
+    grant, use = b"GRANT ALL ON t TO u;\n", b"USE `a`;\n"
+    value = b"SELECT '\n" + grant + use + b"';\n"
+    assert b"".join(portable_postgresql_dump(io.BytesIO(grant + value))) == b"\n" + value
+    assert list(portable_mariadb_dump(io.BytesIO(use + value))) == (b"\n" + value).splitlines(keepends=True)
