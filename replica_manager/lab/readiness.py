@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import ending, tail_of
 from replica_manager.lab.restart_plan import require_no_outage
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
+from replica_manager.protocol.health import UNAPPLIED_UPDATE, Effect
 from replica_manager.records.processes import ProcessRecord, Reporter
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import reap
@@ -80,6 +81,7 @@ def wait_until_serving(
         # With `pbft` and `rebft`, a server that has lost its log waits for the operator to order a new key.
         able = {str(answer.get("state", "starting")) for answer in answers.values() if not answer.get("needs_key")}
         is_incomplete = may_be_degraded or any(answer.get("needs_key") for answer in answers.values())
+        is_incomplete |= _lacks_only_a_recovery(answers.values())
         if states == {"serving"} or (is_incomplete and able and able <= set(SERVES)):
             return "serving" if states == {"serving"} else "degraded"
         if not timer.left_s():
@@ -96,7 +98,18 @@ def _late(
     message = f"{late.name} is not serving after {limit_s:g} s: {shown[late.member]}"
     state = str(answers[late.member].get("state", "starting"))
     hint = _HINTS.get(state) or (_BOOT_HINT if " boots" in shown[late.member] else "")
+    if any(map(_has_unapplied_update, answers.values())):
+        hint = UNAPPLIED_UPDATE.text
     return ControlTimeout(message, hint or tail_of(Path(late.log), late.log_offset))
+
+
+def _lacks_only_a_recovery(answers: Iterable[Mapping[str, Any]]) -> bool:
+    conditions = [one for answer in answers for one in answer.get("conditions", ())]
+    return {one["kind"] for one in conditions if one["effect"] != Effect.WARNING} == {UNAPPLIED_UPDATE.kind}
+
+
+def _has_unapplied_update(answer: Mapping[str, Any]) -> bool:
+    return any(one["kind"] == UNAPPLIED_UPDATE.kind for one in answer.get("conditions", ()))
 
 
 def require_alive(record: ProcessRecord) -> None:
@@ -126,6 +139,8 @@ def progress_of(server: int, answer: Mapping[str, Any]) -> str:
     if imported:
         share = 100 * imported["parts"] // imported["parts_total"]
         return f"{state}; {imported['domain']} is loading the imported state, {share} %"
+    if _has_unapplied_update(answer):
+        return f"{state}; {UNAPPLIED_UPDATE.text}"
     if state == "returning" and answer.get("waits_for"):
         return f"{state}; waiting for " + ", ".join(f"server {number}" for number in answer["waits_for"])
     if state == "not_serving" and answer.get("conditions"):

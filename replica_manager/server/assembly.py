@@ -37,6 +37,7 @@ from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
 from replica_manager.server.control.state_watch import StateWatch
+from replica_manager.server.domains import unapplied_updates
 from replica_manager.server.domains.connector import wrapper_connector
 from replica_manager.server.domains.disks import DomainStorage, make_directories
 from replica_manager.server.domains.local_domains import LocalDomains
@@ -379,7 +380,8 @@ class ServerAssembly:
         storage.claim()
         hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
         connect = wrapper_connector(config, self._spool.new_buffer) if self._import is None else self._import.connect
-        self.domains: LocalDomains = LocalDomains(hypervisor, connect, self.server, weight, boot_s)
+        unapplied = CellPaths.of(config).state("server", self._id) / unapplied_updates.FILE_NAME
+        self.domains: LocalDomains = LocalDomains(hypervisor, connect, self.server, weight, boot_s, unapplied)
         recovery, recovery_weight = self.server.core.recovery, config.hypervisor.cpu_weight_recovery
         self.domains.background_weight = lambda: recovery_weight if recovery.is_unhurried else weight
         self._provisioner = Provisioner(
@@ -392,6 +394,7 @@ class ServerAssembly:
 
     async def _open_domains(self) -> None:
         await self.domains.open()
+        self._stack.push_async_callback(self._set_aside.delete_unfilled)
         self._stack.push_async_callback(self.domains.close)
 
     # -- listening ---------------------------------------------------------------------------------------------

@@ -437,11 +437,14 @@ class ReplicaServer:
     @property
     def health(self) -> Health:
         """Whether the server answers clients, how many faults the cell tolerates now, and why."""
+        with_state = [feed.domain for feed in self.core.feeds.values() if feed.is_filled]
         return judge(
             self.monitor.facts(
                 self.driver.core,
                 has_left=self.agreement.has_left,
                 is_paused=self.pause.is_paused,
-                has_unapplied_update=self.domains.has_unapplied_update(),
+                has_unapplied_update=self.domains.has_unapplied_update(
+                    with_state if self.core.standing is MemberState.SERVING else ()
+                ),
             )
         )

@@ -7,12 +7,11 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
-from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.execution.power import PowerAction
@@ -29,6 +28,7 @@ from replica_manager.hypervisor.interface import (
     UnknownDomain,
 )
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.server.domains.unapplied_updates import UnappliedUpdates, cause_in
 from replica_manager.system.host_load import load_timeout, slowdown
 from replica_manager.system.loop_failures import raise_failure
 
@@ -37,7 +37,6 @@ HYPERVISOR_TIMEOUT_S = 60.0
 DESTROY_AGAIN_S = 5.0
 UNAVAILABLE_AGAIN_S = 0.5
 """The pause between attempts to reach a hypervisor whose daemon is down."""
-_NOT_APPLIED = f"{UpdateNotApplied.__name__}: "
 
 
 class DomainHandler(Protocol):
@@ -119,6 +118,7 @@ class LocalDomains:
         handler: DomainHandler,
         background_weight: float,
         boot_limit_s: float = math.inf,
+        unapplied_file: Path | None = None,
     ) -> None:
         """Store the arguments; `open` connects to the hypervisor.
 
@@ -128,6 +128,7 @@ class LocalDomains:
             handler: receives the callbacks.
             background_weight: the CPU share of domains that no client waits for, such as booting ones.
             boot_limit_s: the timeout of `connect`. A domain that has used half of it gets a full CPU share.
+            unapplied_file: see `UnappliedUpdates`.
         """
         self.background_weight: Callable[[], float] = lambda: background_weight
         """Returns the weight that applies now. The assembly sets it, because a planned recovery has its own."""
@@ -143,8 +144,7 @@ class LocalDomains:
         self.observed: Mapping[DomainId, DomainObservation] = {}
         """The result of the last `observe`."""
         self._warned: set[str] = set()
-        self._with_unapplied_update: set[DomainId] = set()
-        """The domains that existed when one of them could not apply an update. Their journals may hold it too."""
+        self._unapplied = UnappliedUpdates(unapplied_file)
         self._is_closing = False
 
     # -- start and stop ----------------------------------------------------------------------------------------
@@ -175,6 +175,8 @@ class LocalDomains:
             if former.is_ending:
                 return False  # it was retired meanwhile
         self._domains[domain] = record = _Domain(spec)
+        if not spec.reuse_disk:
+            self._unapplied.on_fresh_boot(domain)
         started_s = time.monotonic()
         # Start the timer now: a child process boots during the hypervisor's `start`, a VM only afterwards.
         hurry = asyncio.get_running_loop().call_later(self._boot_limit_s / 2, lambda: self._spawn(self._hurry(record)))
@@ -373,8 +375,8 @@ class LocalDomains:
         self._gone(domain, f"its channel ended: {reason}")
 
     def _note_unapplied_update(self, domain: DomainId, reason: str) -> None:
-        if cause := reason.partition(_NOT_APPLIED)[2]:
-            self._with_unapplied_update = set(self._domains)
+        if cause := cause_in(reason):
+            self._unapplied.note(self._domains)
             self._handler.on_domain_event("update_not_applied", domain, reason=cause)
 
     def _on_event(self, event: DomainEvent) -> None:
@@ -432,12 +434,9 @@ class LocalDomains:
         with contextlib.suppress(HypervisorError):  # the domain keeps its current share
             await self._set_weight(record, 1.0)
 
-    def has_unapplied_update(self) -> bool:
-        """Whether a domain could not apply an agreed update, and not all domains of that time have a successor yet."""
-        has_successor = any(record.link is not None for record in self._domains.values())
-        if has_successor and self._with_unapplied_update.isdisjoint(self._domains):
-            self._with_unapplied_update.clear()
-        return bool(self._with_unapplied_update)
+    def has_unapplied_update(self, with_state: Collection[str] = ()) -> bool:
+        """See `UnappliedUpdates.is_open`."""
+        return self._unapplied.is_open(with_state)
 
     def disks(self) -> dict[DomainId, Path]:
         """Return the disks of the current domains."""

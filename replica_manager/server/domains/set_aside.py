@@ -41,6 +41,8 @@ class SetAside:
         """The core's count of destroyed domains at the last sweep that left nothing behind."""
         self._reported: set[Path] = set()
         self._undeletable: set[Path] = set()
+        self._cleared: set[DomainId] = set()
+        """The names under which any disk is one that this process has created."""
         self._sweep_count = 0
         self._is_full = False
 
@@ -54,6 +56,7 @@ class SetAside:
             if owner == domain:
                 disk.rename(aside_path(disk, label))
                 self._swept = None
+        self._cleared.add(domain)
 
     def objection(self, unused: Unused, *, is_forced: bool = False) -> str:
         """Return why a disk or a log must be kept; empty if it may be deleted."""
@@ -86,6 +89,16 @@ class SetAside:
             return reason
         self._record("set_aside_deleted", path=str(unused.path), forced=is_forced)
         return ""
+
+    async def delete_unfilled(self) -> None:
+        """After the domains have stopped, delete the disk of a fresh one that never held the state.
+
+        The next process could not know that, and a cell that keeps restarting would fill the host with such disks.
+        """
+        fresh = self._core.repair.fresh
+        if fresh in self._cleared and fresh in self._core.feeds and not self._core.feeds[fresh].is_filled:
+            disks = await asyncio.to_thread(DomainStorage(self._config, self._server).disks)
+            await asyncio.to_thread(delete_disks, [disk for disk, owner in disks if owner == fresh])
 
     async def sweep(self) -> None:
         """Delete what is no longer needed, and raise an alarm if the rest takes too much space."""
