@@ -10,7 +10,7 @@ import click
 from replica_manager.cli.cell import checked_config, down, up
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
-from replica_manager.cli.output import progress
+from replica_manager.cli.output import inert, progress
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
@@ -88,28 +88,99 @@ def import_command(
 @click.command()
 @click.argument("directory", type=_DIRECTORY)
 @click.option("--from", "state", type=_FILE, help="State file to read instead of the running cell.")
+@click.option(
+    "--disk",
+    "disks",
+    multiple=True,
+    type=click.Path(path_type=Path, exists=True),
+    help="Disk of a domain to read instead of the running cell. May be repeated.",
+)
 @_image_option
 @config_option
 @click.pass_obj
-def dump(settings: Settings, directory: Path, state: Path | None, image: str) -> int:
+def dump(settings: Settings, directory: Path, state: Path | None, image: str, disks: tuple[Path, ...] = ()) -> int:
     """Write the service's data as an SQL dump and files.
 
     DIRECTORY is created with mode 0700. The data is a consistent snapshot that the replicas agree on. The cell keeps
-    serving.
+    serving. If the cell is stopped, or its snapshot does not load, the data is read from the domains' disks on this
+    machine instead.
     """
-    from replica_manager.admin.export import export_state
-    from replica_manager.admin.services.loading import running_images
-    from replica_manager.admin.services.moving import require_absent, scratch_directory
+    from replica_manager.admin.services.moving import require_absent
 
+    if state is not None and disks:
+        raise click.UsageError("Specify either --from or --disk.")
     config = settings.load()
     require_absent(directory)
-    mover = _mover(config, image or ("" if state else running_images(config)[0]))
+    if state is not None:
+        click.echo("\n".join(map(str, _mover(config, image).dump(state, directory))))
+        return ExitCode.OK
+    if not disks:
+        failure = _dump_export(config, image, directory)
+        if failure is None:
+            return ExitCode.OK
+        disks = _disks_after(failure, config)
+    return _dump_disks(config, image, disks, directory)
+
+
+def _dump_export(config: "Config", image: str, directory: Path) -> Exception | None:
+    """Dump the state that the replicas agree on. Return why that is impossible, if the disks may help."""
+    from replica_manager.admin.cell_view import look_at_servers
+    from replica_manager.admin.export import export_state
+    from replica_manager.admin.services.errors import ServiceError
+    from replica_manager.admin.services.loading import running_images
+    from replica_manager.admin.services.moving import scratch_directory
+    from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+    from replica_manager.protocol.health import Kind
+
+    kinds = {one["kind"] for one in look_at_servers(config).conditions()}
+    if Kind.UPDATE_NOT_APPLIED in kinds and kinds & {Kind.REPLICA_MISSING, Kind.SERVER_MISSING}:
+        # An export would wait for repairs that may never succeed.
+        return ServiceError("A replica could not apply an update, and has not been replaced.")
     with scratch_directory(directory.parent) as scratch:
-        if state is None:
-            state = scratch / "exported.state"
-            export_state(config, state, progress())
-        click.echo("\n".join(map(str, mover.dump(state, directory))))
-    return ExitCode.OK
+        try:
+            mover = _mover(config, image or running_images(config)[0])
+            export_state(config, scratch / "exported.state", progress())
+            click.echo("\n".join(map(str, mover.dump(scratch / "exported.state", directory))))
+        except (ControlUnavailable, RequestRefused, ServiceError) as error:
+            if isinstance(error, RequestRefused) and Kind.UPDATE_NOT_APPLIED not in kinds:
+                raise
+            return error
+    return None
+
+
+def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
+    """Return the disks on this machine. Raise `failure` if there are none."""
+    from replica_manager.admin.services.rescue import local_disks
+    from replica_manager.lab.state_disks import attach_state_disks
+
+    if config.cell.state_disk_mib:
+        attach_state_disks(config, progress())
+    disks = local_disks(config)
+    if not disks:
+        if config.cell.kind != "one-machine":
+            click.echo("To read the data from the disks of a server, run this command on its host.", err=True)
+        raise failure
+    click.echo(f"{inert(failure)}\nReading the disks of the domains instead.", err=True)
+    return tuple(disks)
+
+
+def _dump_disks(config: "Config", image: str, disks: tuple[Path, ...], directory: Path) -> int:
+    from replica_manager.admin.services.rescue import Rescue
+
+    rescued = Rescue(config, _mover(config, image), progress()).dump(disks, directory)
+    click.echo("\n".join(map(str, rescued.paths)))
+    source = rescued.source
+    lines = [f"The data is from {source.disk.name}, and has every write before request {source.cursor}."]
+    if rescued.confirmed_by:
+        lines.append(f"The same data is on {', '.join(disk.name for disk in rescued.confirmed_by)}.")
+    if len(rescued.confirmed_by) < config.cell.f:
+        lines.append("warning: too few other disks confirm it, so a faulty domain could have changed it")
+    if config.cell.kind != "one-machine":
+        lines.append("warning: the disks of another server may reach further; compare the output on each host")
+    if not source.is_live:
+        lines.append("warning: the disk has only a journal, so later writes may be missing")
+    click.echo("\n".join(lines), err=True)
+    return ExitCode.OK if source.is_live else ExitCode.DEGRADED
 
 
 @click.command()

@@ -213,16 +213,16 @@ def replace_template(data_directory: Path, recovered: Path) -> None:
 
     The copy may come from a faulty domain, so its links and its configuration files are not used.
     """
-    template, former = data_directory.with_name("template"), data_directory.with_name("template.former")
-    owner = template.stat()
-    template.rename(former)
+    template = data_directory.with_name("template")
+    owner, configuration = template.stat(), {path: path.read_bytes() for path in template.glob("*.conf")}
+    shutil.rmtree(template)
 
     def unwanted(directory: str, names: List[str]) -> List[str]:
         return [name for name in names if name.endswith((".conf", ".pid")) or Path(directory, name).is_symlink()]
 
     shutil.copytree(recovered, template, ignore=unwanted)
-    for path in former.glob("*.conf"):
-        shutil.copy(path, template)
+    for path, content in configuration.items():
+        path.write_bytes(content)
     for path in (template, *template.rglob("*")):
         os.chown(path, owner.st_uid, owner.st_gid)
     template.chmod(0o700)

@@ -26,8 +26,10 @@ from replica_manager.records.state_files.state_file import IMPORT_POINT, StateHe
 
 DEFAULT_MIGRATION: Final = "migrate"
 _MOUNT: Final = "/run/spare-moving"
+_FOUND: Final = "/run/spare-found"
 _ADAPTER: Final = ("python3", "-m", "exec_wrapper.adapters")
 _DUMP_READER: Final = "/opt/spare/exec_wrapper/adapters/dumps"
+_LIVE_COPIES: Final = "/opt/spare/exec_wrapper/adapters/stores/live_copies.py"
 _NOTE_PREFIX: Final = "exec_wrapper.adapters.dumps: "
 _START_TIMEOUT_S: Final = 24 * 3600.0
 """Generous, because starting the service restores the whole state, which may be large."""
@@ -62,6 +64,7 @@ class Mover:
         with Instance(catalog, image) as instance:
             self.description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
             self._has_dump_reader = instance.run(["test", "-d", _DUMP_READER], check=False).returncode == 0
+            self.can_read_disks = instance.run(["test", "-f", _LIVE_COPIES], check=False).returncode == 0
 
     def import_site(self, sources: Mapping[str, Path], commands: Commands, target: Target) -> str:
         """Write a state file from the SQL dumps and directories in `sources`, and return its digest.
@@ -96,16 +99,28 @@ class Mover:
         require_absent(directory)
         with self._instance_with(state, directory.parent) as (instance, _, scratch):
             _run(instance, "Dumping", "dump", f"{_MOUNT}/stores")
-            complete = scratch / "complete"
-            complete.mkdir(0o700)
-            for store in self.description.stores:
-                path = complete / ordinary_path(store)
-                path.parent.mkdir(parents=True, exist_ok=True)
-                (scratch / "stores" / store.name).rename(path)
-            _sync_tree(complete)
-            require_absent(directory)
-            complete.rename(directory)
+            self._publish(scratch, directory)
         return [directory / ordinary_path(store) for store in self.description.stores]
+
+    def dump_found(self, found: Path, directory: Path) -> str:
+        """Dump files from a domain's disk, laid out as `offline.rescue` expects. Return their digest, if known."""
+        with scratch_directory(directory.parent) as scratch:
+            with Instance(self._catalog, self._image, binds={scratch: _MOUNT, found: _FOUND}) as instance:
+                digest = _run(instance, "Dumping", "rescue", _FOUND, f"{_MOUNT}/stores").strip()
+            self._publish(scratch, directory)
+        return digest
+
+    def _publish(self, scratch: Path, directory: Path) -> None:
+        """Move what an instance has dumped to `scratch/stores` into the new `directory`."""
+        complete = scratch / "complete"
+        complete.mkdir(0o700)
+        for store in self.description.stores:
+            path = complete / ordinary_path(store)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            (scratch / "stores" / store.name).rename(path)
+        _sync_tree(complete)
+        require_absent(directory)
+        complete.rename(directory)
 
     def default_commands(self) -> Commands:
         """Return the description's `migrate` command, if it has one."""

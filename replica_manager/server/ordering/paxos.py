@@ -1,11 +1,13 @@
 """Creates a server's Paxos node. The rest of the server uses it only through `agreement.interface`."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from agreement.identifiers import Identity, MemberId
-from agreement.interface import AgreementNode
+from agreement.interface import AgreementNode, log_owner, scan_log
+from agreement.output import Delivery
 from agreement.paxos.node import Node
+from agreement.storage import StableStorage
 from replica_manager.config.schema import Config
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
@@ -42,3 +44,12 @@ def make_node(
         )
     incarnation = max(wall_us(), options.former_incarnation + 1)
     return Node.without_state(Identity(own, incarnation), settings, members, random.Random(), monotonic_ms(), admit)
+
+
+def decided_entries(config: Config, storage: StableStorage) -> Sequence[Delivery]:
+    """Return the entries that a stored log knows to be decided, without writing to it or asking a peer."""
+    owner = log_owner(storage)
+    if owner is None:
+        return ()
+    settings, members = agreement_settings(config), first_members(config)
+    return Node.recovered(owner, settings, members, scan_log(storage), random.Random(), 0).take_output().deliveries
