@@ -9,9 +9,10 @@ from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import StatusMessage
+from replica_manager.protocol.peer_messages import StatusMessage, Votes
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import NEWEST_VERSION
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.replica_manager.core.restarted_cell import RestartedCell, domain_at
 
@@ -86,6 +87,26 @@ def test_what_a_server_may_have_answered_before_it_left_is_not_skipped() -> None
     cell.settle()
     (objection,) = {str(data["objection"]) for data in cell.told("request_resolved")}
     assert "may have been answered by one that has left" in objection
+
+
+def test_what_a_later_reply_has_revealed_is_not_skipped() -> None:
+    """The votes on the write are lost, and those on the read after it arrive."""
+    cell = LockstepCell(is_repairing=False)
+    cell.order_entry(VersionRaised(NEWEST_VERSION, 0))
+    sink = RecordingSink()
+    writer, reader = cell.open_client(0, sink), cell.open_client(0, sink)
+    cell.is_lost = lambda _sender, _receiver, message: isinstance(message, Votes)
+    cell.submit(0, sink, writer, 1, b"set k x")
+    number = cell.cores[0].requests.last
+    cell.is_lost = lambda *_: False
+    cell.submit(0, sink, reader, 1, b"get k")
+    assert sink.replies == [(reader, 1, Outcome.ANSWERED, b"x")]
+    assert "a later request may reflect it" in cell.cores[0].resolving.objection_to(number, "skip")
+    cell.cores[0].order_resolution(number, "skip", 7)
+    cell.settle()
+    assert [bool(data["objection"]) for data in cell.told("request_resolved")] == [True, True]
+    cell.pass_time(2000)
+    assert [outcome for _, _, outcome, _ in sink.replies] == [Outcome.ANSWERED] * 2
 
 
 def test_what_may_have_been_answered_before_a_restart_is_not_skipped() -> None:

@@ -76,15 +76,16 @@ class Resolving:
             return NOT_OPEN
         if record.is_settled and action == "skip":
             return "a domain executed it before the cell restarted, so it can be retried but not skipped"
+        if action == "skip" and self._is_revealed(record):
+            return "the reply to a later request may reflect it, so it can be retried but not skipped"
         return ""
 
     def may_be_answered(self, record: RequestRecord) -> bool:
-        """Whether a client may have seen the effect of a request, as far as this server knows.
+        """Whether a client may have seen the effect of a request, as far as this server knows."""
+        return record.is_settled or record.sequence <= self._cell.revival.doubtful_through or self._is_revealed(record)
 
-        A stable reply to a later request counts too, because it may reflect this request.
-        """
-        if record.is_settled or record.sequence <= self._cell.revival.doubtful_through:
-            return True
+    def _is_revealed(self, record: RequestRecord) -> bool:
+        """Whether the request is stable here, or a later one, whose reply and update may reflect it."""
         later = self._requests.records(record.sequence)
         return any(one.stable_digest is not None and not one.is_skipped for one in later)
 
@@ -132,7 +133,7 @@ class Resolving:
         A request from before the last departure or restart may have been stable in a process that no longer exists. It
         counts as open only if it is held or its votes cannot yield a stable digest.
         """
-        if record.stable_digest is not None:
+        if record.stable_digest is not None or self._is_revealed(record):
             return False
         is_hopeless = record.is_held or isinstance(self._voter.outcome_of(record), Exceeded)
         return is_hopeless or record.sequence > max(self._left_at, self._cell.restarted_at)
