@@ -206,14 +206,25 @@ class SettlingVoter(Voter):
     def _vote(self, domain: DomainId, record: RequestRecord, tentative: Tentative, output: CoreOutput) -> None:
         _, reply, update = tentative.answer
         tentative.digest = digest = split_digest(reply, update)
-        state = self._open.get(record.sequence)
-        if domain in record.votes or (state is not None and state.has_proposed_update and not update):
+        if domain in record.votes or (not update and self._may_have_proposed_update(record)):
             return
         self.record_value(record, digest, reply, update)
         self.record_vote(domain, record.sequence, digest)
         if record.is_contested:
             self.evidence.add(record, digest, reply, update)
         output.broadcasts.append(Votes(domain, [record.sequence], digest))
+
+    def _may_have_proposed_update(self, record: RequestRecord) -> bool:
+        """Whether rule 2 forbids this server a vote without an update.
+
+        That stays so after the decision. A peer that has not delivered it yet would count the late vote, find that
+        every server has voted without an update, and answer the request as a read. A server that has rejoined does not
+        remember its proposals, so every settled update counts as its own.
+        """
+        if record.stable_digest is not None:
+            return is_write(record.stable_digest)
+        state = self._open.get(record.sequence)
+        return state is not None and state.has_proposed_update
 
     def _writers(self, record: RequestRecord) -> set[int]:
         """Return the servers that may still propose an update for an open request."""

@@ -1,0 +1,48 @@
+"""Servers that see different votes under best-effort determinism must give a request the same update.
+
+Source: docs/best-effort.md, rule 2; `tests/models/settlement.pml`.
+"""
+
+from dataclasses import replace
+
+from exec_wrapper.protocol.wire import Executed
+from replica_manager.core.cell.entries import Promote
+from replica_manager.core.manager import ManagerCore
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.modes import mode_of
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
+
+A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
+
+
+class BestEffortCell(LockstepCell):
+    """A cell with `f = 1` in which the test answers for the domains."""
+
+    def _begin(self, cores: list[ManagerCore]) -> None:
+        mode = mode_of("spare", 1, "best-effort")
+        super()._begin([ManagerCore(replace(core.settings, mode=mode), 0) for core in cores])
+        self.muted = set(self.domains)
+
+    def answer(self, domain: DomainId, sequence: int, reply: bytes, update: bytes) -> None:
+        self.cores[int(server_of(domain))].on_domain_frames(domain, [Executed(sequence, reply, update)], self.now_ms)
+        self.settle()
+
+
+def test_a_late_vote_does_not_let_a_lagging_server_answer_a_settled_write_as_a_read() -> None:
+    """Server 1 has proposed the update, so it sends no vote without one, not even after the decision."""
+    cell, sink = BestEffortCell(is_repairing=False), RecordingSink()
+    client = cell.open_client(0, sink)
+    for domain in (P0, P1):
+        cell.order_entry(Promote(domain, cell.sequence))
+    cell.submit(0, sink, client, 1, b"set k x")
+    number = cell.cores[0].requests.last
+    cell.is_unread = lambda server: server == 0
+    cell.answer(A0, number, b"read", b"")
+    cell.answer(P0, number, b"written", b"k x")
+    cell.answer(A1, number, b"written", b"k x")
+    assert cell.cores[1].buffer.prefix >= number > cell.cores[0].buffer.prefix
+    cell.answer(P1, number, b"read", b"")
+    assert sink.replies == []
+    cell.is_unread = lambda _: False
+    cell.settle()
+    assert [reply for *_, reply in sink.replies] == [b"written"]
