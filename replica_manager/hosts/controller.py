@@ -16,6 +16,7 @@ from replica_manager.hosts import workstation
 from replica_manager.hosts.cell_file import encode_like, sections
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import HostFacts, Request, Supplies, Survey
+from replica_manager.hosts.faulty_hosts import leaving_out, without_faulty_hosts
 from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import host_config, layout_of, require_deployable
 from replica_manager.hosts.planner import Plan, make_plan
@@ -23,11 +24,12 @@ from replica_manager.hosts.safety import check, unreachable_error
 from replica_manager.system.durable_files import replace_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
+_INSTALLING = ("deploy", "replace")
 
 
 class _Question(msgspec.Struct):
     request: Request
-    hosts: dict[str, HostFacts]
+    hosts: dict[str, msgspec.Raw]
 
 
 def answer(step: str, question: bytes) -> Any:
@@ -47,7 +49,7 @@ def answer(step: str, question: bytes) -> Any:
         raise DeployError(f"a variable of the role is invalid: {error}", "see its defaults/main.yml") from error
     request, local = asked.request, load(Path(asked.request.cell_file))
     catalog = workstation.catalog_directory(request, local)
-    survey = _survey(request, asked.hosts, catalog)
+    survey = _survey(request, {name: _facts(raw) for name, raw in asked.hosts.items()}, catalog)
     if step == "layout":
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
@@ -57,7 +59,17 @@ def answer(step: str, question: bytes) -> Any:
         if missing := [name for name in survey.hosts if name not in survey.reachable]:
             raise unreachable_error(survey, missing)
         return {}
+    survey = leaving_out(survey, request.left_out, "a step of the deployment has failed there")
+    if local.cell.is_byzantine:
+        survey = without_faulty_hosts(survey, lambda one: _first_plan(one, local, catalog))
     return _plan(survey, local, catalog)
+
+
+def _facts(raw: msgspec.Raw) -> HostFacts:
+    try:
+        return msgspec.json.decode(raw, type=HostFacts)
+    except msgspec.DecodeError as error:
+        return HostFacts(error=f"its answer is invalid: {error}")
 
 
 def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Survey:
@@ -75,17 +87,21 @@ def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Sur
     return Survey(request, text, configs[text], {name: hosts[name] for name in wanted}, configs)
 
 
-def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
+def _first_plan(survey: Survey, local: Config, catalog: Path) -> tuple[HostKeys, Supplies, Plan]:
+    """Plan without changing anything."""
     check(survey)
     keys = HostKeys(survey, local)
     keys.require_same_authority()
     keys.require_no_former_host()
-    is_installing = survey.request.action in ("deploy", "replace")
-    supplies = _supplies(survey, keys, catalog) if is_installing else Supplies()
-    plan = make_plan(survey, supplies)
+    supplies = _supplies(survey, keys, catalog) if survey.request.action in _INSTALLING else Supplies()
+    return keys, supplies, make_plan(survey, supplies)
+
+
+def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
+    keys, supplies, plan = _first_plan(survey, local, catalog)
     steps, package = plan.steps, supplies.package.path if supplies.package else ""
     _report(steps=steps, notes=plan.notes, goal=plan.goal)
-    if is_installing and not survey.request.dry_run:
+    if survey.request.action in _INSTALLING and not survey.request.dry_run:
         plan = _prepare_workstation(survey, keys, catalog, plan)
     return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package}
 

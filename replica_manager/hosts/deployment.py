@@ -1,20 +1,25 @@
 """The operations on a cell of hosts. Each can be repeated after a failure, and continues where it stopped."""
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.orders import current_membership
 from replica_manager.admin.byzantine.reconfiguration import reconfigure, refresh_keys, wait_until_whole
 from replica_manager.admin.connections import key_directory
 from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
-from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.errors import DeployError, HostsFailed
 from replica_manager.hosts.facts import Request
 from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role
+from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.state_files.fitting import ImportedState
 
 __all__ = ["Options", "deploy", "replace_member", "start_member", "stop_cell"]
@@ -55,7 +60,7 @@ def deploy(
 
 
 def _admit(config: Config, options: Options, report: Report, *refreshed: str) -> bool:
-    """Replace these keys, or else apply the file to the membership. Wait until the cell is confirmed to be whole."""
+    """Replace these keys, or else apply the file to the membership. Wait until the cell is whole, if it can be."""
     limit_s = options.timeout_s or 2 * config.timeouts.boot_ms / 1000
     steps = refresh_keys(config, refreshed, report, limit_s) if refreshed else reconfigure(config, report, limit_s)
     wait_until_whole(config, report, limit_s)
@@ -103,14 +108,32 @@ def replace_member(
     moved = host_config(text, Path(config.hypervisor.image_dir))
     assert moved is not None
     change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
-    run_role(moved, _request(config, options, dry_run=dry_run, **change), options, report)
+    _run_role(config, moved, _request(config, options, dry_run=dry_run, **change), options, report)
     if config.cell.is_byzantine and not dry_run:
         _admit(load(config.path), options, report, str(member))
 
 
 def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:
     _deployable_text(config)
-    return run_role(config, _request(config, options, **fields), options, report)
+    return _run_role(config, config, _request(config, options, **fields), options, report)
+
+
+def _run_role(config: Config, target: Config, request: Request, options: Options, report: Report) -> bool:
+    """Run the role for the hosts in `target`. If up to `f` hosts that may lie fail a step, repeat it without them."""
+    if not config.cell.is_byzantine or request.action not in ("deploy", "replace") or request.dry_run:
+        return run_role(target, request, options, report)
+    with contextlib.suppress(ControlError):  # A new host gets the newest epoch, if there is a cell that can name it.
+        current_membership(config)
+    failure: HostsFailed | None = None
+    while True:
+        try:
+            return run_role(target, request, options, report)
+        except HostsFailed as error:
+            failure, left_out = failure or error, sorted({*request.left_out, *error.hosts})
+            if left_out == request.left_out or len(left_out) > config.cell.f:
+                raise failure from None
+            report(f"warning: {error}\ntrying again without {', '.join(left_out)}")
+            request = replace(request, left_out=left_out)
 
 
 def _deployable_text(config: Config) -> str:

@@ -5,3 +5,11 @@ from replica_manager.protocol.control_errors import ControlError
 
 class DeployError(ControlError):
     """Raised when a deployment is refused, or a step of it fails. Running the same command again resumes it."""
+
+
+class HostsFailed(DeployError):
+    """Raised when a step of the role has failed. `hosts` names those on which it has."""
+
+    def __init__(self, message: str, hint: str, hosts: list[str]) -> None:
+        super().__init__(message, hint)
+        self.hosts = hosts

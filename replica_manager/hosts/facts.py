@@ -32,6 +32,7 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cell_text: str = ""
     """With `replace`: the new content of the cell file, which is written once the checks have passed."""
     dry_run: bool = False
+    left_out: list[str] = []
 
 
 class MemberFacts(msgspec.Struct, frozen=True):
@@ -187,6 +188,20 @@ class Survey:
         installed = (self.configs[host.cell_text] for host in self.hosts.values() if host.cell_text in self.configs)
         places = (sections(config).get(member) for config in installed)
         return self.is_confirmed(place is not None and place.host != self.host_of(member) for place in places)
+
+    def may_be_left_out(self, member: MemberId) -> bool:
+        """Return whether a deployment can do without the host of `member`, as it must if that host lies."""
+        request = self.request
+        if not self.config.cell.is_byzantine or request.action not in ("deploy", "replace") or request.discard_state:
+            return False
+        is_member = str(member.number) in self.verdict.facts.get("weights", ())
+        return is_member and member != self.subject and not self.is_moved(member)
+
+    @property
+    def tolerates_missing_hosts(self) -> bool:
+        """Whether at most `f` hosts are missing, all of which may be left out, and the others serve."""
+        missing = [member for member in sections(self.config) if member not in self.members]
+        return len(missing) <= self.config.cell.f and all(map(self.may_be_left_out, missing)) and bool(self.serving)
 
     def is_linked(self, member: MemberId) -> bool:
         """Return whether a serving server has a link to `member`."""

@@ -4,7 +4,8 @@ Hosts renew their certificates and exchange revocations, so their files may be n
 newer is overwritten, and nothing is deleted.
 
 With `pbft` and `rebft`, a host gets no key but its own server's. A signing key is copied only at a bootstrap, for which
-it was just created: a server that got an earlier key back after losing its log could vote twice.
+it was just created: a server that got an earlier key back after losing its log could vote twice. A host
+that has lost its TLS key may have been reinstalled after an intrusion, so that key is revoked and never copied again.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,7 +22,7 @@ from replica_manager.admin.pki.pem_files import load_certificate
 from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files
-from replica_manager.config.key_files import MEMBERSHIP, OPERATORS_AUTHORITY, REVOKED, member_files
+from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP, OPERATORS_AUTHORITY, REVOKED, member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections, title
@@ -56,6 +57,9 @@ class HostKeys:
         survey = self._survey
         if survey.request.discard_state:
             return [member for member in survey.members if survey.is_moved(member)]
+        if survey.config.cell.is_byzantine and survey.request.action == "deploy" and not needs_bootstrap(survey):
+            own = {member: member_files(self._directory, member) for member in survey.members}
+            return [one for one in own if own[one].certificate.exists() and own[one].key.name not in self._there(one)]
         return (
             [survey.subject] if survey.subject and survey.request.action == "replace" and not self._is_resumed() else []
         )
@@ -169,12 +173,16 @@ class HostKeys:
             yield from (own.key.name, own.certificate.name)
         if self._is_new_membership:
             keys = signing_files.party_directory(self._directory, str(member)).glob("*.key")
-            yield from (MEMBERSHIP, *(str(path.relative_to(self._directory)) for path in keys))
+            yield from (MEMBERSHIP, HANDOVERS, *(str(path.relative_to(self._directory)) for path in keys))
         for path in host_files(self._directory, member):
             name = str(path.relative_to(self._directory))
             if name == AUTHORITY_KEY and self._survey.config.cell.is_byzantine:
                 continue  # listed until the membership exists
-            if name not in there or (name in AUTHORITIES and _is_newer(path, there[name])):
+            # A server with a log has the handovers there. One without must not begin with keys that were replaced.
+            is_outdated = (
+                name == HANDOVERS and not self._survey.of(member).has_state and there.get(name) != file_digest(path)
+            )
+            if name not in there or is_outdated or (name in AUTHORITIES and _is_newer(path, there[name])):
                 yield name
 
     def _needs_identity(self, member: MemberId) -> bool:

@@ -14,11 +14,12 @@ from pathlib import PurePath
 import msgspec
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.verdict import ERROR_LENGTH_MAX
 from replica_manager.config.key_files import member_name
 from replica_manager.hosts.cell_file import title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import CELL_FILE, Copy, Supplies, Survey
-from replica_manager.hosts.safety import check, needs_bootstrap
+from replica_manager.hosts.safety import check, needs_bootstrap, unreachable_error
 from replica_manager.hosts.settings import is_fencing, restart_keys
 
 
@@ -117,6 +118,12 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
             _plan_server_files(survey, supplies, plan, server)
     waiting = [member for member in survey.members if _plan_member(survey, plan, member)]
     _plan_turns(survey, plan, waiting)
+    missing = [name for name in survey.hosts if name not in plan.hosts]
+    if missing and plan.turns and survey.config.cell.is_byzantine:
+        error = unreachable_error(survey, missing)
+        raise DeployError(
+            f"{error}\nno other server is restarted meanwhile, since that would be one more fault", error.hint
+        )
     is_whole = [status["state"] for status in survey.serving.values()] == ["serving"] * len(survey.config.server)
     if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
         # With `pbft` and `rebft`, a server that has missed the bootstrap gets its key only after the role, and the cell
@@ -128,7 +135,11 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
         plan.notes.append(f"the package is {supplies.package.path}")
     if supplies.is_description_newer:
         plan.notes.append("service.toml is newer than its image; run `spare image build .`, and deploy again")
-    plan.notes += [f"{name} cannot be reached and was left out" for name in survey.hosts if name not in plan.hosts]
+    if survey.config.cell.is_byzantine:
+        reasons = {name: survey.hosts[name].error.strip().rpartition("\n")[2][:ERROR_LENGTH_MAX] for name in missing}
+        plan.notes += [f"{name} was left out, and may be faulty: {reason}" for name, reason in reasons.items()]
+    else:
+        plan.notes += [f"{name} cannot be reached and was left out" for name in missing]
 
 
 def _is_complete(survey: Survey, plan: Plan) -> bool:

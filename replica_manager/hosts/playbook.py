@@ -22,7 +22,7 @@ from replica_manager.config.key_files import member_name
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, sections
 from replica_manager.hosts.controller import PROGRESS_VARIABLE
-from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.errors import DeployError, HostsFailed
 from replica_manager.hosts.facts import Request
 
 ANSIBLE = Path(__file__).parent / "ansible"
@@ -197,7 +197,8 @@ class _Progress:
         hints = [self._failures[0]["hint"]] if self._failures and self._failures[0]["hint"] else []
         if not self._is_dry_run and (self.has_steps or not self._failures):
             hints.append(f"The same command resumes. The full log is {log}")
-        return DeployError(message, "\n".join(hints))
+        hosts = {self._names.get(one.get("host", ""), "") for one in self._failures}
+        return HostsFailed(message, "\n".join(hints), sorted(hosts - {""}))
 
 
 def _end(process: "subprocess.Popen[bytes]") -> None:

@@ -102,7 +102,7 @@ def _check_reach(survey: Survey) -> None:
     if action in ("replace", "start") and subject is None:
         raise DeployError(f"the cell has no member {survey.request.member!r}", "write server-N or witness-N")
     needed = list(survey.hosts) if action == "deploy" else [survey.host_of(subject)] if subject else []
-    if missing := [name for name in needed if survey.hosts[name].error]:
+    if (missing := [name for name in needed if survey.hosts[name].error]) and not survey.tolerates_missing_hosts:
         raise unreachable_error(survey, missing)
 
 

@@ -67,8 +67,20 @@ def refresh_server_key(config: Config, server: int, tell: Reporter) -> None:
 
 
 def wait_until_whole(config: Config, tell: Reporter, limit_s: float) -> None:
-    """Wait until `f + 1` servers confirm that all serve. Raises `ControlTimeout`."""
-    _await(config, lambda verdict: verdict.state == "serving", tell, limit_s)
+    """Wait until `f + 1` servers confirm that all serve. Up to `f` servers that never do only cause a warning.
+
+    Raises:
+        ControlTimeout: the cell does not serve, or more servers are missing.
+    """
+    try:
+        _await(config, lambda verdict: verdict.state == "serving", tell, limit_s)
+    except ControlTimeout as error:
+        verdict = look_at_servers(config).verdict
+        if verdict is None or verdict.state not in SERVES:
+            raise
+        if len(verdict.facts["weights"]) - len(verdict.sound) > verdict.facts["f"]:
+            raise
+        tell(f"warning: the cell serves, but {error}; see `spare status`")
 
 
 def _change(

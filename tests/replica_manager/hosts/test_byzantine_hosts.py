@@ -1,5 +1,6 @@
 """Plans for a cell with `rebft`, one of whose hosts may report anything."""
 
+import contextlib
 import re
 from pathlib import Path
 from typing import Any
@@ -11,13 +12,18 @@ from replica_manager.admin.pki.certificates import key_id_of
 from replica_manager.admin.pki.keys import renew
 from replica_manager.admin.pki.pem_files import load_certificate
 from replica_manager.config.findings import Report
+from replica_manager.config.key_files import revoked_keys
 from replica_manager.config.loader import load
 from replica_manager.config.signing_files import read_membership
+from replica_manager.hosts import deployment
 from replica_manager.hosts.cell_file import Host
-from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.errors import DeployError, HostsFailed
+from replica_manager.hosts.facts import HostFacts, MemberFacts, Request, Supplies, Survey
+from replica_manager.hosts.faulty_hosts import without_faulty_hosts
 from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import referenced_files
 from replica_manager.hosts.new_cell import create_cell
+from replica_manager.hosts.planner import Plan, make_plan
 from tests.replica_manager.admin.byzantine.fake_servers import report_of
 from tests.replica_manager.hosts.fake_hosts import FRESH, FakeHosts
 from tests.replica_manager.hosts.test_former_hosts import HostsWithKeys
@@ -165,3 +171,76 @@ def test_a_servers_own_key_directory_is_not_used_for_a_deployment(cell: Hosts, t
     cell.text = re.sub("state_dir = .*", f'state_dir = "{tmp_path}"', cell.text)
     with pytest.raises(DeployError, match="is a server's key directory"):
         HostKeys(cell.survey(), load(cell.file)).require_same_authority()
+
+
+def test_a_reinstalled_host_gets_a_new_tls_key_and_the_newest_handovers(cell: Hosts) -> None:
+    former, former_digest = (
+        key_id_of(load_certificate(cell.keys / "server-3.crt")),
+        cell.hosts["d"].keys["server-3.key"],
+    )
+    (cell.keys / "handovers").write_bytes(b"newer")
+    cell.change("c", members={})
+    cell.hosts["d"] = FRESH
+    cell.deploy()
+    assert cell.hosts["d"].keys["server-3.key"] != former_digest
+    assert all(f"revoked/{former}.pem" in cell.hosts[name].keys for name in "abcd")
+    assert cell.hosts["a"].keys["handovers"] != cell.hosts["c"].keys["handovers"] == cell.hosts["d"].keys["handovers"]
+    cell.deploy()
+    assert revoked_keys(cell.keys) == {former}
+
+
+FALSE_FACTS: list[dict[str, Any]] = [
+    {"error": "no route to host"},
+    {"architecture": ""},
+    {"cell_text": "not a cell file"},
+    {"keys": {"authority.key": ""}},
+    {"keys": {"authority.crt": "not the cell's"}},
+    {"members": {"server-3": MemberFacts(foreign_unit="/etc/systemd/system/own.service")}},
+    {"members": {"server-3": MemberFacts(address_error="it is in use")}},
+]
+
+
+def tolerant_plan(cell: Hosts) -> Plan:
+    def plan(survey: Survey) -> Plan:
+        HostKeys(survey, load(cell.file)).require_same_authority()
+        return make_plan(survey, Supplies())
+
+    return plan(without_faulty_hosts(cell.survey(), plan))
+
+
+@pytest.mark.parametrize("facts", FALSE_FACTS)
+def test_one_host_cannot_have_a_deployment_refused_but_two_can(cell: Hosts, facts: dict[str, Any]) -> None:
+    cell.text = cell.text.replace("rebft", "pbft")
+    cell.change("d", **facts)
+    plan = tolerant_plan(cell)
+    assert [name for name, work in plan.hosts.items() if work.cell_file] == ["a", "b", "c"]
+    assert [note.partition(",")[0] for note in plan.notes] == ["d was left out"]
+    cell.change("c", architecture="")
+    with pytest.raises(DeployError):
+        tolerant_plan(cell)
+
+
+def test_no_server_is_restarted_while_a_host_is_left_out(cell: Hosts) -> None:
+    cell.text, cell.hosts["d"] = cell.text + CHANGE, HostFacts(error="no route to host")
+    with pytest.raises(DeployError, match="no other server is restarted"):
+        tolerant_plan(cell)
+
+
+@pytest.mark.parametrize(("failing", "attempts"), [("d", [[], ["d"]]), ("cd", [[], ["c"]])])
+def test_the_role_runs_again_without_up_to_f_hosts_that_fail_a_step(
+    cell: Hosts, monkeypatch: pytest.MonkeyPatch, failing: str, attempts: list[list[str]]
+) -> None:
+    left_out: list[list[str]] = []
+
+    def run_role(_config: object, request: Request, *_: object) -> bool:
+        left_out.append(request.left_out)
+        for name in sorted(set(failing) - set(request.left_out)):
+            raise HostsFailed(f"{name} has failed", "", [name])
+        return True
+
+    monkeypatch.setattr(deployment, "run_role", run_role)
+    monkeypatch.setattr(deployment, "current_membership", lambda _: None)
+    config = load(cell.file)
+    with pytest.raises(HostsFailed, match="c has failed") if len(failing) > 1 else contextlib.nullcontext():
+        deployment._run(config, deployment.Options(), print)
+    assert left_out == attempts

@@ -30,6 +30,7 @@ class ActionModule(ActionBase):  # type: ignore[misc]
         request: dict[str, Any] = {name: str(variable(name)) for name in _TEXTS}
         request["discard_state"] = str(variable("discard_state")).lower() in ("true", "yes")
         request["timeout_s"], request["dry_run"] = int(variable("timeout_s")), task_vars["ansible_check_mode"]
+        request["left_out"] = [str(name) for name in variable("left_out")]
         everyone = [(name, task_vars["hostvars"][name]) for name in task_vars["ansible_play_hosts"]]
         step = self._task.args["step"]
         hosts = {str(own.get("spare_host", name)): _facts(own) for name, own in everyone}
