@@ -18,5 +18,6 @@ Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Re
 | `checkpoints`, `epochs` | the window of slots, and reconfiguration |
 | `views` | replacing the leader |
 | `catching_up`, `supplying` | recovering lost messages |
+| `forgotten_votes` | a log that was restored from an older copy |
 | `roles` | which servers are passive |
 """

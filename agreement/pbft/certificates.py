@@ -1,12 +1,14 @@
 """Makes and checks signatures and certificates. Each signature is verified only once."""
 
 import struct
+from collections.abc import Mapping
 from typing import Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from agreement.pbft.membership import OPERATOR, Membership, client_name_of
-from agreement.pbft.messages import Certificate, Kind, Reconfigure, Request
+from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, Certificate, Kind, Reconfigure, Request
 
 VERIFIED_MAX = 8192
 """The size of each of the cache's two generations. The votes of a whole window fit, which speeds up a view change."""
@@ -18,6 +20,10 @@ class Signer(Protocol):
 
     def can_sign(self, key: bytes) -> bool:
         """Return whether this process may use the key. A server may only if its log has every vote made with it."""
+        ...
+
+    def bar(self, key: bytes) -> None:
+        """Make `can_sign` false for a key, because the log lacks a vote that was made with it."""
         ...
 
     def sign(self, key: bytes, data: bytes) -> bytes:
@@ -37,6 +43,11 @@ def statement(membership: Membership, kind: int, view: int, slot: int, digest: b
 def lasting_statement(membership: Membership, kind: int, digest: bytes) -> bytes:
     """Return the bytes to sign for something that stays valid in later epochs, such as a request."""
     return membership.cell_id + _POSITION.pack(kind, 0, 0, 0) + digest
+
+
+def joint_request(request: Request, signatures: Mapping[int, bytes]) -> Request:
+    """Return a request of the operator with the signatures of servers, by id. They are valid in one epoch."""
+    return replace(request, signature=msgspec.msgpack.encode(dict(sorted(signatures.items()))))
 
 
 class Signatures:
@@ -96,6 +107,19 @@ class Signatures:
         may_command = request.client == OPERATOR or (is_server and not isinstance(request.command, Reconfigure))
         if request.command is not None and not may_command:
             return "the client may not give this command"
-        if not self.verify(key, lasting_statement(membership, Kind.REQUEST, request.digest), request.signature):
+        data = lasting_statement(membership, Kind.REQUEST, request.digest)
+        if not self.verify(key, data, request.signature) and not self._is_joint(membership, request):
             return "the signature of the request is invalid"
         return ""
+
+    def _is_joint(self, membership: Membership, request: Request) -> bool:
+        """Return whether `f + 1` servers have signed operations in the operator's name. They cannot give commands."""
+        if request.client != OPERATOR or request.session not in JOINT_SESSIONS or request.command is not None:
+            return False
+        try:
+            signatures = msgspec.msgpack.decode(request.signature, type=dict[int, bytes])
+        except msgspec.DecodeError:
+            return False
+        data, keys = statement(membership, JOINT_KIND, 0, 0, request.digest), membership.server_keys
+        is_enough = len(signatures) >= membership.weak_count
+        return is_enough and all(self.verify(keys.get(server), data, one) for server, one in signatures.items())

@@ -110,11 +110,11 @@ class Context:
         slots = (self.stable_slot, self.delivered_slot, self.executed_slot)
         return Status(self.epoch, self.view, self.has_begun, self.wanted_view, *slots)
 
-    def sign(self, kind: Kind, view: int, slot: int, digest: bytes) -> bytes:
+    def sign(self, kind: int, view: int, slot: int, digest: bytes) -> bytes:
         """Sign a statement of this epoch. Requires `is_voter`."""
         return self.signatures.sign(self._key, statement(self.membership, kind, view, slot, digest))
 
-    def is_signed(self, server: int, kind: Kind, view: int, slot: int, digest: bytes, signature: bytes) -> bool:
+    def is_signed(self, server: int, kind: int, view: int, slot: int, digest: bytes, signature: bytes) -> bool:
         """Return whether a server has signed this statement in this epoch."""
         data = statement(self.membership, kind, view, slot, digest)
         return self.signatures.verify(self.membership.server_keys.get(server), data, signature)

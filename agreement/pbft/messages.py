@@ -49,6 +49,12 @@ class Kind(enum.IntEnum):
     NEW_VIEW = 6
 
 
+JOINT_KIND = 7
+"""The kind of a server's signature on a request that `f + 1` servers make in the operator's name."""
+JOINT_SESSIONS = (2, 3)
+"""The operator's sessions that are open to such requests."""
+
+
 # -- requests and batches ----------------------------------------------------------------------------------------
 
 
@@ -87,7 +93,8 @@ class Request(Value, frozen=True, dict=True):
     operations: Annotated[tuple[bytes, ...], Meta(max_length=OPERATIONS_MAX)]
     """With a command, these are its attachments, and get no sequence numbers."""
     command: Reconfigure | Command | None = None
-    signature: Signature = b""
+    signature: Annotated[bytes, Meta(max_length=SERVERS_MAX * 72)] = b""
+    """The client's signature, or else those of `f + 1` servers; see `certificates.joint_request`."""
 
     @cached_property
     def digest(self) -> bytes:
@@ -339,6 +346,29 @@ class Fetched(Value, frozen=True, tag=112):
     state: AgreementState | None = None
 
 
+class AskVotes(Value, frozen=True, tag=117):
+    """The sender has restarted, and asks for the last votes that the receiver has of it."""
+
+    epoch: Number
+
+
+class CastVote(Value, frozen=True):
+    """A signed `Prepare`, `Commit`, `Checkpoint` or `ViewChange`, as the fields of its statement."""
+
+    kind: Annotated[int, Meta(ge=2, le=5)]
+    view: Number
+    slot: Number
+    digest: Digest
+    signature: Signature
+
+
+class LastVotes(Value, frozen=True, tag=118):
+    """The answer to `AskVotes`: the receiver's highest vote of each kind."""
+
+    epoch: Number
+    votes: Annotated[tuple[CastVote, ...], Meta(max_length=4)] = ()
+
+
 Message = (
     Forward
     | Prepare
@@ -354,4 +384,6 @@ Message = (
     | Fetch
     | Fetched
     | SignedHandover
+    | AskVotes
+    | LastVotes
 )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from agreement.pbft.membership import Membership
-from agreement.pbft.messages import AgreementState, Message, Vote
+from agreement.pbft.messages import AgreementState, CastVote, Message, Vote
 from agreement.pbft.state import Delivery
 from agreement.storage import Write
 
@@ -52,7 +52,15 @@ class Equivocated:
     second: Vote
 
 
-Event = Delivery | SlotsSkipped | ViewBegan | EpochBegan | Misbehaved | Equivocated
+@dataclass(frozen=True, slots=True)
+class VoteForgotten:
+    """A peer has shown a vote of this server that its log lacks. This server no longer votes with that key."""
+
+    peer: int
+    vote: CastVote
+
+
+Event = Delivery | SlotsSkipped | ViewBegan | EpochBegan | Misbehaved | Equivocated | VoteForgotten
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@
 | `p` | `Position` | never |
 | `n` | the `NewView` of the last view that began | when the epoch ends |
 | `h` epoch | `Handover` or `SignedHandover` | never |
+| `f` 0 key | the `CastVote` that proves that the log has lost votes of this key | never |
 | `a` slot, `c` slot | `Acceptance`, prepared `Certificate` | at a stable checkpoint |
 | `b` slot digest | `Batch` | when the log is cut |
 | `l` slot | `Logged` | when the log is cut |
@@ -25,7 +26,7 @@ PREFIX, PREFIX_END = b"pbft/", b"pbft0"
 """The range of all keys. An application may store its own records outside it."""
 FORMAT = 3
 POSITION, NEW_VIEW, HANDOVER, ACCEPTANCE, PREPARED = b"p", b"n", b"h", b"a", b"c"
-BATCH, LOGGED, STATE = b"b", b"l", b"s"
+BATCH, LOGGED, STATE, FORGOTTEN = b"b", b"l", b"s", b"f"
 _LAST_SLOT = 2**63
 
 
@@ -77,6 +78,7 @@ class Stored:
     batches: dict[int, dict[bytes, Batch]] = field(default_factory=dict)
     logged: dict[int, Logged] = field(default_factory=dict)
     base: AgreementState | None = None
+    barred_keys: list[bytes] = field(default_factory=list)
 
     def add(self, key: bytes, value: bytes) -> None:
         """Decode one record."""
@@ -99,6 +101,8 @@ class Stored:
             self.batches.setdefault(slot, {})[batch.digest] = batch
         elif table == LOGGED:
             self.logged[slot] = decode(value, type=Logged)
+        elif table == FORGOTTEN:
+            self.barred_keys.append(rest[8:])
         elif table != STATE:
             raise StorageError(f"the agreement log has the unknown record {key!r}; a newer release may have written it")
         elif self.base is None:

@@ -12,10 +12,12 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.checkpoints import Checkpoints
 from agreement.pbft.context import Context, Settings
 from agreement.pbft.epochs import Epochs, Trust
+from agreement.pbft.forgotten_votes import ForgottenVotes
 from agreement.pbft.history import History
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import (
     AgreementState,
+    AskVotes,
     Checkpoint,
     Commit,
     Decided,
@@ -24,6 +26,7 @@ from agreement.pbft.messages import (
     Forward,
     Handover,
     Head,
+    LastVotes,
     Message,
     NewView,
     Prepare,
@@ -34,6 +37,7 @@ from agreement.pbft.messages import (
     Stable,
     Status,
     ViewChange,
+    Vote,
 )
 from agreement.pbft.output import EpochBegan, Outbox, Output
 from agreement.pbft.pacing import Pacing
@@ -66,6 +70,7 @@ class Replica:
         random: Callable[[], bytes],
         now_ms: int,
         trust: Trust = Trust(),  # noqa: B008
+        accepts_loss: bool = False,
         attaching_session: int | None = None,
     ) -> None:
         """Start a server, or restart it from its log.
@@ -80,6 +85,7 @@ class Replica:
             random: returns 16 random bytes.
             now_ms: monotonic time, as in all other methods.
             trust: the handovers that the operator has supplied, and which others to accept.
+            accepts_loss: vote without asking the peers whether the log is complete.
             attaching_session: the only session in which a server's commands may have attachments.
 
         Raises:
@@ -103,10 +109,16 @@ class Replica:
         self._checkpoints = Checkpoints(context, self._slots)
         self._views = Views(context, self._slots, self._pending, self._roles, self._voting, self._checkpoints)
         self._checkpoints.on_stable = self._on_stable
+        self._forgotten = ForgottenVotes(context, self._slots, is_restart=log.position is not None and not accepts_loss)
+        for key in () if accepts_loss else log.barred_keys:
+            signatures.signer.bar(key)
+        if accepts_loss:
+            outbox.write(records.delete(records.FORGOTTEN))
         self._restore(log)
         self._catching_up = CatchingUp(context, self._slots, self._pending, self._voting)
         self._supplying = Supplying(context, self._slots)
         self._follow(trust.handovers[context.epoch :], is_new=log.position is None)
+        self._forgotten.on_heartbeat()
 
     def _follow(self, handovers: Sequence[Handover], *, is_new: bool) -> None:
         """Enter the epochs that the operator vouches for. A new log skips their slots, which former keys certify."""
@@ -194,17 +206,31 @@ class Replica:
             return
         elif isinstance(message, Status):
             self._on_status(sender, message)
-        elif isinstance(message, Decided):
-            self._voting.on_decided(sender, message)
         elif isinstance(message, Fetch):
             self._supplying.on_fetch(sender, message)
+        elif isinstance(message, AskVotes | LastVotes):
+            self._on_last_votes(sender, message)
+        elif self._forgotten.is_waiting:
+            return  # The peers repeat what this server lacks.
+        elif isinstance(message, Decided):
+            self._voting.on_decided(sender, message)
         elif isinstance(message, Fetched):
             self._catching_up.on_fetched(sender, message)
         elif message.epoch == context.epoch:
             self._dispatch(sender, message)
         self._maybe_end_epoch()
 
+    def _on_last_votes(self, sender: int, message: AskVotes | LastVotes) -> None:
+        if message.epoch != self.context.epoch:
+            return
+        if isinstance(message, AskVotes):
+            self._forgotten.on_ask(sender)
+        else:
+            self._forgotten.on_last_votes(sender, message)
+
     def _dispatch(self, sender: int, message: _OfOneEpoch) -> None:
+        if isinstance(message, Vote | ViewChange):
+            self._forgotten.note(sender, message)
         match message:
             case Prepare():
                 self._voting.on_prepare(sender, message)
@@ -239,7 +265,8 @@ class Replica:
         context, heartbeat_ms = self.context, self.context.settings.heartbeat_ms
         # If this process was paused, the leader is not to blame for the delay.
         passed_ms, self._tick_ms, context.now_ms = min(now_ms - self._tick_ms, 2 * heartbeat_ms), now_ms, now_ms
-        self._views.on_timer(passed_ms)
+        if not self._forgotten.is_waiting:
+            self._views.on_timer(passed_ms)
         self._pending.on_timer()
         self._voting.on_timer()
         self._catching_up.on_timer()
@@ -248,6 +275,7 @@ class Replica:
             self._heartbeat_ms = now_ms + heartbeat_ms
             self._repeated.clear()
             self._supplying.on_heartbeat()
+            self._forgotten.on_heartbeat()
             context.outbox.send(context.peers, context.status)
 
     def on_persisted(self, token: int, now_ms: int) -> None:
@@ -258,13 +286,14 @@ class Replica:
     def take_output(self) -> Output:
         """Return all pending work. Calling this once for many inputs makes batches and writes larger."""
         self._maybe_end_epoch()
-        self._voting.maybe_propose()
+        if not self._forgotten.is_waiting:
+            self._voting.maybe_propose()
         return self.context.outbox.take()
 
     def _on_status(self, sender: int, status: Status) -> None:
         context, earlier = self.context, self.context.statuses.get(sender)
         context.statuses[sender], context.heard_ms[sender] = status, context.now_ms
-        if status.wanted_view > context.view:
+        if status.wanted_view > context.view and not self._forgotten.is_waiting:
             self._views.on_status()
         if sender in self._repeated or earlier is None or status.epoch > context.epoch:
             return
@@ -275,6 +304,8 @@ class Replica:
         # Anything that the peer has lacked for two heartbeats in a row is not merely in transit.
         if status.stable_slot == earlier.stable_slot:
             self._checkpoints.repeat_for(sender, status.stable_slot)
+        if self._forgotten.is_waiting:
+            return
         if (status.view, status.has_begun) == (earlier.view, earlier.has_begun):
             self._views.repeat_for(sender, status)
         if (status.view, status.has_begun) == (context.view, True):
@@ -327,6 +358,7 @@ class Replica:
         outbox.send(sorted({*former_peers, *context.peers}), handover)
         self._slots.known.clear()
         self._roles.on_epoch()
+        self._forgotten.on_epoch()
         self._views.begin_epoch()
         self._voting.begin_view({})
         self._pending.drop_obsolete()

@@ -4,6 +4,7 @@ A member on another host that does not answer is `unknown`: the fault may be in 
 member serves its clients. It is down only if a server that is part of a quorum says so.
 """
 
+import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,8 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect, is_local, members_of
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.members import in_parallel, servers_of, witnesses_of
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
+from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import (
     AccessDenied,
@@ -249,9 +251,12 @@ def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -
 
 def _byzantine_view(config: Config, results: Mapping[int, object]) -> CellView:
     from replica_manager.admin.byzantine.verdict import judge_answers
+    from replica_manager.config.signing_files import trusted_membership
 
     remote = [member.number for member in servers_of(config) if not is_local(config, member)]
-    verdict, reports, errors = judge_answers(config, results, remote)
+    keys = key_directory(config)
+    is_readable = all(os.access(keys / name, os.R_OK) for name in (MEMBERSHIP, HANDOVERS))
+    verdict, reports, errors = judge_answers(config, results, remote, trusted_membership(keys) if is_readable else None)
     answers = {
         server: msgspec.to_builtins(report) | {"is_leader": verdict.facts.get("leader") == f"s{server}"}
         for server, report in reports.items()

@@ -14,6 +14,7 @@ Never:  believes a single other server; is loaded by a cell with `mode = "spare"
 | `execution`, `replies`, `outcomes` | results, and their comparison between servers |
 | `passive` | verified updates for passive servers |
 | `skipping` | operations that stop every domain |
+| `clocks`, `jobs` | wrong clocks, and periodic jobs |
 | `donor`, `transfer`, `recovery` | state transfer, and replacing the domain |
 | `settlement`, `settler`, `settled_journal`, `tentative_feed`, `best_effort` | best-effort determinism |
 """

@@ -9,18 +9,22 @@ from agreement.pbft import records
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import Checkpoint, Handover, Request
-from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, SlotsSkipped, ViewBegan
+from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, SlotsSkipped, ViewBegan, VoteForgotten
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
 from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
 from replica_manager.byzantine.best_effort import BestEffort
 from replica_manager.byzantine.client_messages import Recall, ToServer
+from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.donor import Donor, Spool
 from replica_manager.byzantine.execution import Execution
 from replica_manager.byzantine.feed import Feed
+from replica_manager.byzantine.jobs import Jobs
 from replica_manager.byzantine.messages import (
+    Beacon,
+    Cosigned,
     FetchState,
     Manifest,
     PeerMessage,
@@ -48,8 +52,9 @@ from replica_manager.protocol.state_digest import StateOrderError
 
 SYNC_OPERATIONS = 20_000
 """The domain syncs after this many operations, or after half the history. That bounds the replay after a power cut."""
+BEACON_MS = 1000
 _NO_SERVER = -1
-_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck, ResultVote)
+_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck, ResultVote, Beacon, Cosigned)
 
 
 class ByzantineCore:
@@ -77,7 +82,13 @@ class ByzantineCore:
         parts = (own, first, signatures, settings.agreement, stored)
         session = SETTLE_SESSION if Application.of(first).is_best_effort else None
         self.replica = Replica(
-            *parts, wall_us=wall_us, random=random, now_ms=now_ms, trust=settings.trust, attaching_session=session
+            *parts,
+            wall_us=wall_us,
+            random=random,
+            now_ms=now_ms,
+            trust=settings.trust,
+            accepts_loss=settings.accepts_loss,
+            attaching_session=session,
         )
         self.context = context = Context(self.replica, settings, now_ms)
         if is_best_effort := context.application.is_best_effort:
@@ -88,7 +99,8 @@ class ByzantineCore:
         self._execution = (BestEffort if is_best_effort else Execution)(context, self._replies, self._outcomes)
         self._donor = Donor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
-        self._tick_ms = self._heartbeat_ms = now_ms
+        self.clocks, self.jobs = Clocks(context), Jobs(context, self._replies, scan)
+        self._tick_ms = self._heartbeat_ms = self._beacon_ms = now_ms
         self._epoch = context.agreement.epoch
         self._synced = context.journal.base
         """The end of the journal when the last sync was requested."""
@@ -150,6 +162,11 @@ class ByzantineCore:
                 self._skipping.on_stuck(sender, message)
             case ResultVote():
                 self._execution.on_vote(sender, message)
+            case Beacon():
+                self.clocks.on_beacon(sender, message)
+                self.jobs.on_beacon(sender, message)
+            case Cosigned():
+                self.jobs.on_cosigned(sender, message)
             case StateOffer() if transfer is not None:
                 transfer.on_offer(sender, message)
             case StateFetched() if transfer is not None:
@@ -186,7 +203,19 @@ class ByzantineCore:
             self._skipping.on_heartbeat(self._domains.serving, self._execution.sequence)
             self._donor.on_heartbeat()
             self._recovery.on_heartbeat()
+            self.jobs.on_heartbeat(self._domains.serving)
             self._maintain_log()
+        if now_ms >= self._beacon_ms:
+            self._beacon_ms = now_ms + BEACON_MS
+            self._send_beacons()
+
+    def _send_beacons(self) -> None:
+        context = self.context
+        self.clocks.look()
+        for peer in context.agreement.peers:
+            context.send(
+                [peer], Beacon(context.agreement.wall_us(), self.clocks.lead_us(peer), self.jobs.are_all_upgraded)
+            )
 
     def on_persisted(self, token: int, now_ms: int) -> None:
         """Note that the writes of the output with this token, and of all earlier ones, are durable."""
@@ -302,6 +331,10 @@ class ByzantineCore:
             case Equivocated(server, first, second):
                 votes = [msgspec.msgpack.encode(vote).hex() for vote in (first, second)]
                 context.report("server_equivocated", server=server, view=first.view, slot=first.slot, votes=votes)
+            case VoteForgotten(peer, vote):
+                reason = f"its log is an older copy: it lacks a vote for slot {vote.slot} that server {peer} has"
+                text = f"this server must not vote, because {reason}; run `spare keys refresh s{context.own}`"
+                context.report("memory_lost", reason=reason, text=text)
             case _:
                 assert_never(event)
 
@@ -309,6 +342,7 @@ class ByzantineCore:
         context, head = self.context, delivery.head
         entry = context.journal.append(delivery)
         self._replies.on_delivered(delivery)
+        self.jobs.on_delivered(delivery)
         is_new = delivery.slot > context.restart_slot
         if head.requests and head.passive != self._passive_set:
             self._passive_set = head.passive

@@ -4,12 +4,14 @@ The log records which disk has the server's state. Another disk is given up only
 at any moment leaves a disk from which the log continues.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 from msgspec.structs import replace
 
 from agreement.errors import StorageError
 from agreement.pbft.membership import Value
-from agreement.storage import Put
+from agreement.storage import Put, Write
 from exec_wrapper.protocol.wire import WrapperHello
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.feed import Feed
@@ -36,6 +38,16 @@ class Disks(Value, frozen=True):
     """The format of the snapshot that the serving domain has loaded. It can write that format too."""
     others: tuple[tuple[int, bool], ...] = ()
     """The disks that a restart discards, each with `Discard.is_kept`."""
+
+
+def ends_import(writes: Iterable[Write]) -> bool:
+    """Return whether the mark of an import may go once these writes are durable.
+
+    That takes the record that the serving domain's disk holds the state. Without it, a restart would replace the disk
+    by an empty one, and serve from that.
+    """
+    records = [one.value for one in writes if isinstance(one, Put) and one.key == KEY]
+    return any(not msgspec.msgpack.decode(one, type=Disks).is_clean for one in records)
 
 
 class Domains:

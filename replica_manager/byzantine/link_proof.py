@@ -9,8 +9,11 @@ A certificate only admits a connection; the proof alone says who is speaking. It
 `SSLObject.get_channel_binding()`, which is the dialer's `Finished` message and so depends on the whole handshake. A
 signature over the own certificate would be weaker: an attacker who once stole the TLS key could replay it, even after
 the signing key was replaced.
+
+An end that reads the messages of version 2 offers `VERSION_2` by ALPN. Release 0.2.0 offers nothing.
 """
 
+import enum
 import struct
 
 import msgspec
@@ -21,6 +24,7 @@ from agreement.pbft.messages import Signature
 from replica_manager.byzantine.signing import Ed25519Signer
 
 LINK_PROOF_KIND = 150
+VERSION_2 = "spare-pbft/2"
 LENGTH = struct.Struct(">I")
 UNPROVEN_FRAME_BYTES_MAX = 512 * 1024
 """Enough for the largest `Handover` or `Reconfigure`. It is also the allowance on top of a request or a reply."""
@@ -44,6 +48,22 @@ class LinkProof(Value, frozen=True, tag=150):
     def fits(self, membership: Membership) -> bool:
         """Return whether this valid proof makes the link that of `name` in an epoch."""
         return membership.client_keys.get(self.name) == self.key
+
+
+class Admission(enum.Enum):
+    """What becomes of a link under a certificate that is shut out."""
+
+    ADMIT = enum.auto()
+    CATCH_UP = enum.auto()
+    """The end that is ahead may send its handovers, after which the proof may fit."""
+    CLOSE = enum.auto()
+
+
+def admission(proof: LinkProof, membership: Membership) -> Admission:
+    """Judge a proof under a certificate that is shut out. A thief can cause that, and must not lock the owner out."""
+    if proof.signature and proof.fits(membership):
+        return Admission.ADMIT
+    return Admission.CLOSE if proof.epoch == membership.epoch else Admission.CATCH_UP
 
 
 def prove(membership: Membership, signer: Ed25519Signer, name: str, binding: bytes) -> LinkProof:

@@ -1,6 +1,7 @@
 """What the cores of two servers send each other besides agreement, and the commands that they order.
 
-The tags are 120 to 129. None of these messages is signed: each is one server's claim, which its link authenticates.
+The tags are 120 to 129. Except for `Cosigned`, each message is only one server's claim, which its link
+authenticates.
 """
 
 from functools import cached_property
@@ -10,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from agreement.pbft.membership import Digest, Number, Value, digest_of
-from agreement.pbft.messages import Command, Head, Message, Reconfigure
+from agreement.pbft.messages import AskVotes, Command, Handover, Head, LastVotes, Message, Reconfigure, Signature
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.state_digest import PARTS_MAX
 
@@ -125,5 +126,30 @@ class Stuck(Value, frozen=True, tag=125):
     """Whether the sender knows that it has never had a result for it. After a restart, it cannot know."""
 
 
-PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote
+class Beacon(Value, frozen=True, tag=128):
+    """The sender's clock. It also shows that the sender reads the messages of version 2."""
+
+    wall_us: Number
+    lead_us: Number
+    """The receiver's clock is at least this far ahead, according to its last beacon."""
+    are_all_upgraded: bool
+    """Whether the sender knows that all members read version 2."""
+
+
+class Cosigned(Value, frozen=True, tag=129):
+    """The sender's signature on the request for a periodic job that is due. The receiver derives the request itself."""
+
+    epoch: Number
+    digest: Digest
+    signature: Signature
+
+
+PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote | Beacon | Cosigned
 """Everything that one server sends another."""
+
+
+def in_version_1(message: object) -> object | None:
+    """Return what a server or client of release 0.2.0 is sent instead of a message; None for nothing."""
+    if isinstance(message, Handover):
+        return message.unsigned
+    return None if isinstance(message, AskVotes | LastVotes | Beacon | Cosigned) else message

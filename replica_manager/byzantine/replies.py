@@ -90,6 +90,13 @@ class Replies:
         """Answer a client that asks again; with whole replies for `bodies`, or as at first if that is None."""
         self._asked.append((summary, bodies))
 
+    def results_of(self, summary: Summary) -> list[Result] | None:
+        """Return the results of a delivered request that are still kept; None while some are due."""
+        if summary.digest in self._open:
+            return None
+        record = self._complete.get(summary.digest)
+        return [] if record is None else list(filter(None, record.results))
+
     def flush(self) -> None:
         """Send what is due. The journal must have every slot that agreement has delivered."""
         logged_slot, unlogged = self._context.agreement.history.logged_slot, self._unlogged

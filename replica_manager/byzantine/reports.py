@@ -68,13 +68,20 @@ class Certificate(Struct, frozen=True):
     warning: Text | None = None
 
 
+class Clock(Struct, frozen=True):
+    """The server's wall clock, and how far the service's time is ahead of it."""
+
+    now_us: Annotated[int, Meta(ge=0, le=2**53)]
+    service_ahead_us: Annotated[int, Meta(ge=0, le=2**53)]
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """The answer to `status`. Keys that a SPARE server has too mean the same here."""
 
     server: ServerNumber
     state: Literal["starting", "learning", "serving", "degraded", "not_serving"]
     """`learning`: it is no member yet, must not vote with its key, or lacks the service's state."""
-    conditions: Annotated[tuple[Condition, ...], Meta(max_length=SERVERS_MAX + 4)] = ()
+    conditions: Annotated[tuple[Condition, ...], Meta(max_length=2 * SERVERS_MAX + 4)] = ()
     members: Members
     needs_key: bool = False
     """Whether it cannot vote until a new epoch names a new key for it."""
@@ -84,6 +91,9 @@ class Report(Struct, frozen=True, kw_only=True):
     passive: ServerSet = ()
     following: ServerSet = ()
     """This server, and those whose heartbeats show that they keep up with it."""
+    wrong_clocks: ServerSet = ()
+    """The servers whose clocks it finds wrong. It may be among them."""
+    clock: Clock | None = None
     delivered: Number = 0
     """The last ordered sequence number."""
     stable: Number = 0

@@ -81,3 +81,5 @@ class Settings:
     """The least time between two replacements of a domain that is suspected. A client may be able to cause them."""
     trust: Trust = field(default_factory=Trust)
     """What the key directory says about the epochs after the first."""
+    accepts_loss: bool = False
+    """Whether the operator lets this server vote with a log whose end may be missing."""

@@ -46,6 +46,10 @@ class Ed25519Signer:
         """See `Signer`."""
         return key in self._private and key not in self.barred
 
+    def bar(self, key: bytes) -> None:
+        """See `Signer`."""
+        self.barred.add(key)
+
     def sign(self, key: bytes, data: bytes) -> bytes:
         """Sign with one of `keys`."""
         return self._private[key].sign(data)

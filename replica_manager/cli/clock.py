@@ -43,19 +43,28 @@ def accept(settings: Settings, output: str, yes: bool, dry_run: bool) -> int:
         f"trust the clock of server {server}, which shows {time_text(one['now_us'])}" for server, one in clocks.items()
     ]
     ahead_us = max(one["service_ahead_us"] for one in clocks.values())
-    if ahead_us > config.cell.max_clock_skew_ms * 1000:
+    if ahead_us > config.cell.max_clock_skew_ms * 1000 and not config.cell.is_byzantine:
         step = f"set the service's time back by {span_text(ahead_us)}, so that it sees those times a second time"
         plan.append("let the service's time continue" if config.service.clock_start_us else step)
     # The question is asked in any case: the service's time can get ahead while the operator reads the plan.
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
     serving_first = sorted(clocks, key=lambda server: view.state_of(server) not in SERVES)
-    released_s = max(send_command(config, server, "accept_clock").get("released_s", 0) for server in serving_first)
+    if config.cell.is_byzantine:
+        from replica_manager.admin.byzantine.operations import accept_clocks
+
+        accept_clocks(config, clocks)
+        released_s = 0
+    else:
+        answers = [send_command(config, server, "accept_clock") for server in serving_first]
+        released_s = max(answer.get("released_s", 0) for answer in answers)
     for server, error in view.silent.items():
         click.echo(inert(f"warning: server {server} was not told: {error}"), err=True)
     if output == "json":
         print_json({"servers": list(clocks), "released_s": released_s})
     else:
-        released = f"; the service's time was {span_text(released_s * 1e6)} ahead, and runs again" if released_s else ""
+        released = (
+            f"; the service's time was {span_text(released_s * 1_000_000)} ahead, and runs again" if released_s else ""
+        )
         click.echo(f"the clocks are accepted{released}")
     return ExitCode.DEGRADED if view.silent else ExitCode.OK

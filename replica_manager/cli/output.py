@@ -106,6 +106,7 @@ _COLOURS = {
             *("not_serving", "no answer", "ended", "retired", "stopped", "differs", "diverged", "exceeded"),
             "contradicts",
             "not live",
+            "wrong clock",
             "disagrees",
         ),
     }.items()

@@ -26,7 +26,7 @@ from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure
 from replica_manager.byzantine.client_messages import ToClient
-from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, LinkProof, frame_of, prove
+from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, VERSION_2, LinkProof, frame_of, prove
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.client.errors import ClientClosed
 from replica_manager.client.voting_core import NEVER, Decided, Noted, Send, VotingCore, VotingSettings
@@ -85,6 +85,7 @@ class Credentials:
             raise signing_files.SigningFileError(f"the client {name} has no signing key in {place}", hint)
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.minimum_version, tls.check_hostname = ssl.TLSVersion.TLSv1_3, False  # the link proof names the server
+        tls.set_alpn_protocols([VERSION_2])
         try:
             tls.load_cert_chain(signing_files.client_certificate(directory, name), password="")
             tls.load_verify_locations(directory / "authority.crt")
@@ -104,6 +105,7 @@ class Credentials:
 class _Link:
     writer: asyncio.StreamWriter
     binding: bytes
+    reads_version_2: bool
     proof: LinkProof | None = None
     """The server's last proof, if it is valid."""
     epoch: int = 0
@@ -363,7 +365,8 @@ class VotingClient:
         connection = writer.get_extra_info("socket")
         drop_dead_clients(connection)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
-        link = _Link(writer, writer.get_extra_info("ssl_object").get_channel_binding())
+        session = writer.get_extra_info("ssl_object")
+        link = _Link(writer, session.get_channel_binding(), session.selected_alpn_protocol() == VERSION_2)
         self._prove(link)
         return link
 
@@ -411,7 +414,7 @@ class VotingClient:
     def _judge(self, server: int, link: _Link) -> None:
         """Send the server the handovers that it lacks, and count it exactly while its proof fits the membership."""
         for handover in self._epochs.handovers[link.epoch :]:
-            link.send(frame_of(handover))
+            link.send(frame_of(handover if link.reads_version_2 else handover.unsigned))
         link.epoch = max(link.epoch, self.membership.epoch)
         if link.proof is None or not link.proof.fits(self.membership):
             self.core.on_lost(server, monotonic_ms())

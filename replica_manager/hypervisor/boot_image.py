@@ -35,6 +35,17 @@ def boot_image(config: Config, server: int, wanted: str) -> "Image":
     return approved_image(catalog, wanted, ledger, server, is_fault_injection_allowed=may_misbehave)
 
 
+def has_generic_adapter(config: Config, image: str) -> bool:
+    """Return whether a domain of this image runs a wrapped service, which has management commands and periodic jobs.
+
+    Raises:
+        ImageError, OSError: the image cannot be read.
+    """
+    if runs_command(config):
+        return any(word.startswith("exec_wrapper.adapters") for word in config.service.command)
+    return open_catalog(config).resolve(image, is_fault_injection_allowed=True).manifest.has_generic_adapter
+
+
 def runs_command(config: Config) -> bool:
     """Return whether domains run `[service] command` directly on this host instead of booting an image."""
     return config.hypervisor.driver == "subprocess" and bool(config.service.command)

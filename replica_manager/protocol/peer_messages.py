@@ -9,6 +9,7 @@ import msgspec
 from agreement.identifiers import MemberId
 from agreement.interface import Message as AgreementMessage
 from agreement.progress import Progress, Seen
+from replica_manager.protocol.clock_reading import ClockReading as ClockReading
 from replica_manager.protocol.member_state import NOT_SYNCED as NOT_SYNCED
 
 DIGEST_BYTES = 32
@@ -211,22 +212,6 @@ class LogReport(_PeerMessage, frozen=True, tag=75):
     """Whether `--accept-loss` could restore that log."""
     seen: Seen | None = None
     """What the sender remembers of the receiver's log."""
-
-
-class ClockReading(_PeerMessage, frozen=True, tag=76):
-    """The sender's wall clock; used only for health. A server sends it every second from version 4 on; a witness
-    replies.
-    """
-
-    wall_us: int
-    lead_us: int
-    """The receiver's clock is at least this far ahead of the sender's, according to its last reading."""
-    is_steady: bool
-    """Whether the sender knows that its clock has not stepped since it was last trusted."""
-
-    def answered_at(self, wall_us: int) -> "ClockReading":
-        """Return a witness's reply. A witness does not watch its clock for steps, so it vouches for none."""
-        return ClockReading(wall_us, self.wall_us - wall_us, is_steady=False)
 
 
 def _require_digests(sequences: list[int], digests: bytes) -> None:

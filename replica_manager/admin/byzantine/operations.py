@@ -1,7 +1,7 @@
 """The commands that each server carries out for itself: replacing its domain, and resolving or explaining a request."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from replica_manager.admin.byzantine.orders import ask_servers, call_server, polls
@@ -88,6 +88,11 @@ def resolve(config: Config, sequence: int, action: str) -> Mapping[str, Any]:
     """Tell every server to skip or retry an operation that stops its domain. Raises `ControlError` if none does."""
     told = ask_servers(config, lambda _, client: client.call("resolve", sequence=sequence, action=action))
     return {"sequence": sequence, "action": action, "servers": sorted(told)}
+
+
+def accept_clocks(config: Config, servers: Iterable[int]) -> None:
+    """Have these servers trust their clocks. Raises `ControlError` if all refuse, as while the service is ahead."""
+    ask_servers(config, lambda _, client: client.call("accept_clock"), servers)
 
 
 def explain(config: Config, sequence: int) -> dict[str, Any]:

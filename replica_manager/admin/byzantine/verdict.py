@@ -25,6 +25,7 @@ DISAGREES = "disagrees"
 _ABSENCES = {
     "no answer": "does not answer",
     "not live": "is silent or far behind, according to the others",
+    "wrong clock": "has a wrong clock, so it cannot vote",
     "unconfirmed": "is not confirmed to keep up",
 }
 ERROR_LENGTH_MAX = 300
@@ -40,7 +41,8 @@ class Verdict:
 
     state: str
     states: Mapping[int, str]
-    """By server: the state that it reports, or `disagrees`, `not live`, `unconfirmed`, `no answer` or `unknown`."""
+    """By server: the state that it reports, or `disagrees`, `not live`, `wrong clock`, `unconfirmed`, `no answer` or
+    `unknown`."""
     conditions: Sequence[Condition] = ()
     facts: Mapping[str, Any] = field(default_factory=dict)
     """The cell's epoch, view, positions and fault tolerance. Empty if no membership is confirmed."""
@@ -185,6 +187,9 @@ def _state_of(
     vouching = sum(server in one.following for one in witnesses)
     if state not in (*SERVES, "unknown"):
         return state
+    accusers = [one.server for one in witnesses if server in one.wrong_clocks]
+    if server in accusers or len(accusers) >= needed:
+        return "wrong clock"
     return "not live" if len(witnesses) - vouching >= needed else state if vouching >= needed else "unconfirmed"
 
 

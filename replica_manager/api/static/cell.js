@@ -6,7 +6,7 @@ import { bytes, count, empty, icon, percent, status, time } from "./parts.js";
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
   serving: "ok", running: "ok", degraded: "warning", "no answer": "warning",
-  not_serving: "critical", "not live": "critical", ended: "critical", disagrees: "critical",
+  not_serving: "critical", "not live": "critical", "wrong clock": "critical", ended: "critical", disagrees: "critical",
 };
 const JOINING = ["starting", "restarting", "returning", "learning"];
 const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
+from replica_manager.protocol.clock_reading import ClockReading
 from replica_manager.protocol.health import Condition, Effect, Kind, offset_text, span_text
 from replica_manager.protocol.identifiers import member_name
-from replica_manager.protocol.peer_messages import ClockReading
 
 LOOK_S = 1.0
 LOOKS_MIN = 3

@@ -9,6 +9,7 @@ from typing import Any
 from images.errors import ImageError
 from replica_manager.byzantine.output import Boot, Discard
 from replica_manager.config.schema import Config
+from replica_manager.hypervisor.boot_image import has_generic_adapter
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.byzantine.log import ServerLog
@@ -39,6 +40,8 @@ class Booting:
         self._disk_work = asyncio.Lock()
         self.wanted: set[DomainId] = set()
         """The domains that are to boot and have not been destroyed since."""
+        self.is_wrapped = False
+        """Whether the newest domain runs a wrapped service."""
 
     async def boot(self, boot: Boot) -> str:
         """Boot a domain. Return why that failed, unless `LocalDomains` reports the result."""
@@ -57,6 +60,7 @@ class Booting:
             await asyncio.to_thread(self._storage.delete_old_consoles, {*in_use, boot.domain})
             make = partial(self.specs.make, boot.domain, index, boot.image, reuse_disk=not boot.is_fresh)
             spec, has_answered = await asyncio.to_thread(make), False
+            self.is_wrapped = await asyncio.to_thread(has_generic_adapter, self._config, spec.image)
             try:
                 if boot.domain in self.wanted:
                     has_answered = await self._domains.start(spec, is_filled=not boot.is_background)

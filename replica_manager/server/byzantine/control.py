@@ -20,6 +20,7 @@ from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import SigningFileError
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.health import span_text
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.byzantine.status import LOOK_S, StatusSource
 from replica_manager.server.control.control_socket import Handler
@@ -77,20 +78,41 @@ async def open_endpoints(
 class Methods:
     """The control methods that differ from those of a SPARE server."""
 
-    NAMES = ("explain", "handover", "new_key", "offer", "part", "recover", "resolve", "stop", "submit")
+    NAMES = ("accept_clock", "explain", "handover", "new_key", "offer", "part", "recover", "resolve", "stop", "submit")
 
     def __init__(self, server: ByzantineServer, source: StatusSource, lifecycle: Lifecycle) -> None:
         self._server, self._core, self._source, self._lifecycle = server, server.core, source, lifecycle
+
+    def disconnect(self, member: MemberId, _reason: object, detail: str) -> None:
+        """Close the link to a server, and refuse it for a while."""
+        self._server.links.shut_out(str(member), detail)
 
     def stop(self, parameters: Parameters) -> dict[str, Any]:
         """Shut the process down cleanly."""
         self._lifecycle.stop(str(parameters.get("reason", "the operator requested it")))
         return {"stopping": True}
 
+    def accept_clock(self, _parameters: Parameters) -> dict[str, Any]:
+        """Trust this host's clock as it is. The service's time cannot be set back, because the order implies it."""
+        clock, rules = self._source.clock, self._core.replica.context.membership.rules
+        if differences := list(self._core.clocks.wrong.values()):
+            raise RequestRefused("no_effect", "; ".join(differences), "correct the clocks first")
+        clock.accept()
+        if (ahead_us := clock.watch.service_ahead_us) > 1000 * rules.max_clock_skew_ms:
+            message = f"the service's time is {span_text(ahead_us)} ahead, and pbft and rebft cannot set it back"
+            hint = "wait that long; or run `spare backup DIR` and `spare restore DIR --fresh`"
+            raise RequestRefused("no_effect", message, hint)
+        return {"released_s": 0}
+
     def handover(self, parameters: Parameters) -> bytes:
-        """Return the encoded handover that has ended `epoch`; empty if there is none."""
+        """Return the encoded handover that has ended `epoch`; empty if there is none.
+
+        It has the operator's signature only if `signed` is set, because release 0.2.0 cannot decode that.
+        """
         handovers, epoch = self._core.replica.context.epochs.handovers, _number(parameters, "epoch")
-        return msgspec.msgpack.encode(handovers[epoch]) if epoch < len(handovers) else b""
+        if epoch >= len(handovers):
+            return b""
+        return msgspec.msgpack.encode(handovers[epoch] if parameters.get("signed") else handovers[epoch].unsigned)
 
     async def new_key(self, _parameters: Parameters) -> bytes:
         """Return the public half of a key that this server uses as soon as an epoch names it."""

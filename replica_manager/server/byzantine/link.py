@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import cast
 
 from agreement.identifiers import MemberId
-from replica_manager.byzantine.link_proof import UNPROVEN_FRAME_BYTES_MAX, LinkProof
+from replica_manager.byzantine.link_proof import UNPROVEN_FRAME_BYTES_MAX, VERSION_2, LinkProof
 from replica_manager.protocol.addresses import Address
 from replica_manager.server.peers.connection import ConnectionOwner, PeerConnection
 from replica_manager.server.peers.link import LENGTH, PeerLink, split_frames
@@ -25,10 +25,11 @@ class _Session(PeerLink):
     def __init__(self, context: ssl.SSLContext, *, is_dialer: bool) -> None:
         super().__init__(context, is_dialer=is_dialer, accept=cast(Callable[[str], MemberId], None), frame_bytes_max=0)
         self.plain = self._plain
-        self.identity, self.binding = "", b""
+        self.identity, self.binding, self.reads_version_2 = "", b"", False
 
     def _greet(self) -> None:
         self.identity, self.binding = peer_identity(self._tls), self._tls.get_channel_binding() or b""
+        self.reads_version_2 = self._tls.selected_alpn_protocol() == VERSION_2
         self.is_open = True
 
     def _take_frames(self) -> list[bytes]:
@@ -58,7 +59,9 @@ class Link(PeerConnection):
         self.name = ""
         """Who is speaking; empty unless the proof fits the current membership."""
         self.must_fit = False
-        """Whether the next frame must be a proof that fits, because the certificate is shut out."""
+        """Whether only a proof that fits is kept, because the certificate is shut out."""
+        self.unfit_epoch = -1
+        """With `must_fit`: the epoch of the last proof, after which one of the ends has to catch up."""
         self.epoch = 0
         """The other end has, or was sent, the handovers up to this epoch."""
         self.frame_bytes_max = UNPROVEN_FRAME_BYTES_MAX

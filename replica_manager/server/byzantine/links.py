@@ -15,8 +15,8 @@ from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
 from replica_manager.byzantine.client_messages import ToClient, ToServer
-from replica_manager.byzantine.link_proof import UNPROVEN_FRAME_BYTES_MAX, LinkProof, prove
-from replica_manager.byzantine.messages import PeerMessage
+from replica_manager.byzantine.link_proof import UNPROVEN_FRAME_BYTES_MAX, Admission, LinkProof, admission, prove
+from replica_manager.byzantine.messages import PeerMessage, in_version_1
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.server.byzantine.link import HANDSHAKE_TIMEOUT_S, Link
 from replica_manager.server.peers.connection import PeerConnection
@@ -89,6 +89,11 @@ class Links:
         """Return whether a server is connected under its current key."""
         return client_name_of(server) in self._named
 
+    def is_of_version_1(self, server: int) -> bool:
+        """Return whether a server is connected, and reads only the messages of release 0.2.0."""
+        link = self._named.get(client_name_of(server))
+        return link is not None and not link.session.reads_version_2
+
     @property
     def clients(self) -> list[str]:
         """The clients that are connected under their current keys."""
@@ -116,6 +121,8 @@ class Links:
             self.send(client, message)
 
     def _post(self, link: Link, message: object) -> None:
+        if not link.session.reads_version_2 and (message := in_version_1(message)) is None:
+            return
         if self._encoded[0] is not message:
             self._encoded = (message, msgspec.msgpack.encode(message))
         link.post(self._encoded[1])
@@ -182,10 +189,12 @@ class Links:
     def _receive(self, link: Link, message: Any) -> None:
         if isinstance(message, LinkProof):
             self._on_proof(link, message)
-        elif link.proof is None:
+        elif link.proof is None and not (isinstance(message, Handover) and link.unfit_epoch >= 0):
             raise LinkRefused(RefusalReason.PROTOCOL, "the first message is not a proof")
         elif isinstance(message, Handover):
             self._on_handover(message)
+            if link.must_fit and self._epochs.membership.epoch >= link.unfit_epoch:
+                link.end()  # The next link begins with a proof that can fit.
         elif link.name and link.is_of_client:
             self._handler.on_client_message(link.name, message)
         elif link.name:
@@ -194,10 +203,9 @@ class Links:
             self.follow_epoch()
 
     def _on_handover(self, handover: Handover) -> None:
+        self._handler.on_handover(handover)  # The core can add the operator's signature, if that is missing.
         if self._epochs.is_next(handover):
-            self._handler.on_handover(handover)
-            if self._epochs.is_next(handover):
-                raise LinkRefused(RefusalReason.MESSAGE, "the handover is not certified")
+            raise LinkRefused(RefusalReason.MESSAGE, "the handover is not certified")
 
     # -- proofs ------------------------------------------------------------------------------------------------
 
@@ -207,8 +215,11 @@ class Links:
             raise LinkRefused(RefusalReason.IDENTITY, f"{proof.name!r} is not expected at this end of the link")
         if link.proof is not None and proof.epoch <= link.proof.epoch:
             raise LinkRefused(RefusalReason.PROTOCOL, "a proof is repeated")
-        if link.must_fit and not (proof.signature and proof.fits(self._membership)):
-            raise LinkRefused(RefusalReason.IDENTITY, "the certificate is shut out, and the proof does not fit")
+        if link.must_fit and (verdict := admission(proof, self._membership)) is not Admission.ADMIT:
+            if verdict is Admission.CLOSE or proof.epoch <= link.unfit_epoch:
+                raise LinkRefused(RefusalReason.IDENTITY, "the certificate is shut out, and the proof does not fit")
+            self._catch_up(link, proof.epoch)
+            return
         if proof.signature and not proof.is_valid(self._membership, self._signer, link.session.binding):
             raise LinkRefused(RefusalReason.IDENTITY, "the proof is invalid; are the files membership.json equal?")
         link.proof, link.epoch, link.must_fit = proof, max(link.epoch, proof.epoch), False
@@ -216,6 +227,15 @@ class Links:
         self._judge(link)
         if not link.name and link.is_open and proof.epoch == self._membership.epoch:
             self._record("link_unproven", name=proof.name, address=link.address, epoch=proof.epoch)
+
+    def _catch_up(self, link: Link, epoch: int) -> None:
+        """Exchange handovers under a certificate that is shut out. The link still counts as one without a proof."""
+        if link.unfit_epoch > self._membership.epoch:
+            raise LinkRefused(RefusalReason.PROTOCOL, "a proof is repeated")
+        link.unfit_epoch, link.epoch = epoch, max(link.epoch, epoch)
+        if epoch > self._membership.epoch:
+            link.frame_bytes_max = UNPROVEN_FRAME_BYTES_MAX
+        self._send_handovers(link)
 
     def _send_handovers(self, link: Link) -> None:
         for handover in self._epochs.handovers[link.epoch :]:
@@ -294,7 +314,11 @@ class Links:
     def close_silent(self) -> None:
         """Close the connections that have sent no proof in time. Call this periodically."""
         for link in list(self.connections):
-            if link.proof is None and time.monotonic() - link.began_s > HANDSHAKE_TIMEOUT_S:
+            if link.proof is not None or time.monotonic() - link.began_s <= HANDSHAKE_TIMEOUT_S:
+                continue
+            if link.must_fit:
+                link.end()
+            else:
                 link.refuse(LinkRefused(RefusalReason.HANDSHAKE_TIMEOUT, f"no proof in {HANDSHAKE_TIMEOUT_S:g} s"))
 
     # -- ConnectionOwner ---------------------------------------------------------------------------------------

@@ -111,7 +111,7 @@ class _Assembly:
         if is_born:
             keys.bootstrap(first)
         settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
-        settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first))
+        settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first), accepts_loss=accepts_loss)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
         core = ByzantineCore(*parts, wall_us=self._wall_us, random=random, now_ms=monotonic_ms())
         audit = self._open_audit(standing, is_loss=log.has_accepted_loss)

@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import random
+import ssl
 from collections.abc import Callable
 from functools import partial
 
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import client_name_of
+from replica_manager.byzantine.link_proof import VERSION_2
 from replica_manager.config.byzantine_rules import client_port
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import private_addresses
@@ -63,9 +65,14 @@ class Ports:
         self._learn(self._config)
         self._lifecycle.repeat(LOOK_S, self._look)
 
+    def _context(self, *, is_dialer: bool) -> ssl.SSLContext:
+        context = self._tls.context(is_dialer=is_dialer)
+        context.set_alpn_protocols([VERSION_2])
+        return context
+
     def _accept(self, is_of_client: bool) -> asyncio.BaseProtocol:
         try:
-            context = self._tls.context(is_dialer=False)
+            context = self._context(is_dialer=False)
         except TransportError as error:
             self._record("peer_refused", reason="own-keys", detail=str(error))
             return _Refusal()
@@ -107,7 +114,7 @@ class Ports:
             await asyncio.sleep(backoff.pause_s())
 
     async def _connect(self, name: str, address: Address) -> Link:
-        context, links = self._tls.context(is_dialer=True), self._links
+        context, links = self._context(is_dialer=True), self._links
         factory = partial(Link, links, context, links.on_frame, is_of_client=False, dialed=(name, address))
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             return (await asyncio.get_running_loop().create_connection(factory, *address))[1]

@@ -5,16 +5,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import msgspec
-
 from agreement.pbft.membership import Membership, client_name_of
-from agreement.pbft.messages import Handover
-from agreement.storage import Put, Write
+from agreement.pbft.messages import AskVotes, Handover, LastVotes
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from replica_manager.byzantine.client_messages import ToServer
 from replica_manager.byzantine.core import ByzantineCore
-from replica_manager.byzantine.domains import KEY as DISKS_KEY
-from replica_manager.byzantine.domains import Disks
+from replica_manager.byzantine.domains import ends_import
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import Boot, Output
 from replica_manager.config.marks import mark_served
@@ -119,7 +115,7 @@ class ByzantineServer:
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
         """See `DomainHandler`."""
-        self.service = hello.service
+        self.service, self.core.jobs.is_wrapped = hello.service, self.booting.is_wrapped
         self.core.on_domain_linked(domain, hello, monotonic_ms())
         self.touch()
 
@@ -169,8 +165,7 @@ class ByzantineServer:
         output = self.core.take_output()
         if output.token is not None:
             self.worker.submit(tuple(output.writes), output.token)
-            if self.awaits_import and any(map(_records_state, output.writes)):
-                # Until that record is written, a restart would replace the disk by an empty one, and serve from it.
+            if self.awaits_import and ends_import(output.writes):
                 self.awaits_import = False
                 self.worker.submit_application((), self.log.marks.end_import)
         self.links.follow_epoch()
@@ -187,6 +182,8 @@ class ByzantineServer:
         links = self.links
         for server, message in output.sends:
             links.send(client_name_of(server), message)
+            if isinstance(message, AskVotes) and links.is_of_version_1(server):  # It can never answer.
+                self.core.receive(server, LastVotes(message.epoch), monotonic_ms())
         for server in output.offenders:
             links.shut_out(client_name_of(server), "it sent a message that no correct server sends")
         if output.replies and not self._has_answered:
@@ -218,10 +215,3 @@ class ByzantineServer:
             reason = self.log.marks.former_reason or self.log.loss or "its log or its key is missing"
             text = f"this server must not vote, because {reason}; run `spare keys refresh s{self.id}`"
             self.record("memory_lost", reason=reason, text=text)
-
-
-def _records_state(write: Write) -> bool:
-    """Return whether a write says that the serving domain's disk holds the state."""
-    if not isinstance(write, Put) or write.key != DISKS_KEY:
-        return False
-    return not msgspec.msgpack.decode(write.value, type=Disks).is_clean

@@ -19,6 +19,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.peers.certificate_watch import certificate_report
@@ -41,6 +42,7 @@ class StatusSource:
         """The epoch and the stable slot at each recent look."""
         self._awaited: deque[int | None] = deque(maxlen=LOOKS_KEPT)
         """At each recent look, the executed slot if requests were waiting."""
+        self.clock = ClockMonitor(server.config, self._own, self._context.wall_us, server.record)
         self.backups = BackupMark(server.config, server.id)
 
     def look(self) -> None:
@@ -49,6 +51,7 @@ class StatusSource:
         is_waiting = self._server.core.replica.pending or status.executed_slot < status.delivered_slot
         self._positions.append((status.epoch, status.stable_slot))
         self._awaited.append(status.executed_slot if is_waiting else None)
+        self.clock.look(self._context.history.ledger.time_us)
         self._watch.note(self)
 
     @property
@@ -60,10 +63,19 @@ class StatusSource:
     def health(self) -> Health:
         """The server's own judgement."""
         health = self._judge()
+        health = Health(health.state, health.faults_tolerated_now, (*health.conditions, *self._warnings()))
         if not self._server.domains.has_unapplied_update():
             return health
         state = "degraded" if health.state == "serving" else health.state
         return Health(state, health.faults_tolerated_now, (*health.conditions, UNAPPLIED_UPDATE))
+
+    def _warnings(self) -> Iterator[Condition]:
+        core = self._server.core
+        yield from (Condition(Effect.WARNING, Kind.CLOCK_SKEW, text) for text in core.clocks.wrong.values())
+        yield from self.clock.conditions
+        if old := [client_name_of(one) for one in core.jobs.holding_back if self._server.links.is_of_version_1(one)]:
+            text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
+            yield Condition(Effect.WARNING, Kind.VERSION_HELD_BACK, text)
 
     def _judge(self) -> Health:
         status, membership, following = self._server.core.status(), self._context.membership, self._following()
@@ -82,7 +94,12 @@ class StatusSource:
             for server in membership.weights
             if server not in following
         )
-        weights = sorted((membership.weights[server] for server in following), reverse=True)
+        # A server with a wrong clock executes what the others decide, but refuses to vote for it.
+        mistimed = [server for server in following if server in self._server.core.clocks.wrong]
+        missing += tuple(
+            Condition(Effect.DEGRADED, Kind.SERVER_MISSING, f"server {one} has a wrong clock") for one in mistimed
+        )
+        weights = sorted((membership.weights[server] for server in following if server not in mistimed), reverse=True)
         tolerated = sum(sum(weights[count:]) >= membership.quorum_weight for count in range(1, membership.f + 1))
         return Health("degraded" if missing else "serving", tolerated, missing)
 
@@ -141,6 +158,8 @@ class StatusSource:
             "is_leader": context.has_begun and status.leader == server.id,
             "passive": status.passive,
             "following": self._following(),
+            "wrong_clocks": sorted(server.core.clocks.wrong),
+            "clock": self.clock.report(),
             "delivered": status.delivered_sequence,
             "stable": status.executed_sequence,
             "slot": status.delivered_slot,

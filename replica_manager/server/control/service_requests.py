@@ -15,7 +15,7 @@ from exec_wrapper.adapters.http_messages import ERROR_HEADER, header_value
 from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, SCHEDULE, OperatorRequest
 from images.errors import ImageError
 from replica_manager.config.schema import Config
-from replica_manager.hypervisor.boot_image import open_catalog
+from replica_manager.hypervisor.boot_image import has_generic_adapter, runs_command
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import ClientId
@@ -26,7 +26,6 @@ PERIODIC_TICK_S = 0.5
 OPEN_TIMEOUT_S = 30.0
 JOB_TIMEOUT_S = 3600.0
 """Keeps a request that the cell never decides from blocking later jobs forever."""
-_ADAPTER_MODULE = "exec_wrapper.adapters"
 _FAILURES: Mapping[Outcome, str] = {
     Outcome.UNAVAILABLE: "it was not executed: the cell cannot accept requests now",
     Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",
@@ -109,16 +108,13 @@ class ServiceRequests:
         return frozenset(image for domain, image in core.booting.images.items() if domain in core.feeds)
 
     async def _has_generic_adapter(self) -> bool:
-        if self._config.hypervisor.driver == "subprocess" and self._config.service.command:
-            return any(word.startswith(_ADAPTER_MODULE) for word in self._config.service.command)
+        if runs_command(self._config):
+            return has_generic_adapter(self._config, "")
         images = self._images
         for image in images - self._is_generic.keys():
             with contextlib.suppress(ImageError, OSError):  # The domain's boot reports the error.
-                self._is_generic[image] = await asyncio.to_thread(self._reads_as_generic, image)
+                self._is_generic[image] = await asyncio.to_thread(has_generic_adapter, self._config, image)
         return bool(images) and all(self._is_generic.get(image) for image in images)
-
-    def _reads_as_generic(self, image: str) -> bool:
-        return open_catalog(self._config).resolve(image, is_fault_injection_allowed=True).manifest.has_generic_adapter
 
     async def _maybe_read_schedule(self) -> None:
         """Request the schedule from the replicas, so that it is voted on. Repeat that when a roll-out changes the

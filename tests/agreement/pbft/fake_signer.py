@@ -22,12 +22,15 @@ class FakeSigner:
     """Signs only with the keys that it holds. No other code computes signatures, so a test cannot forge one."""
 
     def __init__(self, *keys: bytes) -> None:
-        self.keys = set(keys)
+        self.keys, self.barred = set(keys), set[bytes]()
         self.signed = self.verified = 0
         """How many signatures this signer has made and checked."""
 
     def can_sign(self, key: bytes) -> bool:
-        return key in self.keys
+        return key in self.keys and key not in self.barred
+
+    def bar(self, key: bytes) -> None:
+        self.barred.add(key)
 
     def sign(self, key: bytes, data: bytes) -> bytes:
         assert key in self.keys, "the signer does not hold this key"

@@ -60,7 +60,7 @@ class Node:
         self.events: list[Event] = []
         self.start()
 
-    def start(self) -> None:
+    def start(self, *, accepts_loss: bool = False) -> None:
         """Start a new process from what is durable, as after a power cut."""
         durable = list(self.storage.scan_durable(records.PREFIX, records.PREFIX_END))
         self.storage = FakeStableStorage(is_synced=False)
@@ -72,6 +72,7 @@ class Node:
             wall_us=lambda: cell.wall_us,
             random=lambda: next(cell.counter).to_bytes(16),
             now_ms=cell.now_ms,
+            accepts_loss=accepts_loss,
         )
 
     @property
@@ -251,9 +252,12 @@ class Cell:
         nodes = [self[server] for server in self.nodes.keys() - self.isolated]
         return self.run(within_ms, lambda: all(operation in node.operations for node in nodes))
 
-    def restart(self, *servers: int) -> None:
-        """Cut the power of these servers, by default of all, and start them again with working disks."""
+    def restart(self, *servers: int, accepts_loss: bool = False) -> None:
+        """Cut the power of these servers, by default of all, and start them again with working disks.
+
+        With `accepts_loss`, they vote at once. That tests a rule without the help of the check for forgotten votes.
+        """
         for server in servers or self.nodes:
             self[server].is_syncing = True
-            self[server].start()
+            self[server].start(accepts_loss=accepts_loss)
         self.settle()

@@ -38,6 +38,8 @@ MESSAGES = [
     (m.Fetch(1, DIGEST, True), "8d652e75e435"),
     (m.Fetched(1, (m.Decided(1, CERTIFICATE, BATCH),), BATCH, STATE), "1eea192957ef"),
     (m.SignedHandover(CERTIFICATE, STATE, REQUEST), "6e2615e5ac91"),
+    (m.AskVotes(1), "fcbbe949158b"),
+    (m.LastVotes(1, (m.CastVote(2, 3, 4, DIGEST, b"signed"),)), "cfe003c19ec1"),
 ]
 
 

@@ -41,7 +41,7 @@ def test_a_batch_is_not_sent_again_to_a_server_that_has_voted_for_it() -> None:
     cell.isolated = {3}
     cell.loses = lambda packet: isinstance(packet.message, Prepare) and packet.receiver == 1
     cell.submit(b"x", to=[0])
-    cell.restart(1)
+    cell.restart(1, accepts_loss=True)
     cell.lose()
     assert cell.delivers(b"x", within_ms=SETTINGS.election_ms // 2)
     assert len(cell.messages(PrePrepare, receiver=1)) == 1

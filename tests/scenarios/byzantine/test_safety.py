@@ -30,7 +30,7 @@ def test_a_backup_restarts_between_two_proposals_for_one_slot() -> None:
     faulty = FaultyServer(cell, 0)
     first = faulty.batch(b"x")
     faulty.send(faulty.proposal(first), [1])
-    cell.restart(1)
+    cell.restart(1, accepts_loss=True)
     faulty.send(faulty.proposal(faulty.batch(b"y")), [1])
     assert {vote.digest for vote in cell.messages(Prepare, sender=1)} == {first.digest}
 
@@ -41,7 +41,7 @@ def test_a_backup_loses_an_unsynced_vote_between_two_proposals() -> None:
     faulty = FaultyServer(cell, 0)
     cell[1].is_syncing = False
     faulty.send(faulty.proposal(faulty.batch(b"x")), [1])
-    cell.restart(1)
+    cell.restart(1, accepts_loss=True)
     second = faulty.batch(b"y")
     faulty.send(faulty.proposal(second), [1])
     assert {vote.digest for vote in cell.messages(Prepare, sender=1)} == {second.digest}
@@ -63,7 +63,7 @@ def test_one_server_decides_and_the_only_other_one_that_committed_loses_power() 
     faulty.send(faulty.proposal(batch), [1, 3])
     faulty.send(faulty.vote(Commit, batch.digest), [3])
     assert cell.each("delivered_slot") == [0, 0, 1]
-    cell.restart(1)
+    cell.restart(1, accepts_loss=True)
     _change_view_without_server_3(cell, faulty)
     assert cell[2].operations == [b"x", b"later"]
 
@@ -78,7 +78,7 @@ def test_a_server_loses_power_before_its_prepared_certificate_is_synced() -> Non
     cell[1].is_syncing, cell.loses = False, lambda packet: packet.receiver == 2
     cell.release()
     faulty.send(faulty.vote(Commit, batch.digest), [3])
-    cell.restart(1)
+    cell.restart(1, accepts_loss=True)
     _change_view_without_server_3(cell, faulty)
 
 

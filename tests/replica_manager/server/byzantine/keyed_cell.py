@@ -12,7 +12,7 @@ from agreement.pbft.membership import Value
 from replica_manager.admin.connections import client_context
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.signing_keys import ensure_membership
-from replica_manager.byzantine.link_proof import LENGTH, LinkProof, frame_of
+from replica_manager.byzantine.link_proof import LENGTH, VERSION_2, LinkProof, frame_of
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.config.byzantine_rules import client_port
 from replica_manager.config.key_files import member_files
@@ -52,7 +52,7 @@ class End:
             await self.reader.read()
 
 
-async def dial(config: Config, name: str, stack: contextlib.AsyncExitStack) -> End:
+async def dial(config: Config, name: str, stack: contextlib.AsyncExitStack, *, is_of_version_1: bool = False) -> End:
     """Connect to server 0 with the certificate of a client or of `sN`."""
     keys = CellPaths.of(config).keys
     if name in config.byzantine.clients:
@@ -61,6 +61,9 @@ async def dial(config: Config, name: str, stack: contextlib.AsyncExitStack) -> E
     else:
         files = member_files(keys, MemberId.server(int(name[1:])))
         certificate, key, address = files.certificate, files.key, private_addresses(config)[MemberId.server(0)]
-    end = End(*await asyncio.open_connection(*address, ssl=client_context(certificate, key, keys / "authority.crt")))
+    context = client_context(certificate, key, keys / "authority.crt")
+    if not is_of_version_1:
+        context.set_alpn_protocols([VERSION_2])
+    end = End(*await asyncio.open_connection(*address, ssl=context))
     stack.callback(end.writer.transport.abort)
     return end

@@ -2,9 +2,9 @@
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from unittest.mock import Mock
+from typing import Any, cast
 
 import msgspec
 import pytest
@@ -18,10 +18,29 @@ from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.signing_files import read_membership
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.byzantine.booting import Booting
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
+from tests.simulation.fake_part_spool import MemorySpool
+
+
+class IdleDomains:
+    """Stands in for `LocalDomains`. Nothing boots, so the test decides when a domain links or stops."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        work.close()
+
+    def send(self, domain: DomainId, frame: object) -> None:
+        pass
+
+    def power(self, domain: DomainId, action: object) -> None:
+        pass
 
 
 @pytest.mark.parametrize("is_given_up", [False, True])
@@ -29,10 +48,12 @@ def test_the_mark_is_removed_only_after_the_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_given_up: bool
 ) -> None:
     config, domain = keyed_config(tmp_path), DomainId("s0.g1")
+    events, paths = EventLog(0, SystemClock().wall_us), CellPaths.of(config)
     log = ServerLog(config, 0, is_born=True, accepts_loss=False)
-    keys, first = ServerKeys(config, 0, log, Mock()), read_membership(CellPaths.of(config).keys)
+    keys, first = ServerKeys(config, 0, log, events.record), read_membership(paths.keys)
     keys.bootstrap(first)
     log.marks.begin_import()
+    failures: list[Exception] = []
     marked_at_record, write = [], log.storage.write
 
     def observed_write(batch: Sequence[Write]) -> None:
@@ -42,11 +63,23 @@ def test_the_mark_is_removed_only_after_the_record(
         write(batch)
 
     async def link() -> None:
-        parts = (0, first, Signatures(keys.signer), settings_of(config, is_founder=True), log.storage.scan, Mock())
+        parts = (
+            0,
+            first,
+            Signatures(keys.signer),
+            settings_of(config, is_founder=True),
+            log.storage.scan,
+            MemorySpool(),
+        )
         core = ByzantineCore(*parts, wall_us=SystemClock().wall_us, random=lambda: bytes(16), now_ms=monotonic_ms())
-        server = ByzantineServer(config, core, log, keys, Mock(), Mock(), Mock())
-        server.domains, server.booting = Mock(spawn=lambda work: work.close()), Mock()
-        with contextlib.closing(server.worker):
+        file = AuditFile(paths.audit_log(0), paths.audit_head(0))
+        audit = AuditLog(
+            0, SystemClock().wall_us, file, lambda kind, data: events.record(kind, **data), is_synced=False
+        )
+        server = ByzantineServer(config, core, log, keys, events, audit, failures.append)
+        server.domains = cast(LocalDomains, IdleDomains())
+        server.booting = Booting(config, 0, server.domains, log, server.record)
+        with contextlib.closing(server.worker), contextlib.closing(audit):
             server.begin()
             if is_given_up:
                 server.on_domain_gone(domain, "it has stopped")
@@ -58,4 +91,5 @@ def test_the_mark_is_removed_only_after_the_record(
     monkeypatch.setattr(log.storage, "write", observed_write)
     with contextlib.closing(log.storage):
         asyncio.run(link())
+    assert not failures
     assert (marked_at_record, log.marks.is_importing) == (([], True) if is_given_up else ([True], False))

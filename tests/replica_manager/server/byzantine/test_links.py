@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -15,10 +16,10 @@ from msgspec.structs import replace
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import Membership, Server
-from agreement.pbft.messages import Fetch, Handover, Request
+from agreement.pbft.messages import AskVotes, Fetch, Handover, LastVotes, Request
 from replica_manager.byzantine.client_messages import Reply, Submit
 from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, frame_of, prove
-from replica_manager.byzantine.messages import StateFetched
+from replica_manager.byzantine.messages import Beacon, Cosigned, StateFetched
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.signing_files import read_membership, read_secrets
@@ -219,7 +220,7 @@ async def test_a_paused_certificate_admits_only_the_owner_of_the_current_key(ben
     await until(lambda: bench.received)
     events = list(bench.events)
     for first_bytes in (
-        lambda binding: frame_of(prove(bench.first, bench.signer, "s3", binding)),
+        lambda binding: 2 * frame_of(prove(bench.first, bench.signer, "s3", binding)),
         lambda binding: frame_of(prove(current, Ed25519Signer(), "s3", binding)),
         lambda _: frame_of(prove(current, bench.signer, "s3", genuine.binding)),
         lambda _: frame_of(Fetch(1)),
@@ -287,3 +288,47 @@ async def test_a_server_that_has_moved_is_found_through_the_file(bench: Bench) -
     links = await bench.open(1, replace(config, server=stale))
     await until(lambda: links.is_up(0))
     assert bench.logged("peer_moved", "address") == [address]
+
+
+@on_bench
+async def test_a_server_of_release_0_2_0_gets_only_messages_that_it_reads(bench: Bench) -> None:
+    old, handover = await dial(bench.config, "s1", bench._stack, is_of_version_1=True), bench.replace_key(3)
+    old.send(prove(bench.first, bench.signer, "s1", old.binding))
+    await old.receive()
+    await until(lambda: bench.links.is_of_version_1(1))
+    for message in (AskVotes(0), LastVotes(0), Beacon(1, 0, False), Cosigned(0, bytes(32), b""), handover):
+        bench.links.send("s1", message)
+    bench.flush()
+    assert await old.receive() == handover.unsigned != handover
+
+
+async def shut_certificate_out(bench: Bench, name: str) -> None:
+    thief = await bench.dial(name)
+    thief.send(Fetch(1))
+    await thief.closed()
+    (identity,) = bench.logged("link_shut_out", "name")
+    bench.links._pauses[identity] = (math.inf, 60.0)  # The thief renews the pause for ever.
+
+
+@on_bench
+async def test_the_thief_of_a_certificate_cannot_lock_out_an_owner_that_has_missed_its_handover(bench: Bench) -> None:
+    handover = bench.replace_key(3)
+    (await bench.join("s1")).send(handover)
+    await until(lambda: bench.epochs.membership.epoch)
+    await shut_certificate_out(bench, "s3")
+    owner = await bench.join("s3")
+    assert await owner.receive() == handover
+    owner.send(prove(handover.state.membership, bench.signer, "s3", owner.binding), Fetch(2))
+    await until(lambda: bench.received)
+    assert bench.received == [(3, Fetch(2))]
+
+
+@on_bench
+async def test_a_server_that_has_missed_a_handover_takes_it_under_a_certificate_that_is_shut_out(bench: Bench) -> None:
+    handover = bench.replace_key(3)
+    await shut_certificate_out(bench, "s3")
+    owner = await bench.join("s3", handover.state.membership)
+    owner.send(handover)
+    await owner.closed()
+    await bench.join("s3", handover.state.membership)
+    await until(lambda: bench.links.is_up(3))

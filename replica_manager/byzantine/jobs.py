@@ -1,0 +1,183 @@
+"""Runs the periodic jobs of a wrapped service, at most once per interval. See rule K6 in `docs/protocol.md`.
+
+A job is due whenever the wall clock passes a multiple of its interval. Every server derives the same request from
+that time, and sends the others its signature. With `f + 1` signatures, the request is valid in the operator's name. So
+faulty servers can neither run a job early nor withhold it. The request's number is the time at which it was due, and a
+session never delivers a number twice.
+
+The schedule comes from the service, as the reply to a request that is signed in the same way.
+"""
+
+import contextlib
+import re
+from collections import deque
+from typing import Annotated
+
+import msgspec
+
+from agreement.pbft.certificates import joint_request
+from agreement.pbft.membership import OPERATOR
+from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, OPERATIONS_MAX, Request, Summary
+from agreement.pbft.state import Delivery
+from agreement.storage import Put
+from exec_wrapper.adapters.operator_requests import (
+    EXIT_STATUS_HEADER,
+    JOB,
+    SCHEDULE,
+    OperatorRequest,
+    decode_operator_request,
+)
+from replica_manager.byzantine.client_messages import Result
+from replica_manager.byzantine.context import Context, Scan
+from replica_manager.byzantine.feed import Feed
+from replica_manager.byzantine.messages import Beacon, Cosigned
+from replica_manager.byzantine.replies import Replies
+from replica_manager.protocol.requests import Outcome
+
+KEY = b"core/j"
+"""The record that every member has been seen to read jointly signed requests, which release 0.2.0 does not."""
+SCHEDULE_SESSION, JOB_SESSION = JOINT_SESSIONS
+ASK_INTERVAL_US = 10_000_000
+"""The schedule is requested at most once in this time. One server's wish suffices, and it may be faulty."""
+SIGNATURES_KEPT = 8
+"""Per peer. A peer whose clock is ahead has moved on to a later request when this server signs one."""
+_SECOND_US = 1_000_000
+_ASK = (OperatorRequest(SCHEDULE).encode(),)
+_EXIT_STATUS = re.compile(rb"(?im)^%b: *(-?[1-9][0-9]{0,5})" % EXIT_STATUS_HEADER)
+_ERROR_STATUS = re.compile(rb"HTTP/1\.[01] ([45][0-9]{2})")
+_decode_schedule = msgspec.json.Decoder(dict[str, Annotated[int, msgspec.Meta(ge=1)]]).decode
+
+
+class Jobs:
+    """Signs the requests that are due, and submits those that have enough signatures."""
+
+    def __init__(self, context: Context, replies: Replies, scan: Scan) -> None:
+        self._context, self._replies = context, replies
+        self.is_wrapped = False
+        """Whether the service runs under the generic adapter, which alone has jobs. The shell sets this."""
+        self._image = ""
+        self._schedule: dict[str, int] | None = None
+        self._after_us = 0
+        """No job is due up to this time. It stands in for the session's number while the session is empty."""
+        self._signatures: dict[int, deque[Cosigned]] = {}
+        self._running: dict[int, tuple[Summary, tuple[bytes, ...]]] = {}
+        """By session, the delivered request whose last result is still due, and its operations if they are known."""
+        self._beacons: dict[int, bool] = {}
+        self.are_all_upgraded = any(True for _ in scan(KEY, KEY + b"\0"))
+        if context.settings.is_founder:
+            self._note_upgraded()
+
+    # -- upgrades --------------------------------------------------------------------------------------------------
+
+    @property
+    def holding_back(self) -> list[int]:
+        """The peers for whose upgrade the jobs wait."""
+        is_held = self.is_wrapped and not self.are_all_upgraded
+        return [peer for peer in self._context.agreement.peers if is_held and peer not in self._beacons]
+
+    def on_beacon(self, sender: int, beacon: Beacon) -> None:
+        """Note that a peer reads jointly signed requests."""
+        agreement, self._beacons[sender] = self._context.agreement, beacon.are_all_upgraded
+        witnesses = [peer for peer, has_seen_all in self._beacons.items() if has_seen_all]
+        if self._beacons.keys() >= set(agreement.peers) or agreement.membership.is_weak_certificate(witnesses):
+            self._note_upgraded()
+
+    def _note_upgraded(self) -> None:
+        if not self.are_all_upgraded:
+            self.are_all_upgraded = True
+            self._context.write(Put(KEY, b""))
+
+    # -- signing ---------------------------------------------------------------------------------------------------
+
+    def on_cosigned(self, sender: int, message: Cosigned) -> None:
+        """Keep a peer's signature. It is verified when it is needed."""
+        kept = self._signatures.setdefault(sender, deque(maxlen=SIGNATURES_KEPT))
+        if message not in kept:
+            kept.append(message)
+
+    def on_heartbeat(self, serving: Feed) -> None:
+        """Look at the results of what was delivered, and sign what is due."""
+        agreement = self._context.agreement
+        if serving.hello is not None and serving.hello.image != self._image:
+            self._image, self._schedule = serving.hello.image, None
+        for session, (summary, operations) in list(self._running.items()):
+            if (results := self._replies.results_of(summary)) is not None:
+                del self._running[session]
+                for operation, result in zip(operations, results, strict=False):
+                    self._on_result(operation, result)
+        key = agreement.membership.server_keys.get(agreement.own)
+        may_sign = key is not None and agreement.signatures.signer.can_sign(key)
+        if self.is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
+            for request in filter(None, (self._schedule_request(), self._job_request())):
+                self._sign(request)
+
+    def _last_us(self, session: int) -> int:
+        return self._context.agreement.history.ledger.sessions.get((OPERATOR, session), (0, b""))[0]
+
+    def _schedule_request(self) -> Request | None:
+        agreement = self._context.agreement
+        number = agreement.wall_us() // ASK_INTERVAL_US * ASK_INTERVAL_US
+        if number <= self._last_us(SCHEDULE_SESSION) or SCHEDULE_SESSION in self._running:
+            return None
+        request = Request(OPERATOR, SCHEDULE_SESSION, number, 0, _ASK)
+        is_wanted = self._schedule is None and not agreement.is_passive  # A passive server gets no whole replies.
+        return request if is_wanted or self._signers(request) else None
+
+    def _job_request(self) -> Request | None:
+        """Return the earliest of the jobs' latest runs. Runs that were missed merge, and none displaces a rarer job."""
+        agreement = self._context.agreement
+        now_us = agreement.wall_us()
+        after_us = self._last_us(JOB_SESSION) or self._after_us or now_us
+        self._after_us = min(after_us, now_us + 1000 * agreement.membership.rules.max_clock_skew_ms)
+        intervals = {name: interval_s * _SECOND_US for name, interval_s in (self._schedule or {}).items()}
+        due = [time_us for one in intervals.values() if (time_us := now_us // one * one) > after_us]
+        if not due or JOB_SESSION in self._running:
+            return None
+        names = sorted(name for name, interval_us in intervals.items() if min(due) % interval_us == 0)
+        operations = tuple(OperatorRequest(JOB, name).encode() for name in names[:OPERATIONS_MAX])
+        return Request(OPERATOR, JOB_SESSION, min(due), 0, operations)
+
+    def _signers(self, request: Request) -> dict[int, bytes]:
+        """Return the valid signatures of the peers. Only the first of each is tried."""
+        agreement, digest = self._context.agreement, request.digest
+        first = {
+            peer: next((one.signature for one in kept if (one.epoch, one.digest) == (agreement.epoch, digest)), b"")
+            for peer, kept in self._signatures.items()
+        }
+        return {
+            peer: one for peer, one in first.items() if one and agreement.is_signed(peer, JOINT_KIND, 0, 0, digest, one)
+        }
+
+    def _sign(self, request: Request) -> None:
+        context, agreement = self._context, self._context.agreement
+        own = agreement.sign(JOINT_KIND, 0, 0, request.digest)
+        context.send(agreement.peers, Cosigned(agreement.epoch, request.digest, own))
+        signatures = self._signers(request) | {context.own: own}
+        if agreement.membership.is_weak_certificate(signatures):
+            context.replica.submit(joint_request(request, signatures), context.now_ms)
+
+    # -- results ---------------------------------------------------------------------------------------------------
+
+    def on_delivered(self, delivery: Delivery) -> None:
+        """Wait for the results of a slot's jobs. Until then no further job is signed, so slow ones do not pile up."""
+        for summary, request, *_ in delivery.accepted if self.is_wrapped else ():
+            is_joint = summary.client == OPERATOR and summary.session in JOINT_SESSIONS and summary.command is None
+            if is_joint and summary.operation_count:
+                self._running[summary.session] = (summary, () if request is None else request.operations)
+
+    def _on_result(self, operation: bytes, result: Result) -> None:
+        head, _, body = bytes(result.reply or b"").partition(b"\r\n\r\n")
+        if (operation,) == _ASK:
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):  # It is requested again.
+                self._schedule = _decode_schedule(body)
+        elif (request := decode_operator_request(operation)) and (reason := _failure(result.outcome, head)):
+            self._context.report("periodic_job_failed", job=request.name, reason=reason)
+
+
+def _failure(outcome: Outcome, head: bytes) -> str:
+    """Return why a job has failed, given the head of its reply; an empty string if it has not, or nothing is known."""
+    if outcome not in (Outcome.ANSWERED, Outcome.REPLY_LOST):
+        return f"its outcome is {outcome.name.lower()}"
+    if found := _EXIT_STATUS.search(head):
+        return f"exit status {found[1].decode()}"
+    return f"HTTP status {found[1].decode()}" if (found := _ERROR_STATUS.match(head)) else ""

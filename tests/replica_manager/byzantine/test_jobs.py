@@ -1,0 +1,120 @@
+"""Rule K6: a periodic job runs once per interval, whatever `f` servers do."""
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from agreement.pbft.certificates import Signatures, joint_request, statement
+from agreement.pbft.membership import OPERATOR
+from agreement.pbft.messages import JOINT_KIND, Reconfigure, Request
+from exec_wrapper.adapters.operator_requests import PREFIX, SCHEDULE, decode_operator_request
+from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, ToWrapper
+from replica_manager.byzantine import jobs
+from replica_manager.byzantine.messages import Beacon, Cosigned
+from tests.agreement.pbft.fake_signer import FakeSigner, key_of, membership_of
+from tests.replica_manager.byzantine.lockstep import START_US, Cell, Domain
+from tests.simulation.fake_storage import FakeStableStorage
+
+INTERVALS = {"often": 1, "seldom": 5}
+
+
+class WrappedDomain(Domain):
+    """Each job appends the second in which it runs to a row of its own. The job `seldom` reports a failure."""
+
+    def receive(self, frame: ToWrapper) -> list[FromWrapper]:
+        if not (isinstance(frame, Execute) and frame.payload.startswith(PREFIX)):
+            return super().receive(frame)
+        request, second = decode_operator_request(frame.payload), (frame.timestamp_us - START_US) // 1_000_000
+        assert request is not None
+        if request.kind == SCHEDULE:
+            payload, reply = b"get a", b"HTTP/1.1 200 OK\r\n\r\n" + json.dumps(INTERVALS).encode()
+        else:
+            payload = b"append %b %d," % (request.name.encode(), second)
+            reply = b"HTTP/1.1 200 OK\r\nX-Spare-Exit-Status: %d\r\n\r\n" % (request.name == "seldom")
+        answers = super().receive(frame._replace(payload=payload))
+        return [one._replace(reply=reply) if isinstance(one, Executed) else one for one in answers]
+
+
+def wrapped_cell(mode: str = "pbft") -> Cell:
+    cell = Cell(mode, domain_type=WrappedDomain)
+    for server in cell.servers:
+        server.core.jobs.is_wrapped = True
+    return cell
+
+
+def runs(cell: Cell, job: str) -> list[int]:
+    return [int(one) for one in cell[1].domain.rows.get(job.encode(), b"").split(b",")[:-1]]
+
+
+def restart(cell: Cell) -> None:
+    for server in cell.servers:
+        server.start()
+        server.core.jobs.is_wrapped = True
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+@pytest.mark.parametrize("fault", ["none", "crash", "no signatures", "false signatures", "clock"])
+def test_each_job_runs_once_per_interval(mode: str, fault: str) -> None:
+    cell = wrapped_cell(mode)
+
+    def network(sender: int, _: int, message: Any) -> Any:
+        if sender == 2 and isinstance(message, Cosigned) and fault.endswith("signatures"):
+            return None if fault == "no signatures" else msgspec.structs.replace(message, signature=bytes(16))
+        return message
+
+    cell.network, cell[2].is_up = network, fault != "crash"
+    if fault == "clock":
+        cell[2].core.context.agreement.wall_us = lambda: cell.wall_us() + 3_600_000_000
+    cell.run(10_500)
+    assert (runs(cell, "often"), runs(cell, "seldom")) == ([*range(1, 11)], [5, 10])
+    assert cell[1].seen("periodic_job_failed") == [{"job": "seldom", "reason": "exit status 1"}] * 2
+
+
+def test_runs_that_were_missed_merge_and_none_is_repeated_after_a_restart() -> None:
+    cell = wrapped_cell()
+    cell.run(2500)
+    cell.now_ms += 20_000
+    restart(cell)
+    cell.run(1000)
+    assert runs(cell, "seldom") == [22]
+    before = runs(cell, "often")
+    restart(cell)
+    cell.run(400)
+    assert (runs(cell, "often"), runs(cell, "seldom")) == (before, [22])
+
+
+def test_no_job_is_ordered_until_every_member_has_been_upgraded() -> None:
+    cell = wrapped_cell()
+    for server in cell.servers:
+        records = [one for one in server.storage.scan(b"", b"\xff") if one[0] != jobs.KEY]
+        server.storage, server.settings = FakeStableStorage(), replace(server.settings, is_founder=False)
+        server.storage.write([jobs.Put(*one) for one in records])
+    restart(cell)
+    cell.network = lambda sender, receiver, one: None if 3 in (sender, receiver) and isinstance(one, Beacon) else one
+    cell.run(3000)
+    assert (cell[0].core.status().delivered_slot, cell[0].core.jobs.holding_back) == (0, [3])
+    cell.network = lambda _, __, one: one
+    cell.run(3000)
+    cell[3].is_up = False
+    count = len(runs(cell, "often"))
+    cell.run(2000)
+    assert len(runs(cell, "often")) == count + 2 > 2
+
+
+def test_only_f_plus_one_servers_of_this_epoch_can_speak_for_the_operator_and_never_command() -> None:
+    first, signer = membership_of(), FakeSigner(*map(key_of, range(4)))
+
+    def is_valid(request: Request, servers: list[int], membership: Any = first) -> bool:
+        data = statement(first, JOINT_KIND, 0, 0, request.digest)
+        signed = joint_request(request, {one: signer.sign(key_of(one % 4), data) for one in servers})
+        return not Signatures(signer).objection_to(membership, signed)
+
+    job = Request(OPERATOR, jobs.JOB_SESSION, 1, 0, (b"job",))
+    assert is_valid(job, [0, 3])
+    assert not any(is_valid(job, servers) for servers in ([], [3], [3, 7]))
+    assert not is_valid(job, [0, 3], first.successor())
+    changes: list[dict[str, Any]] = [{"session": 0}, {"client": "alice"}, {"command": Reconfigure(first.successor())}]
+    assert not any(is_valid(msgspec.structs.replace(job, **one), [0, 1, 2, 3]) for one in changes)
