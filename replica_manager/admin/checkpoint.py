@@ -17,7 +17,7 @@ class Checkpoint:
     digests: Mapping[str, str]
     """The hexadecimal state digest, by domain id."""
     missing: Mapping[int, str] = field(default_factory=dict)
-    """With `pbft` and `rebft`: why each of the other servers has sent no digest."""
+    """The servers that have sent fewer digests than they should have domains, each with the reason."""
     lost: Mapping[str, str] = field(default_factory=dict)
     """The domains that ran at the start, but have failed or have sent no digest, each with the reason."""
 
@@ -41,7 +41,9 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
     for _, client in connect_to_servers(config, timeout_s):
         try:
             answer = client.call("checkpoint")
-            return Checkpoint(int(answer["point"]), answer["digests"], lost=answer.get("lost", {}))
+            return Checkpoint(
+                int(answer["point"]), answer["digests"], dict(answer.get("missing", ())), answer.get("lost", {})
+            )
         except RequestRefused as error:
             refusal = error
     raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} responds")

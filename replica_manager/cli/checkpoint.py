@@ -16,19 +16,21 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     """Compare the state of all domains.
 
     Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
-    differ. It is 3 if they are equal, but a domain was lost on the way or, with pbft and rebft, a server has sent none.
+    differ. It is 3 if they are equal, but a domain was lost on the way, or a server lacks one.
     """
     from replica_manager.admin.checkpoint import take_checkpoint
 
     taken = take_checkpoint(settings.load(), timeout_s)
+    is_incomplete = bool(taken.lost or taken.missing)
     if output == "json":
         document = {"point": taken.point, "digests": dict(taken.digests), "equal": taken.is_equal}
-        print_json(document | {"lost": dict(taken.lost)})
+        print_json(document | {"lost": dict(taken.lost), "complete": not is_incomplete})
     else:
         console().print(table(("DOMAIN", "STATE DIGEST"), sorted(taken.digests.items())))
         verdict = "all equal" if taken.is_equal else "NOT EQUAL"
-        if taken.lost:
-            verdict = f"{'equal' if taken.is_equal else verdict}, but INCOMPLETE without {', '.join(taken.lost)}"
+        if is_incomplete:
+            absent = [*taken.lost] or [f"a domain of server {server}" for server in sorted(taken.missing)]
+            verdict = f"{'equal' if taken.is_equal else verdict}, but INCOMPLETE without {', '.join(absent)}"
         click.echo(f"{len(taken.digests)} domains at sequence {taken.point}: {verdict}")
     for server, reason in sorted(taken.missing.items()):
         report_missing(f"s{server}", reason)
@@ -36,5 +38,4 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
         click.echo(inert(f"error: {domain} was lost during the checkpoint: {reason}"), err=True)
     if taken.lost:
         click.echo("hint: see `spare status` and `spare events` before you stop the cell", err=True)
-    is_incomplete = taken.missing or taken.lost
     return ExitCode.ERROR if not taken.is_equal else ExitCode.DEGRADED if is_incomplete else ExitCode.OK

@@ -71,3 +71,16 @@ def test_a_checkpoint_names_the_passive_replicas_that_die_of_it(
     code, out, err = cell.spare("checkpoint")
     assert (code, "all equal" in out) == (3, False), out + err
     assert f"INCOMPLETE without {', '.join(passive)}\n" in out
+
+
+@pytest.mark.long
+def test_a_checkpoint_is_incomplete_while_replicas_that_died_earlier_are_not_replaced(
+    make_cell: Callable[..., LiveCell],
+) -> None:
+    cell = make_cell(service=SERVICE, crash_ms=30_000)
+    cell.ok("cell", "up")
+    cell.put_and_get(UNLOADABLE)
+    cell.put_and_get(UNAPPLIABLE)
+    assert set(document(cell, "checkpoint", code=3)["lost"]) == {"s0.g2", "s1.g2"}
+    again = document(cell, "checkpoint", code=3)
+    assert (sorted(again["digests"]), again["lost"], again["complete"]) == (["s0.g1", "s1.g1"], {}, False)

@@ -180,5 +180,6 @@ def _timeout_s(state: StateFile) -> float:
 def _one_line(error: Exception) -> str:
     """Return an error's message, and for a service that has only exited, its last line of output."""
     last = str(getattr(error, "hint", "")).strip().rpartition("\n")[2]
-    text = f"{error} {last}" if isinstance(error, InstanceFailed) and last not in str(error) else str(error)
+    is_news = isinstance(error, InstanceFailed) and last.rpartition(": ")[2] not in str(error)
+    text = f"{error} {last}" if is_news else str(error)
     return " ".join("".join(char if char.isprintable() else " " for char in text).split())

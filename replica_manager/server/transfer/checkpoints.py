@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from replica_manager.core.cell.effects import StateCompared, StateRefused
 from replica_manager.core.manager import ManagerCore
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import REPLACED, display_reason
 from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.server.storage.recorder import Recorder
@@ -25,7 +26,7 @@ class Checkpoints:
         self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
 
     async def take(self) -> dict[str, Any]:
-        """Compare the state of all domains at one agreed position, and return `{"point", "digests", "lost"}`.
+        """Compare the state of all domains at one agreed position; return `point`, `digests`, `lost` and `missing`.
 
         If a repair, a recovery, an export or another checkpoint is running or gets in first, wait for it and retry.
         `lost` covers all attempts: a domain that dies of its snapshot starts the repair that preempts the checkpoint.
@@ -37,7 +38,15 @@ class Checkpoints:
             expected |= self._replicas()
             with contextlib.suppress(CheckpointUnderWay):
                 taken = await self._try_checkpoint()
-                return taken | {"lost": lost_domains(expected, taken["digests"], self._core.cell.domains)}
+                lost = lost_domains(expected, taken["digests"], self._core.cell.domains)
+                return taken | {"lost": lost, "missing": self._short_servers([*taken["digests"], *lost])}
+
+    def _short_servers(self, domains: Iterable[DomainId]) -> list[tuple[int, str]]:
+        """Return the live servers that had lost a replica before the checkpoint, each with the reason for operators."""
+        cell, counts = self._core.cell, Counter(int(server_of(domain)) for domain in set(domains))
+        wanted = len(cell.mode.first_roles)
+        short = [server for server in cell.live_servers if counts[server] < wanted]
+        return [(server, f"only {counts[server]} of its {wanted} replicas took part") for server in short]
 
     def _replicas(self) -> set[DomainId]:
         records = self._core.cell.domains.values()
