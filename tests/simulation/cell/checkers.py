@@ -1,7 +1,6 @@
 """The rules of the order and of what clients see, each checked apart from the code that is to keep it."""
 
 from collections.abc import Iterable
-from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from agreement.changes import Entry
@@ -90,6 +89,7 @@ class Model:
             for _, effect in ordered
             if isinstance(effect, RequestResolved) and effect.action == "skip" and not effect.objection
         }
+        self.request_sequences = [sequence for sequence, effect in ordered if isinstance(effect, RequestAccepted)]
         self._prepare(history, ordered)
         for sequence, effect in ordered:
             if isinstance(effect, RequestAccepted):
@@ -199,11 +199,3 @@ def check_kept(history: History, lag: LagSettings, clients: int) -> None:
     """Whoever stands still makes nobody keep more than intake lets in: what clients have open may come on top."""
     kept_max = LAG_FACTOR * lag.requests_max + clients
     require(history.kept_most <= kept_max, "kept", f"{history.kept_most} requests, {kept_max} at most")
-
-
-def check_timestamps(history: History, model: Model) -> None:
-    """Service time rises, and no intake server's clock pushes it beyond the leaders' by more than the allowed skew."""
-    stamps = model.timestamps_us
-    require(all(one < next_one for one, next_one in pairwise(stamps)), "timestamps rise", stamps[:5])
-    limit_us = history.leader_clock_us + SKEW_US + len(stamps)
-    require(not stamps or stamps[-1] <= limit_us, "timestamps keep to the leader's clock", (stamps[-1:], limit_us))

@@ -31,6 +31,8 @@ DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
 NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
 READS_SHARE = 0.75
 DEADLY_READ_SHARE = 0.25
+CLOCK_JUMP_SHARE = 0.15
+CLOCK_JUMPS_US = (-86_400_000_000, -40_000_000, 40_000_000, 86_400_000_000)
 
 
 @dataclass(frozen=True)
@@ -168,6 +170,8 @@ class Options:
     records_kept: int = RECORDS_KEPT
     reads: ReadOptions | None = None
     """None: every request is ordered."""
+    clock_jump_us: int = 0
+    """The clocks of all servers jump by this much, and the servers watch their clocks; 0: neither happens."""
 
     @property
     def mode(self) -> Mode:
@@ -267,6 +271,7 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw what happens in a run. Most cells have unordered reads."""
     drawn, draw = _draw_version_3(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
+    drawn = _draw_clock_jump(seed, drawn)
     if draw.random() >= READS_SHARE:
         return drawn
     reads = ReadOptions(
@@ -298,6 +303,12 @@ def draw_without_reads(seed: int, mode_name: ModeName = "spare") -> Options:
     if old_version == NEWEST_VERSION:
         return _draw_determinism(seed, _draw_common_cause(seed, replace(drawn, is_upgraded=True, old_servers=())))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def _draw_clock_jump(seed: int, drawn: Options) -> Options:
+    draw = random.Random(f"clock jump {seed}")
+    is_jumping = drawn.is_faulty and draw.random() < CLOCK_JUMP_SHARE
+    return replace(drawn, clock_jump_us=draw.choice(CLOCK_JUMPS_US)) if is_jumping else drawn
 
 
 def _draw_version_3(seed: int, drawn: Options) -> Options:

@@ -11,6 +11,7 @@ from tests.simulation.cell import checkers, domain_checkers, rest
 from tests.simulation.cell.canary import Plant
 from tests.simulation.cell.checkers import Model
 from tests.simulation.cell.client import SimulatedClient
+from tests.simulation.cell.clocks import Clocks, check_timestamps
 from tests.simulation.cell.copy_checkers import check_acknowledged
 from tests.simulation.cell.faults import Faults
 from tests.simulation.cell.history import History
@@ -82,6 +83,8 @@ class Run:
         self.faults = Faults(
             self.world, self.network, self.servers, self.witnesses, self.clients, options, self.history
         )
+        jump_us = options.clock_jump_us
+        self.clocks = Clocks(self.world, self.network, self.servers, jump_us) if jump_us else None
 
     def _healed(self, sender: MemberId, receiver: MemberId) -> None:
         self.history.event(-1, "link healed")
@@ -117,6 +120,8 @@ class Run:
         domain_checkers.check_can_go_on(self.live, self.history)
         self.world.run_until(self.world.now_us + SETTLING_US, lambda: False)
         self.clients[0].nondeterministic_share = 0.0  # it sends the requests that bring the cell to rest
+        if self.clocks is not None:
+            self.clocks.recover(self.clients[0])
         self._finish_roll_out()
         was_rolling = self._is_rolling()
         self._come_to_rest()
@@ -220,7 +225,7 @@ class Run:
         checkers.check_linearizable(self.history, model)
         check_reads(self.history, model, len(self.servers))
         checkers.check_client_history(self.history, model)
-        checkers.check_timestamps(self.history, model)
+        check_timestamps(self.history, model)
         checkers.check_cell_states(self.live)
         checkers.check_stable(self.history, model)
         if isinstance(model, SettledModel):

@@ -19,6 +19,7 @@ from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.health.clocks import ClockWatch
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
@@ -85,6 +86,7 @@ class SimulatedServer(SimulatedMember):
         self.newest_version = options.old_version if is_old else options.new_version
         """That its program speaks."""
         self.clock_offset_us = world.random.randrange(0, 500_000)
+        self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.wall_us - world.now_us)
         self.hosted = HostedDomains(self, options.power_us_max)
         self._former_incarnation = 0
         self.on_deliveries = self._deliver
@@ -106,6 +108,7 @@ class SimulatedServer(SimulatedMember):
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
         self.core = ManagerCore(settings, self.world.now_ms, memory.standing, memory.cell, life=self.life + 1)
         self.core.voter.on_prefix = self._on_stable
+        self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
         self.spool = MemorySpool()
         self.core.buffer.store = UpdateSpool(self.spool)
         self.core.retention.records_kept = self.options.records_kept
