@@ -163,13 +163,13 @@ async def _open_endpoints(
         stack.callback(audit.close)
         audit.open("witness", None, is_loss=False)
         spawn(tend_audit())
-        disconnect_keys = witness.channel.transport.disconnect_keys
+        transport = witness.channel.transport
         await management_socket(
             config,
             own,
             handlers,
             audit=audit,
-            disconnect_keys=disconnect_keys,
+            transport=transport,
             stop=witness.stop,
             report=report,
             stack=stack,

@@ -76,7 +76,7 @@ async def open_endpoints(
             "prune": set_aside.prune,
         },
         audit=audit,
-        disconnect_keys=server.channel.transport.disconnect_keys,
+        transport=server.channel.transport,
         stop=lifecycle.stop,
         report=record,
         stack=stack,

@@ -31,6 +31,7 @@ from replica_manager.server.control.key_store import KeyStore
 from replica_manager.server.control.revocations import FETCH_TIMEOUT_S, REVOKED_TEXT, RevocationSource
 from replica_manager.server.peers.certificate_watch import Report
 from replica_manager.server.peers.errors import LinkRefused, TransportError
+from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.peers.tls import PeerTls, certificate_uri, peer_credentials
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.certificate_fields import expiry_in, key_id
@@ -57,15 +58,17 @@ def management_socket(
     handlers: Mapping[str, Handler],
     *,
     audit: AuditLog,
-    disconnect_keys: Callable[[Collection[str]], None],
-    stop: Callable[[str], None],
+    transport: PeerTransport | None = None,
     report: Report,
     stack: contextlib.AsyncExitStack,
+    disconnect_keys: Callable[[Collection[str]], None] = lambda _keys: None,
+    stop: Callable[[str], None] = lambda _reason: None,
 ) -> ControlSocket:
     """Start the management port of `member`, if it has one. Return the control socket, which the caller must open.
 
-    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both. `disconnect_keys` closes the links to
-    peers that use one of the given keys, and `stop` ends the member when its own key is revoked.
+    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both. The links of `transport` that use a
+    revoked key are closed; a member without one passes `disconnect_keys` instead. `stop` ends the member when its own
+    key is revoked.
     """
     paths, access = CellPaths.of(config), AccessControl(audit)
     keys = KeyStore(paths.keys, config.cell.name, member)
@@ -84,7 +87,7 @@ def management_socket(
         report("key_revoked", {"holder": holder})
         port.end_invalid()
         # The key decides, not the holder's name: the holder's successor may be connected already.
-        disconnect_keys(keys.applied)
+        (transport.disconnect_keys if transport else disconnect_keys)(keys.applied)
         stop_if_replaced()
 
     keys.on_revoked = on_revoked
@@ -103,7 +106,7 @@ class ManagementPort:
         keys: KeyStore,
         access: AccessControl,
         report: Report,
-        on_fetched: Callable[[], None],
+        on_fetched: Callable[[], None] = lambda: None,
     ) -> None:
         self._config, self._member, self._on_fetched = config, member, on_fetched
         self._cell, self._control, self._keys = config.cell.name, control, keys

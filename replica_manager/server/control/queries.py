@@ -32,7 +32,7 @@ class ServerHandlers:
         storage: SqliteStableStorage,
         transport: PeerTransport,
         stop: Callable[[str], None],
-        clocks: ClockMonitor,
+        clocks: ClockMonitor | None = None,
     ) -> None:
         """`stop` ends the server's process."""
         self._config, self._server, self._storage = config, server, storage
@@ -74,7 +74,7 @@ class ServerHandlers:
             "version": self._version(),
             "emulation_reason": server.monitor.emulation_reason or None,
             "certificate": certificate_report(self._key_files),
-            "clock": self._clocks.report(),
+            "clock": self._clocks.report() if self._clocks else None,
             "export": server.exports.report(),
             "import": server.importing(),
             "outage": server.outage(),
