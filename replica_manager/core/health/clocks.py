@@ -7,7 +7,7 @@ Never: changes a timestamp. No member knows the true time, so only an operator c
 Source: docs/protocol.md, M9: timestamps and seeds.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
@@ -22,6 +22,9 @@ FORGET_US = 5_000_000
 """A member that has sent no reading for this long is not compared."""
 LEAP_US = 1_000_000
 """A leap second steps a correct clock by this much."""
+
+_Finding = tuple[Kind, MemberId]
+"""A condition, and the member whose clock it names."""
 
 
 class Instant(NamedTuple):
@@ -60,8 +63,9 @@ class ClockWatch:
         self._own, self._skew_us = own, skew_ms * 1000
         self.base_us = base_us
         self._peers: dict[MemberId, _Peer] = {}
-        self._looks: dict[tuple[Kind, MemberId], int] = {}
-        """The number of consecutive checks that have made each finding."""
+        self._looks: dict[MemberId | Kind, int] = {}
+        """The number of consecutive checks that have found each member's clock different, and each fault here."""
+        self._told: dict[_Finding, str] = {}
         self.conditions: tuple[Condition, ...] = ()
         self.service_ahead_us = 0
         """How far the service's time was ahead of this clock at the last check; 0 if it was not."""
@@ -93,45 +97,46 @@ class ClockWatch:
         """
         self._peers = {one: peer for one, peer in self._peers.items() if now.boot_us - peer.heard_us <= FORGET_US}
         self.service_ahead_us = max(0, service_us - now.wall_us)
-        found = {(kind, member): text for kind, member, text in (*self._differences(), *self._own_faults(now))}
-        self._looks = {key: self._looks.get(key, 0) + 1 for key in found}
-        had_conditions = bool(self.conditions)
-        self.conditions = tuple(
-            Condition(Effect.WARNING, key[0], text) for key, text in found.items() if self._looks[key] >= LOOKS_MIN
-        )
-        if had_conditions and not self.conditions:
+        offsets = {
+            member: peer.lead_us if peer.lead_us > self._skew_us else -peer.lag_us
+            for member, peer in sorted(self._peers.items())
+            if max(peer.lead_us, peer.lag_us) > self._skew_us
+        }
+        faults = dict(self._own_faults(now))
+        self._looks = {key: self._looks.get(key, 0) + 1 for key in (*offsets, *faults)}
+        lasting = {key for key, count in self._looks.items() if count >= LOOKS_MIN}
+        earlier = self._told
+        self._told = dict(self._differences({member: us for member, us in offsets.items() if member in lasting}))
+        self._told |= {(kind, self._own): text for kind, text in faults.items() if kind in lasting}
+        self.conditions = tuple(Condition(Effect.WARNING, kind, text) for (kind, _), text in self._told.items())
+        if earlier and not self._told:
             return [("clock_right", {"text": f"{member_name(self._own)} finds no wrong clock any more"})]
         return [
             ("clock_wrong", {"condition": kind.value, "clock_of": str(member), "text": text})
-            for (kind, member), text in found.items()
-            if self._looks[kind, member] == LOOKS_MIN
+            for (kind, member), text in self._told.items()
+            if (kind, member) not in earlier and LOOKS_MIN in self._looks.values()  # not if only the name changes
         ]
 
     def _jump_us(self, now: Instant) -> int:
         jump_us = now.base_us - self.base_us
         return jump_us if abs(jump_us) > self._skew_us + LEAP_US else 0
 
-    def _differences(self) -> Iterator[tuple[Kind, MemberId, str]]:
+    def _differences(self, offsets: Mapping[MemberId, int]) -> Iterator[tuple[_Finding, str]]:
         """Name this clock if it differs from those of several members and agrees with none; otherwise the others."""
-        offsets = {
-            member: peer.lead_us if peer.lead_us > self._skew_us else -peer.lag_us
-            for member, peer in sorted(self._peers.items())
-            if max(peer.lead_us, peer.lag_us) > self._skew_us
-        }
         if len(offsets) == len(self._peers) > 1:
             other = min(offsets)
-            yield Kind.CLOCK_SKEW, self._own, _skew_text(self._own, -offsets[other], other)
+            yield (Kind.CLOCK_SKEW, self._own), _skew_text(self._own, -offsets[other], other)
         else:
-            yield from ((Kind.CLOCK_SKEW, one, _skew_text(one, us, self._own)) for one, us in offsets.items())
+            yield from (((Kind.CLOCK_SKEW, one), _skew_text(one, us, self._own)) for one, us in offsets.items())
 
-    def _own_faults(self, now: Instant) -> Iterator[tuple[Kind, MemberId, str]]:
+    def _own_faults(self, now: Instant) -> Iterator[tuple[Kind, str]]:
         clock, remedy = f"the clock of {member_name(self._own)}", "when all clocks are right, run `spare clock accept`"
         if jump_us := self._jump_us(now):
             way = "forward" if jump_us > 0 else "back"
-            yield Kind.CLOCK_JUMPED, self._own, f"{clock} has jumped {way} by {span_text(jump_us)}; {remedy}"
+            yield Kind.CLOCK_JUMPED, f"{clock} has jumped {way} by {span_text(jump_us)}; {remedy}"
         if self.service_ahead_us > self._skew_us:
             text = f"the service's time stands still: it is {span_text(self.service_ahead_us)} ahead of {clock}"
-            yield Kind.SERVICE_TIME_AHEAD, self._own, f"{text}; {remedy}"
+            yield Kind.SERVICE_TIME_AHEAD, f"{text}; {remedy}"
 
 
 def _skew_text(member: MemberId, offset_us: int, other: MemberId) -> str:
