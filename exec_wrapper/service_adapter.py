@@ -28,7 +28,10 @@ class RequestContext(NamedTuple):
     sequence: int
     """Position of the request in the agreed log, starting at 1."""
     timestamp_us: int
-    """Agreed time in microseconds since 1970-01-01 UTC; grows with `sequence`. The only clock the service may use."""
+    """Agreed time in microseconds since 1970-01-01 UTC; the only clock the service may use.
+
+    It grows with `sequence`, unless an operator sets it back after wrong clocks (`spare clock accept`).
+    """
     seed: bytes
     """32 bytes; the only randomness the service may use."""
     wants_update: bool = True
