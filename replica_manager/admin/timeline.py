@@ -32,7 +32,7 @@ _AGREED = frozenset(
     request_skipped repair_ordered recovery_ordered checkpoint_ordered export_ordered checkpoint_complete recovery_began
     recovery_refused recovery_complete recovery_incomplete roll_out_began roll_out_refused roll_out_step_began
     roll_out_step_complete roll_out_step_failed image_proved image_settled roll_out_halted rolled_back roll_out_complete
-    roll_out_incomplete state_format_raised cell_restarted drill_began
+    roll_out_incomplete state_format_raised cell_restarted drill_began service_time_released
     """.split()  # noqa: SIM905
 )
 """Kinds whose data is the same on every server and identifies the change."""
@@ -64,6 +64,7 @@ _TEXTS = {
     "domain_misbehaved": "{domain} misbehaved: {reason}",
     "leader_changed": "the leader is {leader}",
     "version_raised": "the cell uses protocol version {version}",
+    "service_time_released": "the service's time follows the clocks again; it was set back by {set_back_s} s",
     "manager_started": "server started",
     "manager_stopping": "server stopping: {reason}",
     "witness_started": "witness started",

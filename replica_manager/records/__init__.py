@@ -1,7 +1,8 @@
 """The files that servers write and operator tools read: their formats, writers and readers.
 
 Owns:   `events` (event log and alarms), `audit` (hash-chained audit log), `state_files` (exported state), `recording`
-        (requests for replay) and `processes` (the processes started on this machine).
+        (requests for replay), `processes` (the processes started on this machine) and `replacement` (the mark of a
+        replaced member).
 Never:  decides anything about requests, votes or roles.
 
 These formats are part of a release. Files that an earlier release wrote must stay readable.

@@ -103,7 +103,8 @@ class ClockWatch:
             if max(peer.lead_us, peer.lag_us) > self._skew_us
         }
         faults = dict(self._own_faults(now))
-        self._looks = {key: self._looks.get(key, 0) + 1 for key in (*offsets, *faults)}
+        found: list[MemberId | Kind] = [*offsets, *faults]
+        self._looks = {key: self._looks.get(key, 0) + 1 for key in found}
         lasting = {key for key, count in self._looks.items() if count >= LOOKS_MIN}
         earlier = self._told
         self._told = dict(self._differences({member: us for member, us in offsets.items() if member in lasting}))

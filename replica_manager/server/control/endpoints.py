@@ -9,8 +9,8 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.clocks import LOOK_S
 from replica_manager.protocol.addresses import parse_address
-from replica_manager.server.clock_exchange import ClockExchange
 from replica_manager.server.clock_monitor import ClockMonitor
+from replica_manager.server.control.clock_exchange import ClockExchange
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.health_http import AdminServer
