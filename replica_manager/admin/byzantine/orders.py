@@ -13,7 +13,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership
 from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure, Request
-from replica_manager.admin.byzantine.trust import believed, needed_count
+from replica_manager.admin.byzantine import trust
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, checked_report, reached, shortened
 from replica_manager.admin.cell_view import ASK_TIMEOUT_S, no_server_responds
 from replica_manager.admin.connections import connect
@@ -98,12 +98,17 @@ def current_membership(config: Config) -> Membership:
         return epochs.handovers
 
     # If the cell has shrunk since the trusted epoch, all its servers together must suffice.
-    needed = min(needed_count(config.cell.f, trusted), len(config.server))
-    if not (later := believed(ask_servers(config, follow), needed)):
+    needed = min(needed_count(config, trusted), len(config.server))
+    if not (later := trust.believed(ask_servers(config, follow), needed)):
         return trusted
     if os.access(directory, os.W_OK):
         signing_files.write_handovers(directory, [*known, *later])
     return later[-1].state.membership
+
+
+def needed_count(config: Config, membership: Membership) -> int:
+    """Return how many servers must agree, given the cell file; see `trust.needed_count`."""
+    return trust.needed_count(config.cell.f, membership)
 
 
 def give_command(config: Config, membership: Membership, command: Command | Reconfigure) -> int:
@@ -119,7 +124,7 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
         raise signing_files.SigningFileError(message, "run this command where the cell's keys were created")
     # The number must exceed the last one, even if that came from a machine whose clock is ahead.
     used = ask_servers(config, lambda server, client: checked_report(client.call("status"), server).operator_number)
-    number = max(time.time_ns() // 1000, reached(used.values(), needed_count(config.cell.f, membership)) + 1)
+    number = max(time.time_ns() // 1000, reached(used.values(), needed_count(config, membership)) + 1)
     # Separate sessions keep a scheduled backup from superseding a reconfiguration.
     unsigned = Request(OPERATOR, int(isinstance(command, Command)), number, 0, (), command)
     request = Signatures(signer).signed_request(membership, unsigned)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from agreement.pbft.messages import Fetch, Handover
+from agreement.pbft.messages import Fetch, SignedHandover
 from benchmarks.chaos.disk_faults import cut_off
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get, encode_set
 from replica_manager.admin.checkpoint import take_checkpoint
@@ -184,7 +184,7 @@ def test_a_wiped_server_votes_only_with_a_new_key_and_its_former_key_is_not_hear
     require_equal_states(cell)
     assert not set(former) & set(read_secrets(cell.paths.keys, "s3"))
     newest = cell.newest_events()
-    assert [type(one) for one in asyncio.run(_heard_with(cell, former))] == [LinkProof, Handover]
+    assert [type(one) for one in asyncio.run(_heard_with(cell, former))] == [LinkProof, SignedHandover]
     assert cell.events_since(newest, ["peer_down"]) == []
     kill(cell, 2)
     journal.write()
