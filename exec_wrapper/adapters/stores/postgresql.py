@@ -2,13 +2,14 @@
 
 A snapshot is a `schema` record followed by `rows` and `sequence` records. An update is a list of records:
 
-    schema    SQL              replaces everything with these definitions, from `pg_dump --schema-only`
+    schema    SQL              replaces everything with these definitions; see `postgresql_schema`
     delete    NAME  ROW...     deletes rows, given in their text form
     rows      NAME  ROW...     inserts rows
     sequence  NAME  VALUE      sets a sequence
 
 An update is the net effect of a request, so swapping `delete` and `rows` yields the undo. After a schema change the
-update is the whole state, and there is no undo.
+update is the whole state, and there is no undo. Rows are written without being judged again; see `postgresql_catalog`.
+Before it returns an update, `capture` reads back whatever might not load: a new schema, and values of unusual types.
 
 A query without a complete ORDER BY returns rows in their physical order, which depends on the table's history: it
 differs between a replica that executed requests, one that applied updates, and one that loaded a snapshot. A changed
@@ -17,15 +18,21 @@ table is therefore rewritten in key order before the next request, unless it is 
 
 import re
 from contextlib import closing, contextmanager
-from itertools import chain
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Dict, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
 
 import psycopg2
 
+from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
-from exec_wrapper.adapters.stores.postgresql_session import Session
-from exec_wrapper.adapters.stores.sql_dumps import feed, output_of, portable_postgresql_dump, read_dump
+from exec_wrapper.adapters.stores.postgresql_schema import (
+    print_dump,
+    print_schema,
+    require_restorable,
+    reveal_own_objects,
+)
+from exec_wrapper.adapters.stores.postgresql_session import Session, pin_settings
 from exec_wrapper.adapters.stores.sql_records import (
     batches,
     limit_schema_change,
@@ -37,12 +44,8 @@ from exec_wrapper.adapters.stores.sql_records import (
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
 
-_OWN_TRIGGER = re.compile(
-    rb"--\n-- Name: [^\n]*spare_capture_\w+; Type: (?:EVENT )?TRIGGER;[^\n]*\n--\n\n[^;]*spare_capture\.log_\w+\(\);\n+"
-)
-_VARYING_LINE = re.compile(rb"^(\\(un)?restrict \w+|-- Dumped (from|by) [^\n]* version [^\n]*)\n+", re.MULTILINE)
-_CLUSTER_MARK = re.compile(rb"^ALTER TABLE [^\n]* CLUSTER ON [^\n]*;\n\n?", re.MULTILINE)
-_CLOSING_LINE = b"-- PostgreSQL database dump complete\n"
+_RELOADS_MAX = 4
+"""How often a new schema is printed and loaded again until its text stays the same. Usually once is enough."""
 _FIRST_VALUE = re.compile(rb'\("?([^,")]{0,60})')
 
 
@@ -62,6 +65,7 @@ class PostgreSqlStore:
         self._connected: Optional[Session] = None
         self._sequences: Dict[str, str] = {}
         self._position = ""
+        self._fingerprint = ""
         self._restored_schema: Optional[bytes] = None
         self._printed_schema: Dict[bytes, bytes] = {}
         self._unordered: Set[str] = set()
@@ -70,11 +74,13 @@ class PostgreSqlStore:
         """See `Store`."""
         self.close()
         with self._errors():
+            pin_settings(self._socket_directory)
             self._connected = Session(self._socket_directory, self._database)
             self._restored_schema = None
             self._session.install()
+            reveal_own_objects(self._session)
             self._session.read_catalog()
-            if self._session.tables and self._session.query("TABLE spare_capture.schema_changes LIMIT 1"):
+            if self._session.tables and self._session.schema_changes()[0]:
                 self._normalize()
             else:
                 self._start_capture()
@@ -113,8 +119,8 @@ class PostgreSqlStore:
             if position == self._position and not is_open:
                 return Change(b"", b"")
             self._position = position
-            commands = sorted({row[0] for row in self._session.query("TABLE spare_capture.schema_changes")})
-            return self._read_schema_change(commands) if commands else self._read_change()
+            commands = self._schema_changes(self._session)
+            return self._read_schema_change(", ".join(commands[:5])) if commands else self._read_change()
 
     def apply(self, update: bytes) -> None:
         """See `Store`."""
@@ -122,10 +128,10 @@ class PostgreSqlStore:
         if records and unpack_fields(records[0])[0] == b"schema":
             self.take_state(iter(records))
             return
-        with self._errors():
-            self._session.query("BEGIN")
-            self._write(records)
-            self._session.query("COMMIT")
+        fields = [unpack_fields(record) for record in records]
+        tables = [subject.decode() for kind, subject, *_ in fields if kind in (b"rows", b"delete")]
+        with self._errors(), self._session.transaction(), self._session.suspended(tables):
+            self._write(fields)
 
     def flush(self) -> None:
         """Make everything that is committed survive a power cut, except the rows of unlogged tables."""
@@ -143,12 +149,20 @@ class PostgreSqlStore:
             yield from _sequence_records(session.sequences())
 
     def take_state(self, records: Iterator[bytes]) -> None:
-        """See `Store`."""
-        with self._errors():
-            self._restored_schema = None
+        """See `Store`. This is one transaction, so the previous content survives a failure or a power cut."""
+        fields = map(unpack_fields, records)
+        first = next(fields, [])
+        if len(first) != 2 or first[0] != b"schema":
+            raise StoreError("the state of PostgreSQL database %s does not start with its schema" % self._database)
+        self._restored_schema = None
+        with self._errors(), self._session.transaction():
             self._session.clear()
-            self._write(records)
+            self._session.create_schema(first[1].decode(), self._user)
+            with self._session.suspended(self._session.tables):
+                self._write(fields)
+                self._session.rebuild_indexes()
             self._start_capture()
+        self._restored_schema = first[1]
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""
@@ -160,22 +174,17 @@ class PostgreSqlStore:
 
     def dump(self, path: Path) -> None:
         """See `Store`. The store need not be open."""
-        with self._errors(), path.open("wb") as file:
-            # Only the last section keeps its closing line, by which `load` recognizes a complete dump.
-            file.write(self._definitions("--section=pre-data").replace(_CLOSING_LINE, b""))
-            file.writelines(portable_postgresql_dump(output_of(self._pg_dump("--section=data")), _CLOSING_LINE))
-            file.write(self._definitions("--section=post-data"))
+        with self._errors(), closing(Session(self._socket_directory, self._database)) as session:
+            lines = print_dump(session, self._pg_dump)
+            with path.open("wb") as file, closing(lines):
+                file.writelines(lines)
 
     def load(self, path: Path) -> None:
-        """See `Store`. The dump is plain, compressed with gzip, or in custom format. It runs as the service."""
+        """See `Store`. The dump may have any format of `pg_dump`. It runs as the service."""
         with self._errors():
-            with closing(read_dump(path)) as start:
-                is_archive = next(start, b"").startswith(b"PGDMP")
-            restore = [POSTGRESQL_PROGRAMS + "/pg_restore", "--file=-", str(path.absolute())]
-            lines = portable_postgresql_dump(output_of(restore) if is_archive else read_dump(path))
             self._restored_schema = None
             self._session.clear()
-            feed(self._client("psql", self._user, "--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1"), lines)
+            load_dump(path, self._socket_directory, self._database, self._user)
             self._normalize()
 
     @property
@@ -184,35 +193,31 @@ class PostgreSqlStore:
             raise StoreError("the store %s is not open" % self.name)
         return self._connected
 
-    def _client(self, program: str, user: str, *options: str) -> List[str]:
-        address = ["--host=" + self._socket_directory, "--username=" + user, "--dbname=" + self._database]
-        return ["%s/%s" % (POSTGRESQL_PROGRAMS, program), *address, *options]
-
-    def _pg_dump(self, part: str) -> List[str]:
-        options = ("--no-owner", "--no-privileges", "--exclude-schema=spare_capture", "--encoding=UTF8")
-        return self._client("pg_dump", "root", *options, part)
+    @property
+    def _pg_dump(self) -> List[str]:
+        address = ["--host=" + self._socket_directory, "--username=root", "--dbname=" + self._database]
+        return [POSTGRESQL_PROGRAMS + "/pg_dump", *address]
 
     def _schema(self, session: Session) -> bytes:
         """Return the schema. It is cached until it changes: `pg_dump` is slower than reading a small site's rows."""
-        if self._restored_schema is None or session.query("TABLE spare_capture.schema_changes LIMIT 1"):
-            return self._definitions("--schema-only")
+        if self._restored_schema is None or self._schema_changes(session):
+            return print_schema(session, self._pg_dump)
         if self._restored_schema not in self._printed_schema:
-            self._printed_schema = {self._restored_schema: self._definitions("--schema-only")}
+            self._printed_schema = {self._restored_schema: print_schema(session, self._pg_dump)}
         return self._printed_schema[self._restored_schema]
 
-    def _definitions(self, part: str) -> bytes:
-        script = b"".join(output_of(self._pg_dump(part)))
-        for pattern in (_OWN_TRIGGER, _VARYING_LINE, _CLUSTER_MARK):
-            script = pattern.sub(b"", script)
-        return script
+    def _schema_changes(self, session: Session) -> List[str]:
+        commands, fingerprint = session.schema_changes()
+        return commands or ([] if fingerprint == self._fingerprint else ["a new relation or a setting of the database"])
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
             yield
         except (psycopg2.Error, OSError) as error:
-            # Keep only the first line: the others quote rows, which may contain users' secrets.
-            raise StoreError("PostgreSQL database %s: %s" % (self._database, str(error).split("\n")[0])) from error
+            # Further lines quote rows, and the message of a data error quotes a value. Both may be users' secrets.
+            message = type(error).__name__ if isinstance(error, psycopg2.DataError) else str(error).split("\n")[0]
+            raise StoreError("PostgreSQL database %s: %s" % (self._database, message)) from error
 
     def _poll(self) -> Tuple[bool, str]:
         try:
@@ -228,51 +233,105 @@ class PostgreSqlStore:
         restored from their printed form. Without this step, a replica that loaded the snapshot would later produce a
         different snapshot than its donor.
         """
+        self._session.read_catalog()
+        require_restorable(self._session)
         with spooled(self.snapshot_records()) as records:
             self.take_state(records)
 
     def _start_capture(self) -> None:
-        self._session.read_catalog()
         self._session.watch_tables()
         self._sequences = self._session.sequences()
         self._position = ""
+        self._fingerprint = self._session.schema_changes()[1]
         self._unordered = set(self._session.tables)
 
     def _read_change(self) -> Change:
-        changes: Dict[int, Tuple[List[bytes], List[bytes]]] = {}
-        for oid, is_new, image in self._session.query("DELETE FROM spare_capture.changed_rows RETURNING *"):
-            changes.setdefault(oid, ([], []))[is_new].append(image.encode())
         forward: List[bytes] = []
         backward: List[bytes] = []
-        for name, table in self._session.tables.items():
-            if table.oid in changes:
-                self._unordered.add(name)
-                gone, new = net_effect(*changes[table.oid])
-                forward += [*_row_records(b"delete", name, gone), *_row_records(b"rows", name, new)]
-                backward += [*_row_records(b"delete", name, new), *_row_records(b"rows", name, gone)]
+        for name, gone, new in self._read_net_effects():
+            self._unordered.add(name)
+            if not self._session.reads_back(name, gone + new):
+                raise UnsupportedChange(
+                    "table %s has a value that PostgreSQL cannot read back from its text form; store it as text" % name
+                )
+            forward += [*_row_records(b"delete", name, gone), *_row_records(b"rows", name, new)]
+            backward += [*_row_records(b"delete", name, new), *_row_records(b"rows", name, gone)]
         before, self._sequences = self._sequences, self._session.sequences()
         moved = [name for name in before if self._sequences[name] != before[name]]
+        for name in moved:
+            self._session.discard_cached_values(name)
         forward += _sequence_records({name: self._sequences[name] for name in moved})
         backward += _sequence_records({name: before[name] for name in moved})
         return Change(pack_fields(forward), pack_fields(backward))
 
-    def _read_schema_change(self, commands: List[str]) -> Change:
-        with closing(self.snapshot_records()) as state:
-            records = limit_schema_change(state, ", ".join(commands[:5]))
-        self.take_state(iter(records))  # See `_normalize` for the reason.
-        return Change(pack_fields(records), None)
+    def _read_net_effects(self) -> Iterator[Tuple[str, List[bytes], List[bytes]]]:
+        """Empty the log, and yield each table in it with the rows that are gone and those that are new."""
+        log = self._session.query("DELETE FROM spare_capture.changed_rows RETURNING *")
+        truncated = {oid for oid, _, image, _ in log if image is None}
+        changes: Dict[int, Tuple[List[bytes], List[bytes]]] = {oid: ([], []) for oid in truncated}
+        for oid, is_new, image, precedes_truncation in log:
+            if image is not None and (precedes_truncation or oid not in truncated):
+                changes.setdefault(oid, ([], []))[is_new].append(image.encode())
+        for name, table in self._session.tables.items():
+            if table.oid in changes:
+                removed, added = changes[table.oid]
+                if table.oid in truncated:
+                    added += self._session.read_rows(name)
+                yield (name, *net_effect(removed, added))
 
-    def _write(self, records: Iterable[bytes]) -> None:
-        for kind, subject, *values in map(unpack_fields, records):
-            name = subject.decode()
-            if kind == b"schema":
-                self._session.create_schema(name, self._user)
-                self._restored_schema = subject
-            elif kind == b"sequence":
-                self._sequences[name] = values[0].decode()
-                self._session.set_sequence(name, self._sequences[name])
-            elif kind in (b"rows", b"delete"):
-                (self._session.insert if kind == b"rows" else self._session.delete)(name, values)
+    def _read_schema_change(self, what: str) -> Change:
+        try:
+            with self._errors():
+                self._session.read_catalog()
+                require_restorable(self._session)
+                with closing(self.snapshot_records()) as state:
+                    records = limit_schema_change(state, what)
+                return Change(pack_fields(self._reload(records)), None)
+        except StoreError as error:
+            if isinstance(error, UnsupportedChange) or not self._session.is_connected():
+                raise
+            raise UnsupportedChange(
+                "after the schema change (%s), the database cannot be restored from the output of pg_dump: %s"
+                % (what, error)
+            ) from error
+
+    def _reload(self, records: List[bytes]) -> List[bytes]:
+        """Load a state, and return it with a schema after which the snapshot loads as itself; see `_normalize`."""
+        expected = self._relations()
+
+        def print_after_loading(schema: bytes) -> bytes:
+            self.take_state(chain([schema], records[1:]))
+            for name, _ in sorted(expected ^ self._relations()):
+                raise StoreError("%s is missing or has other columns" % name)
+            return pack_fields([b"schema", self._schema(self._session)])
+
+        schema, printed = records[0], print_after_loading(records[0])
+        for _ in range(_RELOADS_MAX):
+            reprinted = printed if printed == schema else print_after_loading(printed)
+            if reprinted == printed:
+                return [schema, *records[1:]]
+            schema, printed = printed, reprinted
+        raise StoreError("its definitions change each time they are loaded")
+
+    def _relations(self) -> Set[Tuple[str, Tuple[str, ...]]]:
+        tables, sequences = self._session.catalog
+        return {
+            (name, tuple(tables[name].restored_columns) if name in tables else ()) for name in (*tables, *sequences)
+        }
+
+    def _write(self, records: Iterable[List[bytes]]) -> None:
+        for (kind, subject), group in groupby(records, lambda fields: fields[:2]):
+            name, batched = subject.decode(), (fields[2:] for fields in group)
+            if kind == b"sequence":
+                for values in batched:
+                    self._sequences[name] = values[0].decode()
+                    self._session.set_sequence(name, self._sequences[name])
+            elif kind == b"rows":
+                for rows in batched:
+                    self._session.insert(name, rows)
+                self._unordered.add(name)
+            elif kind == b"delete":
+                self._session.delete(name, list(chain.from_iterable(batched)))  # A table without a key is scanned once.
                 self._unordered.add(name)
             else:
                 raise StoreError("a PostgreSQL record has the unknown kind %r" % kind[:20])

@@ -1,24 +1,39 @@
 -- The objects that the PostgreSQL store adds to a database. None of them is part of a snapshot or a dump.
 -- The store's own session has session_replication_role = replica, in which these triggers do not fire.
 CREATE SCHEMA spare_capture;
-CREATE UNLOGGED TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text);
+CREATE UNLOGGED TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text, precedes_truncation boolean);
 CREATE UNLOGGED TABLE spare_capture.schema_changes (command text);
 -- Existing content was not restored by the store, so record a schema change; the store then normalizes it.
 INSERT INTO spare_capture.schema_changes VALUES ('installation');
 
--- The settings make the text of a row independent of the service's session.
+-- The settings make the text of a row independent of the service's session. `record_out` is called by name because the
+-- service may define its own cast from a table's row type to text.
+--
+-- Other triggers can write to a table between this trigger and the truncation. The log of a table therefore ends at its
+-- first truncation, with the removal of all rows and a NULL image, and the store reads the final content from the table.
 CREATE FUNCTION spare_capture.log_row() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {text_settings} AS $$
+DECLARE
+    functions oid[];
 BEGIN
-    IF TG_OP = 'TRUNCATE' THEN
-        EXECUTE format(
-            'INSERT INTO spare_capture.changed_rows SELECT $1, false, ROW(t.*)::text FROM ONLY %s t', TG_RELID::regclass
-        ) USING TG_RELID;
-    END IF;
     IF TG_OP IN ('UPDATE', 'DELETE') THEN
-        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, OLD::text);
+        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, textin(record_out(OLD)), false);
     END IF;
     IF TG_OP IN ('UPDATE', 'INSERT') THEN
-        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, NEW::text);
+        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, textin(record_out(NEW)), false);
+    END IF;
+    IF TG_OP = 'TRUNCATE' THEN
+        UPDATE spare_capture.changed_rows SET precedes_truncation = true WHERE relation = TG_RELID
+        AND NOT EXISTS (SELECT FROM spare_capture.changed_rows WHERE relation = TG_RELID AND image IS NULL);
+        IF NOT EXISTS (SELECT FROM spare_capture.changed_rows WHERE relation = TG_RELID AND image IS NULL) THEN
+            functions := ARRAY(SELECT function FROM spare_capture.index_functions WHERE relation = TG_RELID);
+            PERFORM spare_capture.guard(function) FROM unnest(functions) function;
+            EXECUTE format(
+                'INSERT INTO spare_capture.changed_rows SELECT $1, false, ROW(t.*)::text, true FROM ONLY %s t',
+                TG_RELID::regclass
+            ) USING TG_RELID;
+            PERFORM spare_capture.unguard(function) FROM unnest(functions) function;
+            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, NULL, true);
+        END IF;
     END IF;
     RETURN NULL;
 END $$;

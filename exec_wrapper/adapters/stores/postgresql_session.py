@@ -1,19 +1,24 @@
-"""The store's own connection to PostgreSQL: the catalog, rows in their text form, and sequences.
-
-Tables and sequences are named as `schema.name`, quoted where SQL needs it.
-"""
+"""The store's own connection to PostgreSQL: rows in their text form, sequences, and the creation of the schema."""
 
 # ruff: noqa: S608 - names are quoted by the server, and values by the driver
 
+import logging
 import time
 from collections import Counter
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, NamedTuple, Optional, Sequence, Tuple
+from typing import Any, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple
 
 import psycopg2
 
-from exec_wrapper.adapters.stores.sql_records import REORDERED_TABLE_BYTES_MAX, TRANSACTION_END_TIMEOUT_S
-from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.postgresql_catalog import OF_SERVICE, Catalog, Table, read_catalog
+from exec_wrapper.adapters.stores.sql_records import REORDERED_TABLE_BYTES_MAX, TRANSACTION_END_TIMEOUT_S, batches
+from exec_wrapper.adapters.stores.store import StoreError
+
+_logger = logging.getLogger(__name__)
+
+DATABASE_COMMENT = "default administrative connection database"
+"""The comment that `initdb` gives the database."""
 
 _TEXT_SETTINGS = (
     "SET search_path = pg_catalog",
@@ -23,47 +28,62 @@ _TEXT_SETTINGS = (
     "SET extra_float_digits = 1",
     "SET bytea_output = hex",
     "SET lc_monetary = 'C'",
+    "SET quote_all_identifiers = off",
+    "SET constraint_exclusion = off",  # The planner would evaluate constraints.
 )
 _SETTINGS = (
     "RESET ALL; SET ROLE NONE; SET session_replication_role = replica; SET lock_timeout = '60s';"
-    " SET statement_timeout = 0; SET client_min_messages = error; SET client_encoding = UTF8;"
+    " SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET idle_session_timeout = 0;"
+    " SET client_min_messages = error; SET client_encoding = UTF8; SET xmloption = content; SET array_nulls = on;"
+    " SET jit = off;"
 ) + ";".join(_TEXT_SETTINGS)
-_OF_SERVICE = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'spare_capture')"
-_RELATIONS = (
-    """
-    SELECT c.oid, c.oid::regclass::text, c.relkind,
-        ARRAY(SELECT quote_ident(attname) FROM pg_attribute
-              WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum),
-        ARRAY(SELECT quote_ident(attname) FROM unnest(i.indkey) WITH ORDINALITY k (number, position)
-              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE position <= i.indnkeyatts
-              ORDER BY position),
-        (SELECT quote_ident(relname) FROM pg_class WHERE oid = i.indexrelid),
-        EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid),
-        EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R'))
-            OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid AND ev_enabled IN ('A', 'R'))
-    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-    LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary
-    WHERE c.relkind IN ('r', 'S', 'm', 'f') AND """
-    + _OF_SERVICE
-)
+_PIN_SETTINGS = """
+    INSERT INTO pg_db_role_setting SELECT 0, 'root'::regrole, array_agg(name || '=' || reset_val) || 'role=none'::text
+    FROM pg_settings WHERE context = 'user' AND name !~ '^transaction_'
+    HAVING NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole = 'root'::regrole AND setdatabase = 0)
+"""
 _IN_TRANSACTION = (
     " FROM pg_stat_get_activity(NULL) WHERE xact_start IS NOT NULL AND backend_type = 'client backend'"
     " AND pid <> pg_backend_pid()"
 )
-_UNSUPPORTED_KINDS = {"m": "a materialized view", "f": "a foreign table"}
+# Event triggers miss ALTER DATABASE, ALTER ROLE, a table that EXPLAIN ANALYZE creates, and the invalid index that a
+# failed concurrent command leaves behind. Each of these changes the fingerprint.
+_SCHEMA_CHANGES = """
+    SELECT ARRAY(SELECT DISTINCT command FROM spare_capture.schema_changes), concat(
+        (SELECT count(*) FROM pg_class WHERE relpersistence <> 't'),
+        ARRAY(SELECT indexrelid FROM pg_index WHERE NOT indisvalid ORDER BY 1),
+        ARRAY(SELECT s::text FROM pg_db_role_setting s WHERE setrole <> 'root'::regrole ORDER BY 1),
+        (SELECT ROW(datconnlimit, datistemplate, datallowconn, shobj_description(oid, 'pg_database'))
+         FROM pg_database WHERE datname = current_database())
+    )
+"""
+_DROP_STATEMENTS = """
+    SELECT format('DROP PUBLICATION %I;', pubname) FROM pg_publication
+    UNION ALL SELECT format('DROP SCHEMA IF EXISTS %I CASCADE;', nspname) FROM pg_namespace n WHERE {of_service}
+    UNION ALL SELECT format('DROP EXTENSION IF EXISTS %I CASCADE;', extname) FROM pg_extension WHERE oid >= 16384
+    UNION ALL SELECT format(
+        'ALTER DATABASE %1$I CONNECTION LIMIT -1 IS_TEMPLATE false ALLOW_CONNECTIONS true;'
+        ' COMMENT ON DATABASE %1$I IS %2$L; GRANT ALL ON DATABASE %1$I TO %3$s;'
+        ' GRANT CONNECT, TEMPORARY ON DATABASE %1$I TO PUBLIC;', datname, '{comment}', datdba::regrole
+    ) FROM pg_database WHERE datname = current_database()
+""".format(of_service=OF_SERVICE, comment=DATABASE_COMMENT)
+_RESET_DATABASE = """
+    DELETE FROM pg_db_role_setting WHERE setrole <> 'root'::regrole;
+    DELETE FROM pg_default_acl;
+    DELETE FROM pg_shdepend WHERE classid = 'pg_default_acl'::regclass;
+    CREATE SCHEMA public AUTHORIZATION pg_database_owner;
+    GRANT USAGE ON SCHEMA public TO PUBLIC;
+    COMMENT ON SCHEMA public IS 'standard public schema';
+"""
+_OPERATING_ERRORS = ("08", "40", "53", "55", "57", "58")
+"""The classes of SQLSTATE that depend on the server's condition: connections, locks, space, shutdown and I/O."""
 _FETCHED_ROWS = 200
 
 
-class Table(NamedTuple):
-    """A table that holds rows; a partitioned table is represented by its partitions."""
-
-    oid: int
-    columns: List[str]
-    """Quoted; without generated columns."""
-    key: List[str]
-    """The quoted columns of the primary key; empty if there is none."""
-    key_index: Optional[str]
-    is_referenced: bool
+def pin_settings(socket_directory: str) -> None:
+    """Make the server's defaults the settings of `root`, so that the service's ALTER DATABASE SET spares the store."""
+    with closing(Session(socket_directory, "template1")) as session:
+        session.query(_PIN_SETTINGS)
 
 
 class Session:
@@ -72,13 +92,21 @@ class Session:
     def __init__(self, socket_directory: str, database: str) -> None:
         self._connection = psycopg2.connect(host=socket_directory, user="root", dbname=database)
         self._connection.autocommit = True
-        self.tables: Dict[str, Table] = {}
-        self._sequences: Dict[str, int] = {}
+        self.catalog = Catalog({}, {})
         self.query(_SETTINGS)
+
+    @property
+    def tables(self) -> Dict[str, Table]:
+        """The tables that `read_catalog` has found."""
+        return self.catalog.tables
 
     def close(self) -> None:
         """Close the connection."""
         self._connection.close()
+
+    def is_connected(self) -> bool:
+        """Return whether the server was still there at the last statement."""
+        return not self._connection.closed
 
     def query(self, statement: str, arguments: Optional[Sequence[Any]] = None) -> List[Tuple[Any, ...]]:
         """Execute statements and return the rows of the last."""
@@ -86,28 +114,50 @@ class Session:
             cursor.execute(statement, arguments)
             return list(cursor.fetchall()) if cursor.description else []
 
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Commit at the end, or roll back after an exception."""
+        self.query("BEGIN")
+        try:
+            yield
+        except BaseException:
+            with suppress(psycopg2.Error):
+                self.query("ROLLBACK")
+            raise
+        self.query("COMMIT")
+
+    @contextmanager
+    def suspended(self, names: Iterable[str]) -> Iterator[None]:
+        """Within a transaction, suspend everything that would judge the rows of these tables."""
+        statements = {key: value for name in names for key, value in self._table(name).suspensions.items()}
+        if statements:
+            self.query("".join(statements))
+        yield
+        if statements:
+            self.query("".join(statements.values()))
+
+    # ── capture ──
+
     def install(self) -> None:
-        """Create the objects that capture changes, unless the database has them."""
+        """Create the store's own objects, unless the database has them."""
         if self.query("SELECT to_regnamespace('spare_capture')")[0][0] is None:
-            script = Path(__file__).with_name("postgresql_capture.sql").read_text(encoding="utf-8")
+            files = (Path(__file__).with_name("postgresql_%s.sql" % name) for name in ("capture", "suspension"))
+            script = "".join(file.read_text(encoding="utf-8") for file in files)
             self.query(script.replace("{text_settings}", " ".join(_TEXT_SETTINGS)))
 
     def read_catalog(self) -> None:
         """Find the tables and sequences."""
-        self.tables, self._sequences = {}, {}
-        relations = sorted(self.query(_RELATIONS), key=lambda row: row[1])
-        for oid, name, kind, columns, key, key_index, is_referenced, fires_on_replicas in relations:
-            if kind in _UNSUPPORTED_KINDS:
-                raise UnsupportedChange("%s is %s, which cannot be replicated" % (name, _UNSUPPORTED_KINDS[kind]))
-            if fires_on_replicas:
-                raise UnsupportedChange("table %s has an ALWAYS or REPLICA trigger or rule; it would fire twice" % name)
-            if kind == "S":
-                self._sequences[name] = oid
-            else:
-                self.tables[name] = Table(oid, columns, key, key_index, is_referenced)
-        values = "".join(", pg_sequence_last_value(%d)" % oid for oid in self._sequences.values())
+        self.catalog = read_catalog(self.query)
+        # `setval` on a logged sequence takes a transaction id, which changes the snapshot.
+        values = "".join(
+            ", (SELECT ROW(last_value, is_called)::text FROM %s)" % name
+            if sequence.is_unlogged
+            else ", pg_sequence_last_value(%d)::text" % sequence.oid
+            for name, sequence in self.catalog.sequences.items()
+        )
         self.query(
-            "DEALLOCATE ALL; PREPARE poll AS SELECT EXISTS (SELECT%s), concat(pg_current_snapshot(), ARRAY[0%s])"
+            "DEALLOCATE ALL; PREPARE schema_changes AS %s;" % _SCHEMA_CHANGES
+            + "PREPARE poll AS SELECT EXISTS (SELECT%s), concat(pg_current_snapshot(), ARRAY[''%s])"
             % (_IN_TRANSACTION, values)
         )
 
@@ -123,6 +173,11 @@ class Session:
         is_open, position = self.query("EXECUTE poll")[0]
         return is_open, position
 
+    def schema_changes(self) -> Tuple[List[str], str]:
+        """Return the logged commands, and a text that changes with the schema changes that are not logged."""
+        commands, fingerprint = self.query("EXECUTE schema_changes")[0]
+        return sorted(commands), fingerprint
+
     def end_open_transactions(self, timeout_s: float = TRANSACTION_END_TIMEOUT_S) -> bool:
         """Close the connections whose transactions do not end in time. Return whether there were any."""
         deadline = time.monotonic() + timeout_s
@@ -137,89 +192,213 @@ class Session:
             " WHERE backend_type = 'client backend' AND usename <> 'root'"
         )
 
+    # ── sequences ──
+
     def sequences(self) -> Dict[str, str]:
         """Return the arguments of `setval` that restore each sequence."""
-        reads = ["(SELECT last_value || ',' || is_called FROM %s)" % name for name in self._sequences]
+        reads = ["(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences]
         values = self.query("SELECT ARRAY[%s]::text[]" % ",".join(reads))[0][0]
-        return {name: values[index] for index, name in enumerate(self._sequences)}
+        return {name: values[index] for index, name in enumerate(self.catalog.sequences)}
 
     def set_sequence(self, name: str, value: str) -> None:
         """Set a sequence to a value that `sequences` returned."""
         self.query("SELECT setval(%s, %s, %s)", (name, *value.split(",")))
 
+    def discard_cached_values(self, name: str) -> None:
+        """Make all sessions forget the values of a sequence that they have reserved. Other replicas lack them."""
+        cache_size = self.catalog.sequences[name].cache_size
+        if cache_size > 1:
+            self.query("ALTER SEQUENCE %s CACHE %d" % (name, cache_size))
+
+    # ── rows ──
+
     def read_rows(self, name: str) -> Iterator[bytes]:
-        """Yield the rows of a table in canonical order."""
-        self.query("BEGIN; DECLARE content CURSOR FOR SELECT ROW(t.*)::text FROM %s" % self._in_order(name))
+        """Yield the rows of a table in canonical order, in a transaction of their own."""
+        with self.transaction(), self.suspended([name] if self._table(name).calls_functions else []):
+            yield from self._fetch(name)
+
+    def reads_back(self, name: str, rows: List[bytes]) -> bool:
+        """Return whether the server turns the text of each row into a value that has the same text."""
+        if self._table(name).has_plain_types or not rows:
+            return True
+        try:
+            with self.transaction(), self.suspended([name]):
+                select = "SELECT ROW(given.*)::text FROM "
+                read = [
+                    row[0].encode() for batch in batches(rows) for row in self.query(select + self._given(name, batch))
+                ]
+        except psycopg2.Error as error:
+            if _is_operating_error(error):
+                raise
+            return False
+        return read == rows
+
+    def insert(self, name: str, rows: List[bytes]) -> None:
+        """Insert rows that are in text form, into a table that is `suspended`.
+
+        A row for which an index's expression fails in spite of the guards is kept, and left out of that index.
+        """
+        indexes = self._table(name).computed_indexes
+        if not indexes:
+            self.query(self._insertion(name, rows))
+        elif not self._attempt(self._insertion(name, rows)):
+            rejected = {}
+            for index in indexes:
+                with self._without_indexes(name, [other for other in indexes if other != index]):
+                    rejected[index] = set(self._rejected_rows(name, rows))
+            groups: Dict[Tuple[int, ...], List[bytes]] = {}
+            for row in rows:
+                groups.setdefault(tuple(index for index in indexes if row in rejected[index]), []).append(row)
+            for failing, group in groups.items():
+                with self._without_indexes(name, failing):
+                    self.query(self._insertion(name, group))
+            _logger.warning("an index expression of table %s fails for stored rows; correct or drop the index", name)
+
+    def delete(self, name: str, rows: List[bytes]) -> None:
+        """Delete rows given in text form. In a table without a key, delete only as many duplicates as are listed."""
+        table = self._table(name)
+        missing_count = self._delete_by_key(name, rows) if table.lookup else self._delete_by_content(name, rows)
+        if missing_count:
+            raise StoreError("table %s lacks %d rows that an update replaces" % (name, missing_count))
+
+    def reorder(self, name: str) -> None:
+        """Rewrite a small table in canonical order. This also makes planner statistics equal on all replicas."""
+        table = self._table(name)
+        is_large = self.query("SELECT pg_table_size(%d)" % table.oid)[0][0] > REORDERED_TABLE_BYTES_MAX
+        if is_large or (table.is_referenced and not table.key_index):
+            return
+        with self.transaction():
+            # Autovacuum may hold a lock on the table while it waits for the row in pg_class that a suspension changes.
+            self.query("LOCK ONLY " + name)
+            with self.suspended([name] if table.computed_indexes or not table.key_index else []):
+                if table.key_index:
+                    self._attempt(
+                        "CLUSTER {0} USING {1}; ALTER TABLE {0} SET WITHOUT CLUSTER".format(name, table.key_index)
+                    )
+                else:
+                    rows = list(self._fetch(name))
+                    self.query("TRUNCATE ONLY " + name)
+                    self.insert(name, rows)
+
+    def rebuild_indexes(self) -> None:
+        """Rebuild the indexes that call functions, which may read tables that were loaded after their own."""
+        for name, table in self.tables.items():
+            if table.calls_functions:
+                self._attempt("REINDEX TABLE " + name)
+
+    # ── schema ──
+
+    def clear(self) -> None:
+        """Drop all of the service's objects. The database itself stays, so that idle connections survive."""
+        self.end_open_transactions(0)
+        self.query("".join(row[0] for row in self.query(_DROP_STATEMENTS)) + _RESET_DATABASE)
+
+    def create_schema(self, definitions: str, owner: str) -> None:
+        """Within a transaction, run the definitions from `postgresql_schema` as `owner`."""
+        # Definitions from release 0.2.0 can include the store's triggers, on a table with a semicolon in its name.
+        script = "GRANT USAGE ON SCHEMA spare_capture TO PUBLIC; SET ROLE %s; %s; %s;" % (
+            self._literal(owner),
+            definitions,
+            _SETTINGS + "; REVOKE USAGE ON SCHEMA spare_capture FROM PUBLIC",
+        )
+        if not self._attempt(script):
+            self.query("SELECT spare_capture.begin_stubs(); %s SELECT spare_capture.end_stubs()" % script)
+        self.read_catalog()
+
+    # ── internals ──
+
+    def _attempt(self, statement: str) -> bool:
+        """Within a transaction, execute statements. If the server rejects them, undo them and return False."""
+        try:
+            self.query("SAVEPOINT attempt; %s; RELEASE attempt" % statement)
+        except psycopg2.Error as error:
+            if _is_operating_error(error):
+                raise
+            self.query("ROLLBACK TO attempt; RELEASE attempt")
+            return False
+        return True
+
+    def _insertion(self, name: str, rows: List[bytes]) -> str:
+        return "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT * FROM %s" % (name, self._given(name, rows))
+
+    def _rejected_rows(self, name: str, rows: List[bytes]) -> List[bytes]:
+        """Find the rows that cannot be inserted by bisection, and insert none."""
+        if self._attempt(self._insertion(name, rows) + "; ROLLBACK TO attempt"):
+            return []
+        half = len(rows) // 2
+        return self._rejected_rows(name, rows[:half]) + self._rejected_rows(name, rows[half:]) if half else rows
+
+    @contextmanager
+    def _without_indexes(self, name: str, indexes: Sequence[int]) -> Iterator[None]:
+        """The update of `pg_class` makes the server read the table's list of indexes again."""
+        switch = (
+            "UPDATE pg_index SET indislive = %s WHERE indexrelid = ANY (%s::oid[]);"
+            " UPDATE pg_class SET relname = relname WHERE oid = %s"
+        )
+        self.query(switch, (False, list(indexes), self._table(name).oid))
+        yield
+        self.query(switch, (True, list(indexes), self._table(name).oid))
+
+    def _fetch(self, name: str) -> Iterator[bytes]:
+        table = self._table(name)
+        image = _image("t", table.restored_columns)
+        order = ",".join("t." + column for column in table.key) or image + ' COLLATE "C"'
+        self.query("DECLARE content CURSOR FOR SELECT %s FROM ONLY %s t ORDER BY %s" % (image, name, order))
         while True:
             rows = self.query("FETCH %d content" % _FETCHED_ROWS)
             yield from (row[0].encode() for row in rows)
             if len(rows) < _FETCHED_ROWS:
                 break
-        self.query("COMMIT")
+        self.query("CLOSE content")
 
-    def insert(self, name: str, rows: List[bytes]) -> None:
-        """Insert rows that are in text form."""
-        columns = ",".join(self._table(name).columns)
-        target = "%s (%s) OVERRIDING SYSTEM VALUE" % (name, columns) if columns else name
-        self.query("INSERT INTO %s SELECT %s FROM %s" % (target, columns, self._unnest(name, rows)))
+    def _delete_by_key(self, name: str, rows: List[bytes]) -> int:
+        """Look up each row in the index, whatever the planner believes about the size of the table."""
+        place = "SELECT t.ctid FROM ONLY %s t WHERE %s" % (name, self._table(name).lookup)
+        delete = "SET LOCAL enable_seqscan = off; DELETE FROM ONLY %s WHERE ctid = ANY (ARRAY(SELECT (%s) FROM %s))"
+        statements = (delete % (name, place, self._given(name, batch)) + " RETURNING 1" for batch in batches(rows))
+        return len(rows) - sum(len(self.query(statement)) for statement in statements)
 
-    def delete(self, name: str, rows: List[bytes]) -> None:
-        """Delete rows given in text form. In a table without a key, delete only as many duplicates as are listed."""
-        key = self._table(name).key
-        if key:
-            match = "(%s) IN (SELECT %s FROM %s)" % (",".join(key), ",".join(key), self._unnest(name, rows))
-        else:
-            counts = Counter(row.decode() for row in rows)
-            match = (
-                "ctid IN (SELECT place FROM (SELECT ctid AS place, ROW(t.*)::text AS image, row_number() OVER"
-                " (PARTITION BY ROW(t.*)::text) AS number FROM ONLY %s t) numbered JOIN unnest(%s::text[], %s)"
-                " wanted (image, count) USING (image) WHERE number <= count)"
-            ) % (name, self._literal(list(counts)), self._literal(list(counts.values())))
-        deleted = len(self.query("DELETE FROM ONLY %s WHERE %s RETURNING 1" % (name, match)))
-        if deleted != len(rows):
-            raise StoreError("table %s lacks %d rows that an update replaces" % (name, len(rows) - deleted))
+    def _delete_by_content(self, name: str, rows: List[bytes]) -> int:
+        table = self._table(name)
+        missing = self._delete_images(name, table.columns, [row.decode() for row in rows])
+        if missing and table.generated_columns:
+            # Release 0.2.0 computed generated columns again, so its updates can name other values than were stored.
+            columns = [column for column in table.columns if column not in table.generated_columns]
+            given = self._given(name, [row.encode() for row in missing])
+            images = self.query("SELECT %s FROM %s" % (_image("given", columns), given))
+            missing = self._delete_images(name, columns, [row[0] for row in images])
+        return len(missing)
 
-    def reorder(self, name: str) -> None:
-        """Rewrite a small table in canonical order. This also makes planner statistics equal on all replicas."""
-        table = self.tables[name]
-        if self.query("SELECT pg_table_size(%d)" % table.oid)[0][0] > REORDERED_TABLE_BYTES_MAX:
-            return
-        if table.key_index:
-            self.query("CLUSTER %s USING %s; ALTER TABLE %s SET WITHOUT CLUSTER" % (name, table.key_index, name))
-        elif not table.is_referenced:
-            rows = list(self.read_rows(name))
-            self.query("BEGIN; TRUNCATE ONLY " + name)
-            self.insert(name, rows)
-            self.query("COMMIT")
-
-    def clear(self) -> None:
-        """Drop all of the service's objects. The database itself stays, so that idle connections survive."""
-        self.query("ROLLBACK")
-        self.query(_SETTINGS)
-        self.end_open_transactions(0)
-        for (schema,) in self.query("SELECT quote_ident(nspname) FROM pg_namespace n WHERE " + _OF_SERVICE):
-            self.query("DROP SCHEMA IF EXISTS %s CASCADE" % schema)
-        self.query("CREATE SCHEMA public AUTHORIZATION pg_database_owner; GRANT USAGE ON SCHEMA public TO PUBLIC")
-        self.query("COMMENT ON SCHEMA public IS 'standard public schema'")
-
-    def create_schema(self, definitions: str, owner: str) -> None:
-        """Run the output of `pg_dump --schema-only` as `owner`."""
-        self.query("SET ROLE %s; %s" % (self._literal(owner), definitions))
-        self.query(_SETTINGS)
-        self.read_catalog()
+    def _delete_images(self, name: str, columns: List[str], images: List[str]) -> List[str]:
+        """Delete one row for each image in a single scan of the table; return the images that are left over."""
+        wanted, places = Counter(images), []
+        # The server looks up each row in a hash table of the constant array.
+        scan = "SELECT t.ctid, {0} FROM ONLY {1} t WHERE {0} = ANY ({2}::text[])"
+        for place, image in self.query(scan.format(_image("t", columns), name, self._literal(list(wanted)))):
+            if wanted[image]:
+                wanted[image] -= 1
+                places.append(place)
+        delete = "SET LOCAL enable_seqscan = off; DELETE FROM ONLY %s WHERE ctid = ANY (%s::tid[])"
+        self.query(delete % (name, self._literal(places)))
+        return list(wanted.elements())
 
     def _table(self, name: str) -> Table:
         if name not in self.tables:
             raise StoreError("an update or a state names the unknown table %s" % name)
         return self.tables[name]
 
-    def _in_order(self, name: str) -> str:
-        order = ",".join("t." + column for column in self.tables[name].key) or 'ROW(t.*)::text COLLATE "C"'
-        return "ONLY %s t ORDER BY %s" % (name, order)
-
-    def _unnest(self, name: str, rows: List[bytes]) -> str:
-        return "unnest(%s::text[]::%s[]) given" % (self._literal([row.decode() for row in rows]), name)
+    def _given(self, name: str, rows: List[bytes]) -> str:
+        """The literals have no type, so the server reads them with the row type's input function and uses no cast."""
+        return "unnest(%s::%s[]) given" % (self._literal([row.decode() for row in rows]), name)
 
     def _literal(self, value: Any) -> str:
         with self._connection.cursor() as cursor:
             return str(cursor.mogrify("%s", (value,)).decode())
+
+
+def _image(alias: str, columns: Sequence[str]) -> str:
+    return "ROW(%s)::text" % ",".join("%s.%s" % (alias, column) for column in columns)
+
+
+def _is_operating_error(error: psycopg2.Error) -> bool:
+    return error.pgcode is None or error.pgcode.startswith(_OPERATING_ERRORS)

@@ -1,0 +1,211 @@
+"""What the PostgreSQL store needs to know about tables and sequences, read from the system catalogs.
+
+The active database has already accepted every row that the store writes. A second check could give another verdict,
+because it runs at another time, with other settings, in another order, or after a function was redefined.
+`session_replication_role = replica` turns off triggers, rules and foreign keys, and `root` bypasses row security.
+The server has no setting for the rest, so the store suspends it in the system catalogs, and restores it before the
+same transaction commits. No other session, and no crash recovery, ever sees a suspension.
+
+    what                                  while it is suspended
+    CHECK constraints, partition bounds   are not checked
+    domain constraints                    are not checked, at any depth of an array or a composite value
+    generated columns                     are ordinary columns, and take the stored value
+    exclusion constraints                 are not checked
+    unique expression or partial indexes  are maintained, but accept duplicates
+    functions that indexes call           are guarded; see `postgresql_suspension.sql`
+    publications                          do not demand a replica identity
+
+Tables and sequences are named as `schema.name`, quoted where SQL needs it.
+"""
+
+# ruff: noqa: S608 - the queries are put together from constants
+
+from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence, Tuple
+
+from exec_wrapper.adapters.stores.store import UnsupportedChange
+
+Query = Callable[[str], List[Tuple[Any, ...]]]
+
+OF_SERVICE = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'spare_capture')"
+"""The condition on `pg_namespace n` for a schema of the service."""
+
+_UNSUPPORTED_KINDS = {"m": "a materialized view", "f": "a foreign table"}
+_RELATIONS = """
+    SELECT c.oid, c.oid::regclass::text, c.relkind, c.relpersistence = 'u',
+        (SELECT seqcache FROM pg_sequence WHERE seqrelid = c.oid),
+        EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R'))
+            OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid AND ev_enabled IN ('A', 'R'))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relkind IN ('r', 'S', 'm', 'f') AND {of_service}
+""".format(of_service=OF_SERVICE)
+_PLAIN_TYPES = (
+    "{bool,int2,int4,int8,float4,float8,numeric,text,varchar,bpchar,bytea,date,time,timetz,timestamp,timestamptz,uuid,"
+    "json,jsonb,inet,cidr}"
+)
+"""The server reads back every value of these types, and of enums, from the text that it prints."""
+_TABLES = """
+    SELECT c.oid,
+        ARRAY(SELECT quote_ident(attname) FROM pg_attribute
+              WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
+        ARRAY(SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> ''),
+        ARRAY(SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND NOT c.relispartition ORDER BY inhseqno),
+        ARRAY(SELECT quote_ident(attname) FROM unnest(i.indkey) WITH ORDINALITY k (number, position)
+              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE position <= i.indnkeyatts
+              ORDER BY position),
+        (SELECT quote_ident(relname) FROM pg_class WHERE oid = i.indexrelid),
+        EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid),
+        NOT EXISTS (
+            SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
+            AND typtype <> 'e' AND NOT ARRAY[t.oid, typelem]::regtype[] && '{plain}'::regtype[]
+        ),
+        ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class x ON x.oid = indexrelid JOIN pg_am a ON a.oid = x.relam
+              WHERE indrelid = c.oid AND (num_nonnulls(indexprs, indpred) > 0 OR amname = 'gist'))
+    FROM pg_class c LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary
+    WHERE c.relkind = 'r' AND c.oid >= 16384
+""".format(plain=_PLAIN_TYPES)
+# The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
+# so both sides are cast to the base type.
+_LOOKUPS = """
+    WITH RECURSIVE bases (domain, base) AS (
+        SELECT oid, typbasetype FROM pg_type WHERE typtype = 'd'
+        UNION ALL SELECT domain, typbasetype FROM bases JOIN pg_type ON oid = base AND typtype = 'd'
+    )
+    SELECT DISTINCT ON (indrelid) indrelid, string_agg(format(
+        't.%1$I::%2$s OPERATOR(%3$s.%4$s) given.%1$I::%2$s',
+        attname, format_type(coalesce(base, atttypid), -1), oprnamespace::regnamespace, oprname
+    ), ' AND ')
+    FROM pg_index CROSS JOIN generate_series(0, indnkeyatts - 1) position
+    JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[position]
+    JOIN pg_opclass c ON c.oid = indclass[position]
+    JOIN pg_amop ON (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
+    JOIN pg_operator o ON o.oid = amopopr
+    LEFT JOIN (bases JOIN pg_type b ON b.oid = base AND b.typtype <> 'd') ON domain = atttypid
+    WHERE indrelid >= 16384 AND indisunique AND indisvalid AND num_nonnulls(indexprs, indpred) = 0
+    GROUP BY indrelid, indexrelid, indisprimary
+    HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position])
+    ORDER BY indrelid, indisprimary DESC, indexrelid
+"""
+# Each row has a table (or NULL for a domain), a statement that suspends something, and one that restores it. An update
+# of a row in pg_class or pg_index also makes the server forget the expressions that it has cached for the relation.
+_SUSPENSIONS = """
+    WITH changes (relation, catalog, row, suspended, restored) AS (
+        SELECT oid, 'pg_class', 'oid = ' || oid, 'relchecks = 0, relispartition = false',
+            format('relchecks = %s, relispartition = %L', relchecks, relispartition)
+        FROM pg_class WHERE relkind = 'r' AND (relchecks > 0 OR relispartition OR EXISTS (TABLE pg_publication))
+        UNION ALL
+        SELECT attrelid, 'pg_attribute', format('attrelid = %s AND attnum = %s', attrelid, attnum),
+            'attgenerated = ''''', format('attgenerated = %L', attgenerated)
+        FROM pg_attribute WHERE attgenerated <> ''
+        UNION ALL
+        SELECT indrelid, 'pg_index', 'indexrelid = ' || indexrelid, 'indisunique = false, indisexclusion = false',
+            format('indisunique = %L, indisexclusion = %L', indisunique, indisexclusion)
+        FROM pg_index WHERE num_nonnulls(indexprs, indpred) > 0 OR indisexclusion
+        UNION ALL
+        SELECT c.oid, 'pg_publication', 'oid = ' || p.oid, 'pubdelete = false', 'pubdelete = true'
+        FROM pg_publication p, pg_class c WHERE pubdelete AND relkind = 'r'
+        UNION ALL
+        SELECT NULL, 'pg_constraint', 'oid = ' || oid, 'contype = ''x''', 'contype = ''c'''
+        FROM pg_constraint WHERE contypid >= 16384 AND contype = 'c'
+        UNION ALL
+        SELECT NULL, 'pg_type', 'oid = ' || oid, 'typnotnull = false', 'typnotnull = true'
+        FROM pg_type WHERE oid >= 16384 AND typnotnull
+    )
+    SELECT relation, format('UPDATE %s SET %s WHERE %s;', catalog, suspended, row),
+        format('UPDATE %s SET %s WHERE %s;', catalog, restored, row)
+    FROM changes
+"""
+
+
+class Table(NamedTuple):
+    """A table that holds rows; a partitioned table is represented by its partitions. Column names are quoted."""
+
+    oid: int
+    columns: List[str]
+    key: List[str]
+    """The columns of the primary key; empty if there is none."""
+    key_index: Optional[str]
+    is_referenced: bool
+    restored_columns: Sequence[str] = ()
+    """The order that the columns have once the table is restored from the output of `pg_dump`."""
+    generated_columns: Sequence[str] = ()
+    lookup: Optional[str] = None
+    """A condition that finds the row `t` for the row `given` through a unique index, if there is a suitable one."""
+    has_plain_types: bool = False
+    computed_indexes: Sequence[int] = ()
+    """The indexes whose maintenance may run the service's code."""
+    calls_functions: bool = False
+    suspensions: Mapping[str, str] = {}
+    """Each statement that suspends something, with the statement that restores it."""
+
+
+class SequenceInfo(NamedTuple):
+    """The properties of a sequence that affect how its changes are captured."""
+
+    oid: int
+    is_unlogged: bool
+    cache_size: int
+
+
+class Catalog(NamedTuple):
+    """The service's tables and sequences, in the order of their names."""
+
+    tables: Dict[str, Table]
+    sequences: Dict[str, SequenceInfo]
+
+
+def read_catalog(query: Query) -> Catalog:
+    """Return the tables and sequences.
+
+    Raises:
+        UnsupportedChange: the database has a relation that cannot be replicated.
+    """
+    catalog = Catalog({}, {})
+    tables = _read_tables(query)
+    for oid, name, kind, is_unlogged, cache_size, fires_on_replicas in sorted(query(_RELATIONS), key=lambda r: r[1]):
+        if kind in _UNSUPPORTED_KINDS:
+            raise UnsupportedChange("%s is %s, which cannot be replicated" % (name, _UNSUPPORTED_KINDS[kind]))
+        if fires_on_replicas:
+            raise UnsupportedChange("table %s has an ALWAYS or REPLICA trigger or rule; it would fire twice" % name)
+        if kind == "S":
+            catalog.sequences[name] = SequenceInfo(oid, is_unlogged, cache_size)
+        else:
+            catalog.tables[name] = tables[oid]
+    return catalog
+
+
+def _read_tables(query: Query) -> Dict[int, Table]:
+    lookups = {row[0]: row[1] for row in query(_LOOKUPS)}
+    suspensions: Dict[Optional[int], Dict[str, str]] = {None: {}}
+    for oid, suspend, restore in query(_SUSPENSIONS):
+        suspensions.setdefault(oid, {})[suspend] = restore
+    calls = query("TABLE spare_capture.index_functions")
+    for oid, function in calls:
+        statement = "SELECT spare_capture.%s(%d);"
+        suspensions.setdefault(oid, {})[statement % ("guard", function)] = statement % ("unguard", function)
+    callers = {oid for oid, _ in calls}
+    rows = query(_TABLES)
+    inheritance = {oid: (columns, parents) for oid, columns, _, parents, *_ in rows}
+    return {
+        oid: Table(
+            oid=oid,
+            columns=columns,
+            restored_columns=_restored_columns(oid, inheritance),
+            generated_columns=generated,
+            key=key,
+            key_index=key_index,
+            lookup=lookups.get(oid),
+            is_referenced=is_referenced,
+            has_plain_types=is_plain,
+            computed_indexes=indexes,
+            calls_functions=oid in callers,
+            suspensions={**suspensions.get(oid, {}), **(suspensions[None] if indexes or not is_plain else {})},
+        )
+        for oid, columns, generated, _, key, key_index, is_referenced, is_plain, indexes in rows
+    }
+
+
+def _restored_columns(oid: int, inheritance: Dict[int, Tuple[List[str], List[int]]]) -> List[str]:
+    """`CREATE TABLE ... INHERITS` puts inherited columns first, even if the parent got them after the child's own."""
+    columns, parents = inheritance[oid]
+    inherited = [column for parent in parents for column in _restored_columns(parent, inheritance)]
+    return list(dict.fromkeys(inherited + columns))
