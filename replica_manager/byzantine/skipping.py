@@ -79,6 +79,9 @@ class Skipping:
         """Report, skip or retry the held operation. `executed` is the last sequence number with a result."""
         context, journal, sequence = self._context, self._context.journal, feed.deadly
         self._forget_through(journal.base.sequence)
+        for known in sorted(self._skipped & self._mentioned):
+            if self._speakers(known, lambda one: not one.is_skipped):  # A server without state must hear of both.
+                context.send(context.agreement.peers, Stuck(known, is_skipped=True))
         if not feed.is_held or sequence <= journal.base.sequence:
             self.held_ms = None
             self._second(feed, executed)
@@ -94,7 +97,7 @@ class Skipping:
                 self._skipping = sequence
                 context.write(Put(SKIPPED + sequence.to_bytes(8), b""), lambda: self._skip(feed, sequence))
                 return
-        if sequence not in self._barred and context.now_ms - self.held_ms >= self._pause_ms(feed):
+        if feed.is_linked and sequence not in self._barred and context.now_ms - self.held_ms >= self._pause_ms(feed):
             feed.is_held, self.held_ms = False, None
 
     def _forget_through(self, last: int) -> None:
@@ -114,6 +117,10 @@ class Skipping:
 
     # -- claims and promises ---------------------------------------------------------------------------------------
 
+    @property
+    def _mentioned(self) -> set[int]:
+        return {one.sequence for claims in self.claims.values() for one in claims}
+
     def _speakers(self, sequence: int, says: Callable[[Stuck], bool] = lambda _: True) -> set[int]:
         """Return the peers that have recently sent such a message about an operation."""
         since_ms = self._context.now_ms - self._context.election_ms
@@ -129,7 +136,7 @@ class Skipping:
         It may have no state until the others skip, or it may be passive, and not have the operation.
         """
         context = self._context
-        for sequence in sorted({one.sequence for claims in self.claims.values() for one in claims}):
+        for sequence in sorted(self._mentioned):
             is_unable = sequence > (context.journal.end.sequence if feed.has_state else executed)
             stuck = self._speakers(sequence, lambda one: not one.is_skipped)
             decided = self._speakers(sequence, lambda one: one.is_skipped)

@@ -76,7 +76,7 @@ CANARIES = {
     "promise_not_kept": Canary("no answer is taken back|" + _STATE, _LIAR | _FRAGILE | {"attacks": ("results",)}),
     "delivered_counts_as_executed": Canary(
         "clients see the results",
-        _FOUR | {"adversary": "", "faults": ("lethal operation", "power cut"), "has_small_buffers": True},
+        _FOUR | {"adversary": "silence", "faults": ("lethal operation",), "is_operator_late": True},
     ),
     "needless_attachments": Canary("no needless attachment", _LIAR | {"attacks": ("commands",), "faults": ()}),
     "no_pacing": Canary("are paced", _LIAR | _LONG | {"attacks": ("commands",), "faults": ()}),

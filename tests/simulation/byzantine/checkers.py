@@ -119,18 +119,24 @@ def check_calls(cell: "Cell", calls: list[Call]) -> None:
         effect = effects.get(call.payload)
         if call.outcome is Outcome.REPLY_LOST:
             is_right = effect is not None and effect.outcome in (Outcome.ANSWERED, Outcome.DISPUTED)
+        elif call.outcome is Outcome.UNAVAILABLE:
+            is_right = effect is None
         else:
             is_right = call.outcome in UNKNOWN or (effect is not None and effect[:2] == (call.outcome, call.reply))
         require(is_right, "clients see the results of the order", f"{call}, but the order says {effect}")
         if call.outcome in (Outcome.REPLY_LOST, Outcome.UNDECIDED):
             cell.note("lost reply")
             has_cause = cell.options.has_small_buffers or any(cell.situations[one] for one in _LOSES_REPLIES)
+            has_cause |= call.outcome is Outcome.UNDECIDED and cell.situations["late operator"] > 0
             require(has_cause, "a reply is lost only with a process, a domain or a full cache", call)
         if effect is not None and call.outcome is Outcome.ANSWERED:
             reply = call.reply.removesuffix(effect.suffix)
             history.append(Operation(call.client, effect.payload, call.invoked_us, call.replied_us, reply))
         elif effect is not None and effect.payload:
-            history.append(Operation(call.client, effect.payload, call.invoked_us))
+            # The call never ends. The reply that it lacks keeps the search small if there are many such calls.
+            reply = effect.reply.removesuffix(effect.suffix)
+            ending = (cell.world.now_us, reply) if effect.outcome is Outcome.ANSWERED else ()
+            history.append(Operation(call.client, effect.payload, call.invoked_us, *ending))
     verdict = check(history, RegisterModel())
     require(verdict.is_proven, "linearizability", verdict.explain())
 

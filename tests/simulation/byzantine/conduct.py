@@ -48,10 +48,15 @@ class Conduct:
                 self._on_forward(receiver, (message.request.client, message.request.session))
             elif isinstance(message, FetchState):
                 self._on_fetch_state(receiver, message.digest)
-        for kind, data in output.events:
-            is_cut = self._is_replaying and kind == "replacement_began" and "does not reach back" in data["reason"]
-            require(not is_cut, "the log is kept for a new domain", self._server.address)
+        for kind, _ in output.events:
             self._is_replaying = kind == "domain_replaced" or (self._is_replaying and kind not in _ENDS_REPLAY)
+        if self._is_replaying:
+            context, confirmed = self._core.context, self._core.status().domains[0].cursor - 1
+            require(
+                context.journal.base.sequence <= confirmed, "the log is kept for a new domain", self._server.address
+            )
+            reached = min(context.journal.slot_through(confirmed), self._core._execution.slot)
+            self._is_replaying = context.backlog(reached) > 0.5
 
     def _on_forward(self, receiver: int, session: SessionId) -> None:
         turn, now_ms = self._turn_of(session), self._world.now_ms
@@ -72,10 +77,6 @@ class Conduct:
 
     def on_tick(self) -> None:
         """Check the timers. Large requests extend them, so that is left out if there can be any."""
-        if self._is_replaying:
-            context, domain = self._core.context, self._core.status().domains[0]
-            reached = min(context.journal.slot_through(domain.cursor - 1), self._core._execution.slot)
-            self._is_replaying = context.backlog(reached) > 0.5
         if self._server.cell.options.timely_bytes >= 2**22:
             self._check_catching_up()
             self._check_view_timer()

@@ -219,16 +219,18 @@ class Faults:
             cell.clients[CLIENTS[0]].submit(payload)
             for server in correct:
                 if draw.random() < (0.1 if server in victims else 0.5):
-                    cell.world.after(draw.randrange(400_000), partial(self._restart_slowly, server))
+                    cell.world.after(draw.randrange(400_000), partial(self._restart_slowly, server, payload))
 
         self._sometimes(2, submit)
 
-    def _restart_slowly(self, server: SimulatedServer) -> None:
+    def _restart_slowly(self, server: SimulatedServer, fragile: bytes) -> None:
+        """The replay may stop a domain that has survived the operation before."""
         if not self._is_over:
+            self._cell.fragile.deaths[fragile].setdefault(server.address, self._draw.choice((0, 2, 2)))
             self._cell.log(f"{server.address} restarts, and boots slowly")
             self._cell.note("restart")
             server.stop()
-            server.domains.boot_delay_us = self._draw.randrange(1_500_000)
+            server.domains.boot_delay_us = self._draw.randrange(self._draw.choice((1000, 1_500_000)))
             server.start()
 
     def _slow_domain(self) -> None:

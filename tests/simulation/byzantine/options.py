@@ -108,6 +108,8 @@ class Options:
     """What controls the faulty servers; empty if there are none."""
     is_persistent: bool
     """Whether the faulty servers go on lying in a timely network, until the clients have finished."""
+    is_operator_late: bool
+    """Whether the operator consents to a skip only after the clients' deadline."""
     attacks: tuple[str, ...]
     faults: tuple[str, ...]
     view_losses: tuple[str, ...]
@@ -187,6 +189,7 @@ def draw_options(seed: int, **steered: Any) -> Options:
         view_losses=tuple(draw.sample(VIEW_LOSSES, draw.randint(2, len(VIEW_LOSSES)))),
         is_persistent=draw.random() < 0.4,
         bytes_per_ms=draw.choice((0,) * 12 + (20, 50, 200)),
+        is_operator_late=draw.random() < 0.15,
     )
     if options.adversary == "mutator" and {"states", "slow parts"} & set(options.attacks):
         options = replace(options, faults=(*options.faults, "recovery", "recovery"))  # someone must fetch a state

@@ -7,6 +7,7 @@ from replica_manager.byzantine.messages import StateWanted
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.byzantine import checkers
 from tests.simulation.byzantine.cell import Cell
+from tests.simulation.byzantine.clients import DEADLINE_MS
 from tests.simulation.byzantine.conduct import check_waste
 from tests.simulation.byzantine.faults import Faults
 from tests.simulation.byzantine.operator import is_live
@@ -19,7 +20,6 @@ from tests.simulation.cell.rules import RuleBroken, require
 CALM_US = 60_000_000
 """How long each step after the faults may take. The view timeout may have doubled several times."""
 OPEN_CALLS_MAX = 8
-LARGE_BYTES = 4000
 KEYS = (b"a", b"b", b"c")
 
 
@@ -80,8 +80,11 @@ class Run:
         draw, self._count = self._world.random, self._count + 1
         is_random = self._options.is_best_effort and draw.random() < 0.3
         command = draw.choice(list(CHOICES) if is_random else (b"get", b"set", b"append", b"append"))
-        payload = b"%s %s %d," % (command, draw.choice(KEYS), self._count)
-        return payload.ljust(LARGE_BYTES) if command == b"get" and self._options.has_large_requests else payload
+        if self._options.has_large_requests and draw.random() < 0.6:
+            # With the default settings, the largest request is a quarter of `timely_bytes` too.
+            size = min(self._options.timely_bytes // 4, self._options.request_bytes_max)
+            return (b"get %s %d," % (draw.choice(KEYS), self._count)).ljust(size)
+        return b"%s %s %d," % (command, draw.choice(KEYS), self._count)
 
     # -- the calm --------------------------------------------------------------------------------------------------
 
@@ -95,9 +98,13 @@ class Run:
         is_needed = cell.suspects or any(cell.situations[one] for one in ("restart", "wiped server"))
         for sequence in filter(None, {server.core.status().stuck_sequence for server in servers if is_needed}):
             is_lethal = cell.order.operations[sequence - 1].payload.startswith(LETHAL)
-            if is_lethal or cell.fragile.is_promised_by_all(servers, sequence):
-                for server in cell.correct:
-                    server.core.resolve(sequence, skip=True)
+            if not is_lethal and not cell.fragile.is_promised_by_all(servers, sequence):
+                continue
+            if self._options.is_operator_late and self._world.now_ms < self._options.faults_ms + DEADLINE_MS:
+                cell.note("late operator")
+                continue
+            for server in cell.correct:
+                server.core.resolve(sequence, skip=True)
         self._world.after(1_000_000, self._resolve)
 
     def _await(self, unfinished: Callable[[], str]) -> None:
@@ -123,7 +130,10 @@ class Run:
         for name, client in self.cell.clients.items():
             if client.core.open_count:
                 return f"{name} waits for {next(call for call in client.calls if call.outcome is None)}"
-            if unordered := [one for one in client.calls if one.payload and one.payload not in self.cell.order.effects]:
+            # While the cell waits for the operator, a client gives up requests that are not ordered yet.
+            given_up = (Outcome.UNDECIDED, Outcome.UNAVAILABLE) if self.cell.situations["late operator"] else ()
+            calls = [one for one in client.calls if one.payload and one.outcome not in given_up]
+            if unordered := [one for one in calls if one.payload not in self.cell.order.effects]:
                 return f"the order has no result for {unordered[0]}"
         return ""
 
