@@ -39,8 +39,8 @@ class _Waiting:
 class Pending:
     """The pending requests, oldest first."""
 
-    def __init__(self, context: Context, pacing: Pacing) -> None:
-        self._context, self.pacing = context, pacing
+    def __init__(self, context: Context) -> None:
+        self._context, self.pacing = context, Pacing(context)
         self._proposed: dict[SessionId, int] = {}
         """The last number of each session in a batch of this view."""
         self._waiting: dict[SessionId, _Waiting] = {}
@@ -68,12 +68,12 @@ class Pending:
         is_large = size * SMALL_FRACTION >= settings.timely_bytes
         return size * settings.election_ms // settings.timely_bytes if is_large else 0
 
-    def note_proposed(self, request: Request) -> None:
-        """Note a valid request in a batch of this view."""
+    def note_size(self, request: Request) -> None:
+        """Note a valid request in a batch of this view, and allow for it if it is large."""
         self._proposed[request.client, request.session] = request.number
-        self._note_size(request)
+        self._allow_for(request)
 
-    def _note_size(self, request: Request) -> None:
+    def _allow_for(self, request: Request) -> None:
         if extra_ms := self.transfer_ms(request.size):
             session = (request.client, request.session)
             for times in (self._large_ms, *(waiting.ahead for waiting in self._waiting.values())):
@@ -97,7 +97,7 @@ class Pending:
         return ""
 
     def _wait(self, request: Request) -> None:
-        self._note_size(request)
+        self._allow_for(request)
         self._waiting[request.client, request.session] = waiting = _Waiting(request)
         self._begin_wait(waiting)
 
@@ -123,7 +123,7 @@ class Pending:
         if waiting.is_proposed:
             self._waiting[session] = self._waiting.pop(session)
         waiting.request, waiting.is_proposed = request, False
-        self._note_size(request)
+        self._allow_for(request)
         if waiting.forward_ms is None:
             waiting.forward_ms = context.now_ms + context.timeout_ms // 2
 

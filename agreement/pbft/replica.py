@@ -40,7 +40,6 @@ from agreement.pbft.messages import (
     Vote,
 )
 from agreement.pbft.output import EpochBegan, Outbox, Output
-from agreement.pbft.pacing import Pacing
 from agreement.pbft.pending import Pending
 from agreement.pbft.roles import Roles
 from agreement.pbft.slots import Slots
@@ -104,7 +103,7 @@ class Replica:
         self._attaching_session = attaching_session
         self._repeated: set[int] = set()
         """The peers whose heartbeat has been answered since this server's last one."""
-        self._slots, self._pending, self._roles = Slots(context), Pending(context, Pacing(context)), Roles(context)
+        self._slots, self._pending, self._roles = Slots(context), Pending(context), Roles(context)
         self._voting = Voting(context, self._slots, self._pending, self._roles, random)
         self._checkpoints = Checkpoints(context, self._slots)
         self._views = Views(context, self._slots, self._pending, self._roles, self._voting, self._checkpoints)

@@ -148,7 +148,7 @@ class Voting:
             self._keep(slot, batch)
             slot.involves_all = context.own in batch.passive
             for request in batch.requests if slot.number > context.delivered_slot else ():
-                self._pending.note_proposed(request)
+                self._pending.note_size(request)
         slot.accepted, slot.opened_ms = Acceptance(context.view, digest), context.now_ms
         context.outbox.write(records.put(records.ACCEPTANCE, slot.number, slot.accepted))
         context.voted_slot, context.is_passive = max(context.voted_slot, slot.number), False

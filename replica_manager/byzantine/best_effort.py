@@ -32,6 +32,7 @@ from replica_manager.core.execution.power import Power
 from replica_manager.protocol.request_line import request_line
 from replica_manager.protocol.requests import Outcome
 
+SESSION = SETTLE_SESSION
 _TOO_LARGE = "its update has {size} bytes, and [limits] request_bytes_max leaves room for {limit}"
 _CASES = {Outcome.VOID: "void", Outcome.DISPUTED: "reply_disputed"}
 
@@ -54,7 +55,7 @@ class BestEffort(Execution):
         self._context.send(self._context.agreement.peers, vote)
 
     def _submit(self, data: bytes, attachments: tuple[bytes, ...]) -> None:
-        self._context.submit_command(SETTLE_SESSION, Command(data), attachments)
+        self._context.submit_command(SESSION, Command(data), attachments)
 
     def on_vote(self, sender: int, vote: ResultVote) -> None:
         """See `Execution`."""
