@@ -283,11 +283,13 @@ class VotingCore:
             self._send(servers, Recall(flight.summary, _missing_bodies(flight)))
             return
         servers = servers - flight.confirmed
-        self._send(servers - flight.holders, Submit(flight.request))
-        if asked := servers & flight.holders:  # Their confirmation may have been lost.
-            self._send(asked, Recall(flight.summary, ()))
+        # A large request is often only slow. While the leader has it, the first repetition merely asks for it.
+        is_question = flight.rounds == 1 and self.leader in flight.holders & self.connected
+        receivers = set() if is_question else servers - flight.holders
+        self._send(receivers, Submit(flight.request))
+        self._send(servers - receivers, Recall(flight.summary, ()))
         if flight.request.size >= self._settings.large_bytes:
-            flight.holders |= servers
+            flight.holders |= receivers
 
     def _fetch(self, flight: _Flight) -> None:
         """Ask all servers for the bodies that the replier owes, and choose the next server that voted as replier."""

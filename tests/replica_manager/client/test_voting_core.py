@@ -197,12 +197,17 @@ def submits(client: Driver) -> list[int]:
 
 def test_a_large_request_waits_for_those_ahead_of_it_before_it_is_repeated() -> None:
     client = Driver(large_bytes=1024, ms_per_mib=1024 * 100)
+    first, second = client.submit(bytes(4096)), client.submit(bytes(4096))
+    client.wait(250 + 599)
+    assert client.take(Send) == [Send(server, Recall(first.summary, ())) for server in range(4)]
+    client.wait(1)
+    assert client.take(Send) == [Send(server, Recall(second.summary, ())) for server in range(4)]
+
+
+def test_a_large_request_goes_to_the_backups_at_once_if_the_leader_is_lost() -> None:
+    client = Driver(large_bytes=1024)
     client.submit(bytes(4096))
-    client.submit(bytes(4096))
-    client.wait(250 + 399)
-    assert submits(client) == []
-    client.wait(200)
-    assert submits(client) == [1, 2, 3]
+    client.core.on_lost(0, client.now_ms)
     client.wait(1)
     assert submits(client) == [1, 2, 3]
 
