@@ -150,8 +150,8 @@ def _dump_export(config: "Config", image: str, directory: Path) -> Exception | N
 
 def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
     """Return the disks on this machine. Raise `failure` if there are none."""
-    from replica_manager.admin.services.rescue import local_disks
     from replica_manager.lab.state_disks import attach_state_disks
+    from replica_manager.rescue.disks import local_disks
 
     if config.cell.state_disk_mib:
         attach_state_disks(config, progress())
@@ -165,7 +165,7 @@ def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
 
 
 def _dump_disks(config: "Config", image: str, disks: tuple[Path, ...], directory: Path) -> int:
-    from replica_manager.admin.services.rescue import Rescue
+    from replica_manager.rescue.disks import Rescue
 
     rescued = Rescue(config, _mover(config, image), progress()).dump(disks, directory)
     click.echo("\n".join(map(str, rescued.paths)))

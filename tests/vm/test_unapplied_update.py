@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.admin.services.rescue import local_disks
 from replica_manager.lab.cell import spare_command
+from replica_manager.rescue.disks import local_disks
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import ProbeCell, probe_cell
 from tests.vm.waiting import until

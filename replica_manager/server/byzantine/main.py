@@ -36,6 +36,7 @@ from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.control.control_socket import require_unserved
+from replica_manager.server.domains import unapplied_updates
 from replica_manager.server.domains.connector import wrapper_connector
 from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.domains.local_domains import ConnectLink, LocalDomains
@@ -140,7 +141,8 @@ class _Assembly:
         connect = await self._connector(server, membership, imported)
         hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
         weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
-        server.domains = LocalDomains(hypervisor, connect, server, weight, boot_s)
+        unapplied = self._paths.state("server", self._id) / unapplied_updates.FILE_NAME
+        server.domains = LocalDomains(hypervisor, connect, server, weight, boot_s, unapplied)
         unhurried = config.hypervisor.cpu_weight_recovery
         server.domains.background_weight = lambda: unhurried if server.core.status().has_state else weight
         server.booting = Booting(config, self._id, server.domains, server.log, server.record)

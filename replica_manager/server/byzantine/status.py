@@ -64,7 +64,9 @@ class StatusSource:
         """The server's own judgement."""
         health = self._judge()
         health = Health(health.state, health.faults_tolerated_now, (*health.conditions, *self._warnings()))
-        if not self._server.domains.has_unapplied_update():
+        status = self._server.core.status()
+        with_state = [one.domain for one in status.domains if status.has_state and one.role != "starting"]
+        if not self._server.domains.has_unapplied_update(with_state):
             return health
         state = "degraded" if health.state == "serving" else health.state
         return Health(state, health.faults_tolerated_now, (*health.conditions, UNAPPLIED_UPDATE))

@@ -21,11 +21,11 @@ from replica_manager.admin.connections import is_local
 from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.admin.members import servers_of
 from replica_manager.admin.services.errors import ServiceError
-from replica_manager.admin.services.log_updates import complete_journal
 from replica_manager.admin.services.moving import Mover, ordinary_path, require_absent, scratch_directory
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.disk_reader import DiskBusy, copy_from_disk
 from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.rescue.log_updates import complete_journal
 from replica_manager.server.domains.disks import Unused, find_unused
 
 _CURSOR_BYTES_MAX = 16
