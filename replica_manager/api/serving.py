@@ -13,6 +13,7 @@ from starlette.types import ASGIApp
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.system.port_errors import port_failure
 
 CONNECTIONS_MAX = 256
 """A browser opens up to six. Further connections get 503."""
@@ -40,10 +41,8 @@ def open_port(address: Address, tls: Tls | None) -> socket.socket:
             )
         return socket.create_server(resolved, family=family)
     except OSError as error:
-        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-        raise ProcessError(
-            f"{address.host}:{address.port} cannot be opened: {reason}", "choose another address with --listen"
-        ) from error
+        message, _ = port_failure(address.text, error)
+        raise ProcessError(message, "choose another address with --listen") from error
 
 
 def url_of(listening: socket.socket, name: str, tls: Tls | None) -> str:

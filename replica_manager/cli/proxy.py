@@ -249,6 +249,9 @@ def _settings(
 
 
 def _bind(address: "Address") -> socket.socket:
+    from replica_manager.protocol.control_errors import ProcessError
+    from replica_manager.system.port_errors import port_failure
+
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     listening = socket.socket(family, socket.SOCK_STREAM)
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -256,8 +259,7 @@ def _bind(address: "Address") -> socket.socket:
         listening.bind(address)
     except OSError as error:
         listening.close()
-        place = f"{address.host}:{address.port}"
-        raise click.ClickException(f"{place} cannot be opened: {error.strerror or error}") from error
+        raise ProcessError(*port_failure(address.text, error)) from error
     return listening
 
 

@@ -15,6 +15,7 @@ from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.port_errors import port_failure
 from replica_manager.system.processes import ProcessIdentity, identify, reap
 from replica_manager.system.system_calls import spawn_in_session
 
@@ -117,10 +118,7 @@ def _listen(publish: str) -> socket.socket:
     try:
         return socket.create_server(address, family=family, backlog=PUBLISH_BACKLOG)
     except OSError as error:
-        message = f"publish = {publish} cannot be opened: {error.strerror}"
-        raise ProcessError(
-            message, "check that the port is free and that the address belongs to this machine"
-        ) from error
+        raise ProcessError(*port_failure(f"publish = {publish}", error)) from error
 
 
 def ending(exit_code: int | None) -> str:

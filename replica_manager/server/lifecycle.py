@@ -54,6 +54,8 @@ class Lifecycle:
         self.has_served = False
         self.outdated: ReleaseTooOld | None = None
         """Why this release cannot take part in the cell."""
+        self.error: Exception | None = None
+        """An operating error that ends the process, and that the command reports."""
         self.has_failed = False
         """Whether an error ends the process."""
         self.has_to_restart = False
@@ -106,6 +108,11 @@ class Lifecycle:
         """End the process with exit code 1."""
         self.has_failed = True
         self._end(reason)
+
+    def end_with(self, error: Exception) -> None:
+        """End the process in good order because of an operating error, whose message is written for operators."""
+        self.error = error
+        self.stop(str(error))
 
     def rejoin(self, reason: str, former_incarnation: int) -> None:
         """End this run and start the next as a new member, with an incarnation above `former_incarnation`.

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from replica_manager.config.member_addresses import framed_address, public_address
@@ -19,11 +19,13 @@ from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.intake.kept_sockets import KeptSockets
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.settings import request_bytes_max
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.file_limit import admit_connections
+from replica_manager.system.port_errors import port_failure
 
 SWEEP_INTERVAL_S = 5.0
 BACKLOG = 1024
@@ -114,7 +116,16 @@ class ClientPorts:
         self._record, self._on_listening = record, on_listening
 
     async def open(self) -> None:
-        """Listen for clients. An HTTP cell also opens a port for the framed protocol, if it has an address for it."""
+        """Listen for clients. An HTTP cell also opens a port for the framed protocol, if it has an address for it.
+
+        If a port cannot be opened, the run ends with that error.
+        """
+        try:
+            await self._open_listeners()
+        except ProcessError as error:
+            self._lifecycle.end_with(error)
+
+    async def _open_listeners(self) -> None:
         public, framed = public_address(self._config, self._id), framed_address(self._config, self._id)
         if self._config.service.listen == "framed":
             await self._open_listener(
@@ -139,7 +150,9 @@ class ClientPorts:
         self._stack.callback(listener.close)
         self._lifecycle.repeat(SWEEP_INTERVAL_S, listener.sweep)
         is_public = address == public_address(self._config, self._id)
-        for sock in [self._sockets.kept.take(address, _listen), *(self._published_sockets() if is_public else ())]:
+        with _opening(address, is_public=is_public):
+            own = self._sockets.kept.take(address, _listen)
+        for sock in [own, *(self._published_sockets() if is_public else ())]:
             drop_dead_clients(sock)
             server = await asyncio.get_running_loop().create_server(listener.connection, sock=sock, backlog=BACKLOG)
             self._stack.callback(server.close)
@@ -153,6 +166,36 @@ class ClientPorts:
         return [] if published is None else [socket.socket(fileno=os.dup(published))]
 
 
+def require_client_ports(config: Config, server_id: int) -> None:
+    """Check that a server could open its client ports, without accepting a connection.
+
+    It opens them only once it serves. A server that failed then would have joined the cell for nothing, at every start.
+
+    Raises:
+        ProcessError: a port cannot be opened.
+    """
+    public = public_address(config, server_id)
+    framed = framed_address(config, server_id) if config.service.listen == "http" else None
+    for address in filter(None, (public, framed)):
+        with _opening(address, is_public=address == public), socket.socket(_family(address)) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if probe.family == socket.AF_INET6:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # as `socket.create_server` does
+            probe.bind(address)
+
+
+@contextlib.contextmanager
+def _opening(address: Address, *, is_public: bool) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        key = "public_address" if is_public else "framed_address"
+        raise ProcessError(*port_failure(f"{key} {address.text}", error)) from error
+
+
+def _family(address: Address) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address.host else socket.AF_INET
+
+
 def _listen(address: Address) -> socket.socket:
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    return socket.create_server(address, family=family, backlog=BACKLOG)
+    return socket.create_server(address, family=_family(address), backlog=BACKLOG)

@@ -7,14 +7,16 @@ import signal
 from collections.abc import Collection
 from functools import partial
 
+from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.server.assembly import ServerAssembly
+from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.lifecycle import StartOptions
-from replica_manager.server.listeners import ProcessSockets
+from replica_manager.server.listeners import ProcessSockets, require_client_ports
 from replica_manager.system.clock import OffsetClock, SystemClock
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
@@ -45,9 +47,12 @@ async def run_server(
 
     Raises:
         StorageError, TransportError, HypervisorError, ImageError: a required resource is unavailable.
+        ProcessError: a client port cannot be opened.
         StateFileError, OSError: the state cannot be imported.
         ReleaseTooOld: the cell or the log uses a protocol version that this release does not support.
     """
+    require_unserved(CellPaths.of(config).control_socket(server_id))  # the clearer error, if this server has the ports
+    require_client_ports(config, server_id)
     standing = MemberState.SERVING if is_born else MemberState.RETURNING
     clock = OffsetClock(SystemClock())
     former_incarnation, loss = 0, ""
@@ -81,6 +86,8 @@ async def run_server(
         run = assembly.lifecycle
         if run.outdated is not None:
             raise run.outdated
+        if run.error is not None:
+            raise run.error
         # The operator's options apply only to this start: a server that was declared stopped may have joined again
         # since.
         is_loss_accepted, vouched = False, () if run.has_served else vouched

@@ -22,6 +22,7 @@ from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.errors import TransportError
 from replica_manager.server.peers.send_queue import Backoff
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
+from replica_manager.system.port_errors import port_failure
 
 DIAL_TIMEOUT_S = 3.0
 
@@ -60,7 +61,7 @@ class Ports:
                 server = await asyncio.get_running_loop().create_server(partial(self._accept, is_of_client), *address)
             except OSError as error:
                 kind = "client" if is_of_client else "peer"
-                raise TransportError(f"{kind} port {address.text} cannot be opened: {error.strerror}") from error
+                raise TransportError(*port_failure(f"{kind} port {address.text}", error)) from error
             stack.callback(server.close)
         self._learn(self._config)
         self._lifecycle.repeat(LOOK_S, self._look)

@@ -18,6 +18,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.health import SERVES
 from replica_manager.server.control.metrics import Snapshot, new_registry, render
+from replica_manager.system.port_errors import port_failure
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
 CONNECTIONS_MAX = 32
@@ -94,9 +95,7 @@ class AdminServer:
             await self._in_thread(self._listen())
         except OSError as error:
             await self.close()
-            host, port = self._address
-            hint = "check that admin_address is an address of this host and that the port is free"
-            raise ProcessError(f"admin_address {host}:{port} cannot be used: {error.strerror}", hint) from error
+            raise ProcessError(*port_failure(f"admin_address {self._address.text}", error)) from error
 
     async def close(self) -> None:
         """Stop listening and stop the thread."""

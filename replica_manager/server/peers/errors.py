@@ -51,3 +51,8 @@ class MessageTooLarge(OrderingError):
 
 class TransportError(OrderingError):
     """Raised when the peer port cannot be opened or this member's key files cannot be loaded: an operating error."""
+
+    def __init__(self, message: str, hint: str = "") -> None:
+        """`hint` tells the operator what to do."""
+        super().__init__(message)
+        self.hint = hint

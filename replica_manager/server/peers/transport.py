@@ -39,6 +39,7 @@ from replica_manager.server.peers.link import PeerLink
 from replica_manager.server.peers.send_queue import Backoff, SendQueue
 from replica_manager.server.peers.tls import PeerTls
 from replica_manager.system.loop_failures import raise_failure
+from replica_manager.system.port_errors import port_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
@@ -121,7 +122,7 @@ class TlsPeerTransport:
         try:
             self._server = await loop.create_server(self._accepted, host, port)
         except OSError as error:
-            raise TransportError(f"peer port {host}:{port} cannot be opened: {error.strerror}") from error
+            raise TransportError(*port_failure(f"peer port {host}:{port}", error)) from error
         is_announcing = self._lookup is not None and self._hello().newest >= ANNOUNCEMENT_SINCE
         self._dialers = [
             loop.create_task((self._dial if member < self._own else self._announce)(peer), name=f"dial-{member}")

@@ -144,5 +144,5 @@ def test_an_address_that_cannot_be_used_is_an_operating_error(loop_thread: LoopT
     """One sentence with the address, at the start."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         server = AdminServer(Address("127.0.0.1", taken.getsockname()[1]), dict)
-        with pytest.raises(ProcessError, match="cannot be used"):
+        with pytest.raises(ProcessError, match=r"admin_address .* cannot be opened"):
             loop_thread.run(server.open())
