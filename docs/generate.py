@@ -75,7 +75,7 @@ METRICS = """\
 
 `admin_address` serves these at `/metrics`. Names that end in `_total` are counters, \
 including one for each counter in `spare status -o json`. \
-Witnesses have the first six. [Operations](../operations.md#monitoring) describes the alerts."""
+Witnesses have the first seven. [Operations](../operations.md#monitoring) describes the alerts."""
 
 
 def configuration() -> Iterator[str]:
@@ -205,6 +205,7 @@ def metrics() -> Iterator[str]:
     rows = []
     disk = {"use": "", "free_bytes": 0, "size_bytes": 0}
     status = {"domains": [domain], "links": [{"member": "", "up": 0}], "disks": [disk], **Tally(bool).report()}
+    status["alarm_ages_s"] = {"": 0}
     for family in new_registry(lambda: status).collect():  # only samples reveal the labels
         name = family.name + ("_total" if family.type == "counter" else "")
         names = family.samples[0].labels if family.samples and family.type != "histogram" else ()

@@ -30,6 +30,14 @@ groups:
           summary: 'Member {{ $labels.instance }} of cell {{ $labels.cell }} cannot be scraped.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
 
+      # A process that is killed raises no alarm, and may be back before it counts as down.
+      - alert: SpareServerKeepsRestarting
+        expr: resets(spare_manager_cpu_seconds_total[15m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: 'Server {{ $labels.instance }} has restarted {{ $value }} times in 15 minutes.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#member_keeps_ending'
+
       # Repairs and rolling restarts normally end sooner.
       - alert: SpareRedundancyReduced
         expr: max by (cell) (spare_faults_tolerated_now) < max by (cell) (spare_faults_tolerated)
@@ -55,19 +63,41 @@ groups:
           summary: 'Two running members of cell {{ $labels.cell }} cannot reach each other.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
 
-      # Drills raise no alarms.
+      # The counter spare_alarms_total misses an alarm that ends the process or comes before the server serves, and only
+      # servers of mode spare have it. The age survives a restart, but members of release 0.2.0 lack it. Drills raise no
+      # alarms.
       - alert: SpareDomainConvicted
-        expr: max by (cell) (increase(spare_alarms_total{alarm="domain_convicted"}[1h])) > 0
+        expr: |
+          count by (cell) (
+            spare_last_alarm_age_seconds{alarm="domain_convicted"} < 3600
+              or increase(spare_alarms_total{alarm="domain_convicted"}[1h]) > 0
+          )
         labels: {severity: warning}
         annotations:
           summary: 'A domain of cell {{ $labels.cell }} was proven faulty.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#domain_convicted'
 
+      # The condition lasts until the data is safe. The alarm also comes from a server that cannot start.
+      - alert: SpareUpdateNotApplied
+        expr: |
+          count by (cell) (
+            spare_conditions{kind="update_not_applied"} > 0
+              or spare_last_alarm_age_seconds{alarm="update_not_applied"} < 900
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: 'A replica of cell {{ $labels.cell }} cannot apply an acknowledged update; dump the data.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#update_not_applied'
+
       - alert: SpareCriticalAlarm
         expr: |
-          max by (cell, alarm) (increase(spare_alarms_total{
-            alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error"
-          }[15m])) > 0
+          count by (cell, alarm) (
+            spare_last_alarm_age_seconds{
+              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error"
+            } < 900 or increase(spare_alarms_total{
+              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error"
+            }[15m]) > 0
+          )
         labels: {severity: critical}
         annotations:
           summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
@@ -76,15 +106,23 @@ groups:
       # Every alarm that no other rule covers.
       - alert: SpareAlarm
         expr: |
-          max by (cell, alarm) (increase(spare_alarms_total{
-            alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
-            alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted"
-          }[15m])) > 0
+          count by (cell, alarm) (
+            spare_last_alarm_age_seconds{
+              alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
+              alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
+              alarm!~"update_not_applied"
+            } < 900 or increase(spare_alarms_total{
+              alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
+              alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
+              alarm!~"update_not_applied"
+            }[15m]) > 0
+          )
         labels: {severity: warning}
         annotations:
           summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.alarm }}'
 
+      # Only servers of mode spare count requests and stalls.
       - alert: SpareRequestsRejected
         expr: |
           sum by (cell) (rate(spare_client_requests_total{outcome!="answered"}[5m]))

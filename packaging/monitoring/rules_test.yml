@@ -126,6 +126,49 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareCriticalAlarm"}', value: 1}
 
+  - name: a server exits on a failed disk write, and its counter starts at 0 again
+    interval: 1m
+    input_series:
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="storage_failed"}', values: '0x4 stale 0x30'}
+      - {series: 'spare_last_alarm_age_seconds{cell="shop", instance="a", alarm="storage_failed"}', values: '_x6 70+60x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m}
+      - {expr: *firing, eval_time: 21m}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SpareCriticalAlarm"}', value: 1}
+
+  - name: an update cannot be applied, and nobody acts for half an hour
+    interval: 1m
+    input_series:
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="update_not_applied"}', values: '0x4 1x30 0x10'}
+      - {series: 'spare_alarms_total{cell="shop", instance="a", alarm="update_not_applied"}', values: '0x4 1x40'}
+      - {series: 'spare_last_alarm_age_seconds{cell="shop", instance="a", alarm="update_not_applied"}', values: '_x5 9+60x40'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - {expr: *firing, eval_time: 40m}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SpareUpdateNotApplied"}', value: 1}
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="SpareUpdateNotApplied"}', value: 1}
+
+  - name: a server is killed every four minutes
+    interval: 1m
+    input_series:
+      - {series: 'spare_manager_cpu_seconds_total{cell="shop", instance="a"}', values: '1+1x3 1+1x3 1+1x3 1+1x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 11m}
+      - {expr: *firing, eval_time: 25m}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="SpareServerKeepsRestarting"}', value: 1}
+
   - name: a roll-out halts
     interval: 1m
     input_series:

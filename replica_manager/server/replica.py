@@ -121,6 +121,7 @@ class ReplicaServer:
         self.monitor = HealthMonitor(core)
         self.tally = Tally(lambda: core.standing is MemberState.SERVING)
         events.count = self.tally.on_event
+        events.is_replaying = lambda: core.standing is not MemberState.SERVING
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0

@@ -5,15 +5,19 @@ import json
 import re
 import socket
 import subprocess
+import threading
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from replica_manager.intake.forwarding import _KEPT_OF_PROXY
 from replica_manager.lab.cell import kill_and_wait, wait_until
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.paused_cell import paused
@@ -90,7 +94,7 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(cell: Web
     assert last['spare_request_duration_seconds_count{cell="shop",instance="s0"}'] == answered
     assert last['spare_recoveries_ended_total{cell="shop",instance="s1",outcome="complete"}'] == 1
     used = re.findall(r"\bspare_\w+", " ".join([*panel_queries(), *(rule["expr"] for rule in alert_rules())]))
-    assert set(used) - {name.partition("{")[0] for name in last} == set()
+    assert set(used) - {name.partition("{")[0] for name in last} <= {"spare_last_alarm_age_seconds"}
 
     replayed = [*rounds[:: len(rounds) // ROUNDS_MAX + 1], rounds[-1], last]
     # Two panels show only what is wrong, hence `> 0`. Without it they must have data too.
@@ -112,7 +116,11 @@ def input_series(rounds: list[dict[str, float]]) -> list[dict[str, str]]:
             # How full this machine's disk is says nothing about the cell.
             value = one.get(name.replace("spare_disk_free_bytes", "spare_disk_size_bytes"))
             values[name].append("_" if value is None else f"{value:f}")
-    return [{"series": name, "values": " ".join(texts) + "x80"} for name, texts in values.items()]
+    series = {name: " ".join(texts) + "x80" for name, texts in values.items()}
+    for name, reading_s in rounds[-1].items():
+        if name.startswith("spare_clock_timestamp_seconds"):  # promtool's clock starts at 0; keep the difference to it
+            series[name] = f"{reading_s - time.time():f}+15x{len(rounds) + 80}"
+    return [{"series": name, "values": text} for name, text in series.items()]
 
 
 class Haproxy:
@@ -136,25 +144,51 @@ class Haproxy:
 
 
 @contextmanager
-def haproxy_before(cell: WebCell) -> Iterator[Haproxy]:
-    """Run the example with the cell's addresses, and with faster checks."""
-    haproxy, text = Haproxy(cell.file.parent), (MONITORING / "haproxy.cfg").read_text()
+def haproxy_before(directory: Path, servers: list[tuple[str, str]]) -> Iterator[Haproxy]:
+    """Run the example with faster checks, and with the public and admin address of each server."""
+    haproxy, text = Haproxy(directory), (MONITORING / "haproxy.cfg").read_text()
     changes = {"/run/haproxy/admin.sock": str(haproxy.socket), "bind :80": f"bind {haproxy.address}"}
     changes["inter 1s"] = "inter 100ms"
-    for server in cell.config.server:
-        host, admin = f"192.0.2.{10 + server.id}", parse_address(server.admin_address)
-        changes |= {f"{host}:7700": server.public_address, f"{host} port 7300": f"{admin.host} port {admin.port}"}
+    for number, (public, admin_address) in enumerate(servers):
+        host, admin = f"192.0.2.{10 + number}", parse_address(admin_address)
+        changes |= {f"{host}:7700": public, f"{host} port 7300": f"{admin.host} port {admin.port}"}
     for old, new in changes.items():
         assert old in text
         text = text.replace(old, new)
     assert "192.0.2." not in text
-    file = cell.file.parent / "haproxy.cfg"
+    file = directory / "haproxy.cfg"
     file.write_text(text)
     with subprocess.Popen([tool("haproxy", "haproxy"), "-db", "-f", str(file)]) as process:
         try:
             yield haproxy
         finally:
             process.terminate()
+
+
+class HeaderEcho(BaseHTTPRequestHandler):
+    """Replies with the header lines of the request."""
+
+    def do_GET(self) -> None:
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write("\n".join(f"{name}: {value}" for name, value in self.headers.items()).encode())
+
+
+def test_haproxy_passes_no_forwarded_header_of_a_client(tmp_path: Path) -> None:
+    """The cell keeps some headers of a trusted proxy, and takes the address and the scheme from others."""
+    names = [name.decode() for name in _KEPT_OF_PROXY]
+    names += ["X-Forwarded-For", "X-FORWARDED-PROTO", "X_Forwarded_Host", "Forwarded", "X-Real-IP", "True-Client-IP"]
+    with ThreadingHTTPServer(("127.0.0.1", 0), HeaderEcho) as echo:
+        threading.Thread(target=echo.serve_forever, daemon=True).start()
+        address = f"127.0.0.1:{echo.server_port}"
+        with haproxy_before(tmp_path, [(address, address)] * 2) as haproxy:
+            haproxy.await_servers("UP L7OK", "UP L7OK")
+            with closing(HTTPConnection(*parse_address(haproxy.address), timeout=TIMEOUT_S)) as connection:
+                connection.request("GET", "/", headers={"Host": "shop", **dict.fromkeys(names, "forged")})
+                lines = connection.getresponse().read().decode().lower().splitlines()
+        echo.shutdown()
+    expected = {"host: shop", "accept-encoding: identity", "x-forwarded-for: 127.0.0.1", "x-forwarded-proto: http"}
+    assert set(lines) == expected
 
 
 def test_haproxy_follows_a_server_that_dies_and_returns(cell: WebCell) -> None:
@@ -165,7 +199,8 @@ def test_haproxy_follows_a_server_that_dies_and_returns(cell: WebCell) -> None:
             sent.append(f"via-haproxy-{len(sent)}")
             assert fetch(haproxy.address, f"/{sent[-1]}", "POST")[0] == 200
 
-    with haproxy_before(cell) as haproxy:
+    servers = [(one.public_address, one.admin_address) for one in cell.config.server]
+    with haproxy_before(cell.file.parent, servers) as haproxy:
         haproxy.await_servers("UP L7OK", "UP L7OK")
         with paused(cell.config):
             haproxy.await_servers("DOWN L7STS", "DOWN L7STS")

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.records.events.alarm_marks import alarm_ages_s, mark_alarm
 from replica_manager.records.events.alarms import ALARM_KINDS
+from replica_manager.server.control.metrics import new_registry, render
 from tests.monitoring.shipped import MONITORING, ROOT, alert_rules, panel_queries, promtool, read_yaml
 
 pytestmark = pytest.mark.slow
@@ -31,6 +33,37 @@ def test_every_alert_links_to_an_entry_of_the_runbook_and_every_alarm_has_an_ale
         linked |= alarms_selected_by(rule["expr"]) if anchor == "{{ $labels.alarm }}" else {anchor}
     assert linked <= entries
     assert ALARM_KINDS - linked == {"server_left"}, "a departure may be maintenance; it alerts as reduced redundancy"
+
+
+def test_every_alarm_alerts_although_its_process_has_ended(tmp_path: Path) -> None:
+    """The next process reports the mark, and Prometheus has never seen a counter above 0."""
+    by_condition = {  # rules on the present condition alert for these
+        "below_threshold",
+        "not_serving",
+        "degraded",
+        "server_left",
+        "certificate_expires",
+        "recovery_incomplete",
+    }
+    cases = []
+    for kind in sorted(ALARM_KINDS - by_condition):
+        mark_alarm(tmp_path / f"{kind}.jsonl", kind)
+        status = {"witness": 0, "alarm_ages_s": alarm_ages_s([tmp_path / f"{kind}.jsonl"])}
+        (line,) = re.findall(r'(?m)^.*alarm=".*$', render(new_registry(status.copy)).decode())
+        series, age_s = line.split()
+        check = {"expr": 'count(ALERTS{alertstate="firing"})', "eval_time": "1m", "exp_samples": [{"value": 1}]}
+        cases.append(
+            {
+                "name": kind,
+                "interval": "1m",
+                "input_series": [{"series": series, "values": f"_ {age_s}"}],
+                "promql_expr_test": [check],
+            }
+        )
+    file = tmp_path / "alarms.yml"
+    file.write_text(json.dumps({"rule_files": [str(MONITORING / "rules.yml")], "tests": cases}))
+    code, output = promtool("test", "rules", file)
+    assert code == 0, output
 
 
 def alarms_selected_by(expression: str) -> set[str]:

@@ -95,6 +95,17 @@ RULES: Sequence[AlarmRule] = (
 )
 
 ALARM_KINDS = frozenset(rule.kind for rule in RULES)
+REPLAYED_EVENTS = frozenset(
+    (
+        "membership_changed",
+        "recovery_incomplete",
+        "request_held",
+        "role_changed",
+        "roll_out_halted",
+        "roll_out_incomplete",
+    )
+)
+"""The events with alarms that a server of mode `spare` records again when it replays its log."""
 _BY_EVENT = {rule.event: [one for one in RULES if one.event == rule.event] for rule in RULES}
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import msgspec
 
+from replica_manager.records.events.alarm_marks import mark_alarm
+
 FILE_BYTES_MAX = 8 * 1024 * 1024
 FILES_KEPT = 4
 """The number of rotated files kept next to the current one. `events-0.jsonl.1` is the newest."""
@@ -58,6 +60,10 @@ class EventFile:
             self._write(line)
         except OSError:
             self._fail()
+
+    def mark_alarm(self, kind: str) -> None:
+        """Note the time of an alarm next to the file; see `alarm_marks`."""
+        mark_alarm(self._path, kind)
 
     def has_failed_newly(self) -> bool:
         """Return True once for each series of failed writes."""

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from replica_manager.records.events.alarms import REPLAYED_EVENTS, alarm_of
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.rate import EventRate
 
@@ -71,6 +72,8 @@ class EventLog:
         """Receives the kind and data of every event, including those that the rate limit suppresses."""
         self.mark: Callable[[str, dict[str, Any]], str] | None = None
         """During a drill: returns its id for an event that it has caused, and otherwise an empty string."""
+        self.is_replaying: Callable[[], bool] = lambda: False
+        """Whether the server may be reading old entries of its log, whose alarms are not new."""
 
     @property
     def newest_id(self) -> int:
@@ -137,6 +140,9 @@ class EventLog:
         self._ring.append(event)
         if self._file:
             self._file.append(event.id, _encode(event))
+            is_past = kind in REPLAYED_EVENTS and self.is_replaying()
+            if (alarm := alarm_of(kind, values)) and "drill" not in values and not is_past:
+                self._file.mark_alarm(alarm)
             if self._file.has_failed_newly():
                 self._append(
                     FILE_FAILED, {"text": "the event file cannot be written; events are kept in memory only"}, now_us

@@ -1,4 +1,4 @@
-"""The parts of the status that members of all kinds share: links, disks, log latency, usage and backups."""
+"""The parts of the status that members of all kinds share: links, disks, log latency, alarms, usage and backups."""
 
 import asyncio
 import os
@@ -12,6 +12,7 @@ from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.records.events.alarm_marks import alarm_ages_s
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.histogram import DurationHistogram
 
@@ -50,7 +51,9 @@ def usage_report() -> dict[str, Any]:
 
 def member_report(config: Config, own: MemberId, is_up: IsUp, write_ms: DurationHistogram) -> dict[str, Any]:
     """Return these keys of the status of member `own`. `write_ms` holds the durations of its log writes."""
-    directories = {"state_dir": str(CellPaths.of(config).state("server" if own.is_server else "witness", own.number))}
+    paths = CellPaths.of(config)
+    event_file = paths.event_file(own.number) if own.is_server else paths.witness_event_file(own.number)
+    directories = {"state_dir": str(paths.state("server" if own.is_server else "witness", own.number))}
     storage = next((one.storage for one in config.server if own == MemberId.server(one.id)), [])
     directories |= {f"storage_{index}": path for index, path in enumerate(storage)}
     others = sorted(private_addresses(config).keys() - {own})
@@ -58,6 +61,8 @@ def member_report(config: Config, own: MemberId, is_up: IsUp, write_ms: Duration
         "links": [{"member": str(member), "up": is_up(member)} for member in others],
         "disks": list(_disks(directories)),
         "log_write_latency": write_ms.report(),
+        # The supervisor of a one-machine cell serves no metrics, so every member reports its alarms.
+        "alarm_ages_s": alarm_ages_s((event_file, paths.supervisor_event_file)),
     }
 
 

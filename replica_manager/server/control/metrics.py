@@ -192,6 +192,11 @@ def _of_every_member(status: Mapping[str, Any]) -> Iterator[Metric]:
         expiry.add_metric((), expires.timestamp())
     yield expiry
     yield _histogram("spare_log_write_duration_seconds", "Time of a log write.", status.get("log_write_latency"))
+    text = "Time since each alarm that this member has raised, also before its last start; drills excluded."
+    ages = GaugeMetricFamily("spare_last_alarm_age_seconds", text, labels=("alarm",))
+    for alarm, age_s in status.get("alarm_ages_s", {}).items():
+        ages.add_metric((alarm,), age_s)
+    yield ages
 
 
 def _tallies(status: Mapping[str, Any]) -> Iterator[Metric]:
