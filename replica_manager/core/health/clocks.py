@@ -107,7 +107,7 @@ class ClockWatch:
         self._looks = {key: self._looks.get(key, 0) + 1 for key in found}
         lasting = {key for key, count in self._looks.items() if count >= LOOKS_MIN}
         earlier = self._told
-        self._told = dict(self._differences({member: us for member, us in offsets.items() if member in lasting}))
+        self._told = dict(self._differences(offsets, [member for member in offsets if member in lasting]))
         self._told |= {(kind, self._own): text for kind, text in faults.items() if kind in lasting}
         self.conditions = tuple(Condition(Effect.WARNING, kind, text) for (kind, _), text in self._told.items())
         if earlier and not self._told:
@@ -122,13 +122,13 @@ class ClockWatch:
         jump_us = now.base_us - self.base_us
         return jump_us if abs(jump_us) > self._skew_us + LEAP_US else 0
 
-    def _differences(self, offsets: Mapping[MemberId, int]) -> Iterator[tuple[_Finding, str]]:
+    def _differences(self, offsets: Mapping[MemberId, int], lasting: list[MemberId]) -> Iterator[tuple[_Finding, str]]:
         """Name this clock if it differs from those of several members and agrees with none; otherwise the others."""
-        if len(offsets) == len(self._peers) > 1:
-            other = min(offsets)
+        if lasting and len(offsets) == len(self._peers) > 1:
+            other = lasting[0]
             yield (Kind.CLOCK_SKEW, self._own), _skew_text(self._own, -offsets[other], other)
         else:
-            yield from (((Kind.CLOCK_SKEW, one), _skew_text(one, us, self._own)) for one, us in offsets.items())
+            yield from (((Kind.CLOCK_SKEW, one), _skew_text(one, offsets[one], self._own)) for one in lasting)
 
     def _own_faults(self, now: Instant) -> Iterator[tuple[Kind, str]]:
         clock, remedy = f"the clock of {member_name(self._own)}", "when all clocks are right, run `spare clock accept`"
