@@ -2,6 +2,7 @@
 
 import ast
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ OLDEST = (3, 9)
 FAULT_INJECTION = RECIPES / "fault_injection"
 FILES = sorted(file for root in (Path(exec_wrapper.__file__).parent, FAULT_INJECTION) for file in root.rglob("*.py"))
 DATABASE_DRIVERS = {"mariadb": "pymysql", "postgresql": "psycopg2"}
-"""The modules of a database's store import its driver, which the image installs together with the server."""
+"""An image installs a database's driver together with its server. Only modules named after the database may need it."""
 NEWER_NAMES = {
     "ExceptionGroup": "3.11",
     "TaskGroup": "3.11",
@@ -80,8 +81,19 @@ def test_it_imports_the_standard_library_alone(path: Path) -> None:
             continue
         for module in modules:
             root = module.partition(".")[0]
-            driver = DATABASE_DRIVERS.get(path.stem.partition("_")[0]) if path.parent.name == "stores" else None
+            driver = DATABASE_DRIVERS.get(path.stem.partition("_")[0])
             assert root in ("exec_wrapper", driver) or root in sys.stdlib_module_names, f"{path}: {module}"
+
+
+@pytest.mark.parametrize(("database", "driver"), DATABASE_DRIVERS.items())
+def test_an_image_without_a_database_does_not_need_its_driver(database: str, driver: str) -> None:
+    """No other module may depend on the driver, not even indirectly."""
+    root = Path(exec_wrapper.__file__).parents[1]
+    paths = [path for path in FILES if FAULT_INJECTION not in path.parents and not path.stem.startswith(database)]
+    modules = [".".join(path.relative_to(root).with_suffix("").parts) for path in paths if path.stem[0] != "_"]
+    program = f"import sys; sys.modules[{driver!r}] = None; import {', '.join(modules)}"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 def test_there_is_something_to_check() -> None:

@@ -321,17 +321,17 @@ class PostgreSqlStore:
 
     def _write(self, records: Iterable[List[bytes]]) -> None:
         for (kind, subject), group in groupby(records, lambda fields: fields[:2]):
-            name, batched = subject.decode(), (fields[2:] for fields in group)
+            name, batches = subject.decode(), (fields[2:] for fields in group)
             if kind == b"sequence":
-                for values in batched:
+                for values in batches:
                     self._sequences[name] = values[0].decode()
                     self._session.set_sequence(name, self._sequences[name])
             elif kind == b"rows":
-                for rows in batched:
+                for rows in batches:
                     self._session.insert(name, rows)
                 self._unordered.add(name)
             elif kind == b"delete":
-                self._session.delete(name, list(chain.from_iterable(batched)))  # A table without a key is scanned once.
+                self._session.delete(name, list(chain.from_iterable(batches)))  # A table without a key is scanned once.
                 self._unordered.add(name)
             else:
                 raise StoreError("a PostgreSQL record has the unknown kind %r" % kind[:20])
