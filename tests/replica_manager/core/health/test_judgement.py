@@ -80,6 +80,7 @@ TABLE = {
     "no passive replica, f = 2": (
         cell(2, clean_domains={0: 2, 1: 2, 2: 1}, lacking=(2,)), "degraded", 1, "replica_missing"
     ),
+    "update not applied": (cell(has_unapplied_update=True), "degraded", 1, "update_not_applied"),
     "votes differ on one request": (cell(undecided_request=7), "degraded", 1, "request_undecided"),
     "full, but answering": (cell(is_intake_full=True), "serving", 1, ""),
     "alone": (cell(dead="s1 w0"), "not_serving", 0, "no_quorum server_missing witness_missing"),
