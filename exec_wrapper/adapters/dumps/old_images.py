@@ -30,7 +30,8 @@ def load(directory: Path) -> None:
             elif source.exists():
                 store.load(Path(os.devnull))  # In that release, this empties the database.
                 store.close()
-                import_module("exec_wrapper.adapters.dumps." + spec.kind).load_dump(source, **spec.options)
+                options = dict(spec.options, keeps_settings=False) if spec.kind == "postgresql" else spec.options
+                import_module("exec_wrapper.adapters.dumps." + spec.kind).load_dump(source, **options)
                 store.open()
         state.adopt(state.cursor())
 

@@ -2,12 +2,12 @@
 
 import re
 from collections import deque
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, Iterator, Optional, Set
+from typing import Any, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
-from psycopg2.extensions import TRANSACTION_STATUS_IDLE
+from psycopg2.extensions import TRANSACTION_STATUS_IDLE, quote_ident
 
 from exec_wrapper.adapters.dumps.ending import POSTGRESQL, Ending
 from exec_wrapper.adapters.dumps.errors import NOTES_MAX, DumpError, Notes, client_command, shown
@@ -21,7 +21,7 @@ from exec_wrapper.adapters.stores.store import StoreError
 _COPY_BYTES = 1 << 16
 
 
-_DATABASE_SETTING = code_pattern(rb"ALTER (?:DATABASE|ROLE %s IN DATABASE) %s SET (%s)" % (NAME, NAME, NAME))
+_DATABASE_SETTING = code_pattern(rb"ALTER (?:DATABASE (%s)|ROLE %s(?: IN DATABASE %s)?) SET (%s)" % ((NAME,) * 4))
 _LOCALE = code_pattern(rb"\b(?:LOCALE|LC_COLLATE|ICU_LOCALE)\s*=\s*('_*')")
 _CLEANS = code_pattern(rb"DROP\b|ALTER (FOREIGN )?TABLE\b.*\bDROP (CONSTRAINT|DEFAULT)\b")
 _DUMMY_VIEW = code_pattern(rb"CREATE OR REPLACE VIEW\b")
@@ -33,6 +33,15 @@ _ENCODING = re.compile(rb"\\encoding\s+(\w+)\s*")
 _HARMLESS_COMMAND = re.compile(rb"\\((un)?restrict|echo|timing|set\s+(ON_ERROR_STOP|QUIET|VERBOSITY))\b[^\\`]*")
 _UNSAFE_ENCODINGS = ("BIG5", "GB18030", "GBK", "JOHAB", "SHIFT_JIS_2004", "SJIS", "UHC")
 """In these, the second byte of a character can be a backslash."""
+
+_UNKNOWN_NAME = ("42883", "42P01", "42704")
+"""The error codes for an unknown function, table and type."""
+_FILL_SEARCH_PATH = """
+    SELECT pg_catalog.set_config('search_path', (
+        SELECT pg_catalog.string_agg(pg_catalog.quote_ident(nspname), ',' ORDER BY nspname <> 'public', nspname)
+        FROM pg_catalog.pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'
+    ), false) WHERE pg_catalog.current_setting('search_path') IN ('', '""')
+"""
 
 _UTF8 = "Dump again with `pg_dump --encoding=UTF8 --file=FILE`, and do not edit the file."
 _NO_SCHEMA = (
@@ -46,7 +55,7 @@ _REMEDIES = {
     "42P01": _NO_SCHEMA,
     "3F000": _NO_SCHEMA,
     "42501": "A dump runs with the rights of the service, not of a superuser. Remove this object in the source"
-    " database. Dump without --disable-triggers, and use only trusted extensions.",
+    " database. Dump without --disable-triggers, and use only trusted extensions and no large objects.",
     "42704": "Roles are not imported, and collations or settings may be missing here. Remove the use of this one.",
     "0A000": "If an extension is missing, add its Debian package to `packages`. Otherwise remove the feature's use.",
     "22021": _UTF8,
@@ -57,8 +66,10 @@ _REMEDIES = {
 _ANY_REMEDY = "Change this statement, or its object in the source database, so that PostgreSQL 15 accepts it."
 
 
-def load_dump(path: Path, socket_directory: str, database: str, user: str) -> None:
+def load_dump(path: Path, socket_directory: str, database: str, user: str, keeps_settings: bool = True) -> None:
     """Execute the dump at `path` as `user` in `database`, which must be empty except for the schema `public`.
+
+    `keeps_settings` says whether the store's state includes the settings of ALTER DATABASE.
 
     Raises:
         DumpError: the dump is refused. The database then holds a part of it.
@@ -68,7 +79,7 @@ def load_dump(path: Path, socket_directory: str, database: str, user: str) -> No
     connection = psycopg2.connect(host=socket_directory, user=user, dbname=database, client_encoding="UTF8")
     with closing(connection), opened(path, _restored, notes) as script:
         connection.autocommit = True
-        _Loader(connection, script, notes).run()
+        _Loader(connection, script, notes, keeps_settings).run()
 
 
 def _restored(archive: Path) -> Iterator[bytes]:
@@ -85,14 +96,17 @@ def _restored(archive: Path) -> Iterator[bytes]:
 class _Loader:
     """Executes one script."""
 
-    def __init__(self, connection: Any, script: Script, notes: Notes) -> None:
+    def __init__(self, connection: Any, script: Script, notes: Notes, keeps_settings: bool) -> None:
         self._connection, self._notes, self._is_transcoded = connection, notes, script.is_transcoded
+        self._keeps_settings = keeps_settings
         self._splitter = Splitter(script.lines)
         self._pieces = iter(self._splitter)
         self._ending = Ending(POSTGRESQL, notes)
         self._database: Optional[bytes] = None
         """The database to which the script has connected last."""
         self._filled: Set[bytes] = set()
+        self._settings: List[Tuple[Optional[bytes], Piece, "re.Match[bytes]"]] = []
+        """The statements that match `_DATABASE_SETTING`, each with the database in whose part of the script it is."""
         connection.notices = deque(maxlen=NOTES_MAX)
 
     def run(self) -> None:
@@ -101,12 +115,15 @@ class _Loader:
                 self._ending.see_comment(piece.text)
             elif piece.kind is Kind.COMMAND:
                 self._obey(piece)
+            elif piece.kind is Kind.STATEMENT and (found := _DATABASE_SETTING.match(piece.code)):
+                self._settings.append((self._database, piece, found))
             elif piece.kind is Kind.STATEMENT and not self._is_left_out(piece):
                 self._note_content(piece)
                 self._execute(piece)
         if self._connection.get_transaction_status() != TRANSACTION_STATUS_IDLE:
             self._ending.open("transaction", "its last transaction has no COMMIT")
         self._ending.require_complete()
+        self._apply_settings()
 
     def _obey(self, command: Piece) -> None:
         if found := _CONNECT.fullmatch(command.text):
@@ -117,11 +134,28 @@ class _Loader:
         elif not _HARMLESS_COMMAND.fullmatch(command.text):
             raise client_command(command.line_number, command.text.split()[0])
 
+    def _apply_settings(self) -> None:
+        """Give this database the settings of the one that was loaded, as far as the service may make them."""
+        own = quote_ident(self._connection.info.dbname, self._connection).encode()
+        for database, statement, found in self._settings:
+            is_wanted = self._keeps_settings and found[1] and (database is None or database in self._filled)
+            if not (is_wanted and self._attempt(statement.replaced(*found.span(1), own).text)):
+                name = shown(statement.text[slice(*found.span(2))])
+                self._notes.add("the setting %s is left out; add it to `settings` under [postgresql]" % name)
+
+    def _attempt(self, text: bytes) -> bool:
+        """Execute a statement, and return whether the server accepts it."""
+        try:
+            with self._connection.cursor() as cursor:
+                cursor.execute(text)
+        except psycopg2.Error:
+            if self._connection.closed:
+                raise
+            return False
+        return True
+
     def _is_left_out(self, statement: Piece) -> bool:
         code = statement.code
-        if found := _DATABASE_SETTING.match(code):
-            name = shown(statement.text[slice(*found.span(1))])
-            self._notes.add("the database's setting %s is left out; add it to `settings` under [postgresql]" % name)
         if OF_INSTALLATION.match(code):
             for locale in _LOCALE.finditer(code):
                 name = shown(statement.text[slice(*locale.span(1))])
@@ -156,9 +190,10 @@ class _Loader:
         try:
             with self._connection.cursor() as cursor:
                 if data is None:
-                    cursor.execute(statement.text)
+                    self._send(cursor, statement.text)
                 else:
-                    cursor.copy_expert(statement.text, data, _COPY_BYTES)
+                    with _full_search_path(cursor):
+                        cursor.copy_expert(statement.text, data, _COPY_BYTES)
         except psycopg2.Error as error:
             if data is not None:
                 data.drain()  # A row that was cut is better reported as a truncated dump.
@@ -167,6 +202,17 @@ class _Loader:
             raise DumpError(cause, _REMEDIES.get(error.pgcode, _ANY_REMEDY)) from error
         self._judge_notices(where)
         self._follow_settings(where, statement.text.isascii() and (data is None or data.is_ascii))
+
+    def _send(self, cursor: Any, text: bytes) -> None:
+        """Execute a statement. Its own names are resolved with the dump's search path, whenever that works."""
+        try:
+            cursor.execute(text)
+        except psycopg2.Error as error:
+            is_in_function = error.pgcode in _UNKNOWN_NAME and error.diag.context
+            if not is_in_function or self._connection.get_transaction_status() != TRANSACTION_STATUS_IDLE:
+                raise
+            with _full_search_path(cursor):
+                cursor.execute(text)
 
     def _judge_notices(self, where: str) -> None:
         while self._connection.notices:
@@ -184,6 +230,16 @@ class _Loader:
             raise DumpError("the dump uses the encoding %s, which an import does not read" % encoding, _UTF8)
         if self._is_transcoded and not was_ascii and encoding != "UTF8":
             raise DumpError("%s was in %s before the file was converted to UTF-16" % (where, encoding), _UTF8)
+
+
+@contextmanager
+def _full_search_path(cursor: Any) -> Iterator[None]:
+    """Suspend the empty search path of `pg_dump`, with which a function in a constraint or index may not work."""
+    cursor.execute(_FILL_SEARCH_PATH)
+    was_empty = cursor.fetchone() is not None
+    yield
+    if was_empty:
+        cursor.execute("SELECT pg_catalog.set_config('search_path', '', false)")
 
 
 class _CopyData:

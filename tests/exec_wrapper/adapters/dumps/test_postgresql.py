@@ -33,6 +33,13 @@ INSERT INTO "odd;name".reply VALUES (1);
 COMMENT ON TABLE post IS $a${TEXT}$a$;
 CREATE FUNCTION story() RETURNS text LANGUAGE plpgsql AS $b$ BEGIN RETURN $a${TEXT}$a$; END $b$;
 CREATE FUNCTION sign_of(a int) RETURNS int BEGIN ATOMIC SELECT 1; SELECT CASE WHEN a > 0 THEN 1 END; END;
+CREATE FUNCTION "odd;name".one() RETURNS int RETURN 1;
+CREATE FUNCTION positive(a int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN sign_of(a) = one(); END';
+SET search_path = public, "odd;name";
+ALTER TABLE post ADD CHECK (positive(id));
+CREATE INDEX ON post (positive(id));
+RESET search_path;
+ALTER DATABASE source SET work_mem = '5MB';
 CREATE RULE twice AS ON DELETE TO post DO (SELECT 1; SELECT 2);
 CREATE VIEW bodies AS SELECT body FROM post GROUP BY id;
 GRANT SELECT ON post TO reader;
@@ -103,6 +110,19 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 def test_the_output_of_pg_dump_loads_unchanged(server: Server, command: str) -> None:
     server.load(server.dump(command))
     server.assert_equals_source()
+
+
+def test_the_settings_of_the_loaded_database_apply_and_all_others_are_named(
+    server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    server.load(
+        b"\\connect empty\nALTER DATABASE empty SET deadlock_timeout = 5; ALTER DATABASE empty SET jit = off;\n"
+        b"\\connect other\nALTER DATABASE \"other\" SET lock_timeout TO '77s';"
+        b" ALTER DATABASE other SET log_statement = 'all'; ALTER ROLE app SET geqo = off;" + TABLE
+    )
+    assert server.run("SHOW lock_timeout") == [("77s",)]
+    for name in ("deadlock_timeout", "jit", "log_statement", "geqo"):
+        assert f"the setting {name} is left out" in caplog.text
 
 
 def test_a_compressed_archive_loads_but_not_if_it_is_cut_or_too_new(server: Server) -> None:
