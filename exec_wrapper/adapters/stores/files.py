@@ -16,6 +16,7 @@ from exec_wrapper.adapters.stores.file_edits import (
     DIRECTORY,
     FILE,
     NO_ENTRY,
+    SYMLINK,
     UNSUPPORTED,
     Edit,
     Entry,
@@ -64,8 +65,10 @@ class FileStore:
         shadow_directory: Path,
         exclude: Sequence[str] = (),
         change_bytes_max: int = CHANGE_BYTES_MAX,
+        file_watches_max: Optional[int] = None,
     ) -> None:
-        """`shadow_directory` is outside `path`, and is deleted by `open` and `close`."""
+        """`shadow_directory` is outside `path`, and is deleted by `open` and `close`. See also `FileWatch`."""
+        self._file_watches_max = file_watches_max
         self.name = name
         self._tree = FileTree(path, Exclusions(exclude))
         self._shadow_directory = shadow_directory
@@ -85,14 +88,13 @@ class FileStore:
         with self._reporting():
             self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
             empty_shadow = Shadow(self._shadow_directory)
-            self._opened = (FileWatch(self._tree), empty_shadow)
+            self._opened = (FileWatch(self._tree, self._file_watches_max), empty_shadow)
             self._doubts = {}
             self._unsynced = {b""}
             self._watch.add(b"")
             for path, entry in self._tree.walk():
                 self._unsynced.add(path)
-                if entry.kind == DIRECTORY:
-                    self._watch.add(path)
+                self._watch_path(path, entry)
                 is_file = entry.kind == FILE
                 for edit in content_edits(path, entry, self._tree.open_file(path)) if is_file else [Edit(path, entry)]:
                     self._shadow.apply([edit])
@@ -131,8 +133,7 @@ class FileStore:
                     self._restore(edit.path, edit.entry, edit.source)
                 else:
                     self._tree.write(edit)
-                if edit.entry.kind == DIRECTORY:
-                    self._watch.add(edit.path)
+                self._watch_path(edit.path, edit.entry)
             self._shadow.apply(edits)
         self._doubts = self._watch.read()
         for edit in edits:
@@ -237,8 +238,8 @@ class FileStore:
         paths = [top]
         for path in paths:
             children = dict.fromkeys(self._shadow.children(path), NO_ENTRY)
+            self._watch_path(path, live[path])
             if live[path].kind == DIRECTORY:
-                self._watch.add(path)
                 children.update((child, self._tree.entry(child)) for child in self._tree.children(path))
             live.update(children)
             paths += children
@@ -314,6 +315,14 @@ class FileStore:
     def _shadow(self) -> Shadow:
         assert self._opened is not None, "the store is not open"
         return self._opened[1]
+
+    def _watch_path(self, path: bytes, entry: Entry) -> None:
+        if entry.kind in (FILE, SYMLINK):
+            self._watch.add_file(path)
+            return
+        self._watch.remove_file(path)
+        if entry.kind == DIRECTORY:
+            self._watch.add(path)
 
     def _is_sqlite(self, path: bytes) -> bool:
         return self._tree.head(path, len(_SQLITE_MAGIC)) == _SQLITE_MAGIC

@@ -304,3 +304,56 @@ def test_flushed_content_survives_a_power_cut(disk: Path, tmp_path: Path, way: s
         cut_off(disk)
     power_on(disk)
     assert content(subject) == content(source)
+
+
+@pytest.fixture(params=[None, 0], ids=["watched", "polled"])
+def linked(request, tmp_path: Path) -> Iterator[tuple[FileSubject, FileSubject]]:
+    """An active and a passive store with a file and a symbolic link."""
+    options = {"exclude": ["*.lock"], "file_watches_max": request.param}
+    subjects = FileSubject(tmp_path / "active", **options), FileSubject(tmp_path / "passive", **options)
+    for subject in subjects:
+        subject.store.open()
+    (subjects[0].root / "directory").mkdir()
+    (subjects[0].root / "directory/file").write_text("old")
+    (subjects[0].root / "symbolic").symlink_to("directory")
+    replicate(*subjects)
+    yield subjects
+    for subject in subjects:
+        subject.store.close()
+
+
+@pytest.mark.parametrize("place", ["../outside", "excluded.lock"])
+def test_a_write_through_a_hard_link_that_is_removed_again_is_captured(linked, place: str) -> None:
+    """The file is in turn created, applied, loaded, and moved with its directory."""
+    active, passive = linked
+    for number, directory in enumerate(["directory", "directory", "directory", "moved"]):
+        if number == 2:
+            active.store.take_state(passive.store.snapshot_records())
+        if number == 3:
+            (active.root / "directory").rename(active.root / directory)
+            replicate(active, passive)
+        os.link(active.root / directory / "file", active.root / place)
+        (active.root / place).write_text(f"new {number}")
+        (active.root / place).unlink()
+        assert b"new %d" % number in replicate(active, passive)
+        active, passive = passive, active
+
+
+@pytest.mark.parametrize("name", ["directory/file", "symbolic"])
+def test_a_hard_link_to_the_outside_is_undone_and_cut(linked, tmp_path: Path, name: str) -> None:
+    for outside in (tmp_path / "first", tmp_path / "second"):
+        os.link(linked[0].root / name, outside, follow_symlinks=False)
+        os.chown(outside, 33, 33, follow_symlinks=False)
+        with pytest.raises(UndoneChange, match="has several hard links"):
+            linked[0].store.capture()
+        os.chown(outside, 34, 34, follow_symlinks=False)
+        assert replicate(*linked) == b""
+
+
+def test_a_write_through_a_descriptor_that_was_opened_outside_is_captured(linked, tmp_path: Path) -> None:
+    with (tmp_path / "outside").open("wb", buffering=0) as file:
+        os.link(tmp_path / "outside", linked[0].root / "inside")
+        (tmp_path / "outside").unlink()
+        replicate(*linked)
+        file.write(b"later")
+        assert b"later" in replicate(*linked)
