@@ -12,12 +12,10 @@ from replica_manager.records.state_files.state_disk import OpenStateFile
 from tests.upgrade.recordings import unpack_recorded, versions_with
 from tests.upgrade.stored_stores import CASES, PART_BYTES, content_of, empty_subject
 
-NOT_YET = ("mariadb-virtual-time", "mariadb-stored-time-zone")
 pytestmark = [
     pytest.mark.parametrize("version", versions_with("stores.tar.xz")),
     pytest.mark.parametrize(
-        "name",
-        [pytest.param(name, marks=() if name == "files" else pytest.mark.db) for name in CASES if name not in NOT_YET],
+        "name", [pytest.param(name, marks=() if name == "files" else pytest.mark.db) for name in CASES]
     ),
 ]
 

@@ -1,6 +1,6 @@
 """A MariaDB database as a store. Changes are read from the binary log and applied with the `BINLOG` statement.
 
-An update is a list of records: those of a state (see `mariadb_session`), and
+An update is a list of records: those of a state (see `mariadb_content`), and
 
     events   NAME  LAYOUT  FLAGS  IMAGE...            inserts, updates or deletes rows; fires no trigger
     drop     NAME                                     drops a table
@@ -11,18 +11,18 @@ It takes one of three forms:
    Swapping the two gives the undo.
 2. If a foreign key may have cascaded, it is the events in their logged order, so that the cascade happens again on
    the replica that applies them. The log does not contain the cascaded rows, so there is no undo.
-3. After a schema change it also replaces the affected tables, rows included. There is no undo.
+3. After a schema change it also replaces the affected tables, rows included; `mariadb_watch` finds them. So it does for
+   a table whose events cannot be applied. There is an undo only if no table that existed before was affected.
 
 Counters move without an event (a rolled-back insert, INSERT IGNORE), so they are compared after every request.
 """
 
-import base64
-import os
 import re
+from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
 
 import pymysql
 
@@ -31,14 +31,33 @@ from exec_wrapper.adapters.dumps.mariadb_script import portable
 from exec_wrapper.adapters.stores import mariadb_binlog as binlog
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.file_tree import Exclusions, FileTree
-from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, BinlogReader, Rows
-from exec_wrapper.adapters.stores.mariadb_session import Cascades, Schema, Session, quote
+from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, Event, Rows
+from exec_wrapper.adapters.stores.mariadb_catalog import (
+    INNODB,
+    MERGE,
+    Catalog,
+    Column,
+    ForeignKeys,
+    Schema,
+    Status,
+    Table,
+)
+from exec_wrapper.adapters.stores.mariadb_connection import Connection, is_rejection, quote
+from exec_wrapper.adapters.stores.mariadb_content import Content
+from exec_wrapper.adapters.stores.mariadb_events import Applier, may_cascade, net_changes
+from exec_wrapper.adapters.stores.mariadb_watch import TableWatch
 from exec_wrapper.adapters.stores.sql_dumps import output_of
-from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, net_effect, number_repeats, text
-from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, number_repeats, text
+from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
-_KEEPS_ROWS = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
-_FIRST_LITERAL = re.compile(rb"NULL|'(?:[^'\\]|\\.){0,60}'?", re.DOTALL)
+_MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
+"""The first word of a statement that may move rows to new storage, but never changes them."""
+_MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
+_DEPENDS_ON_SESSION = (
+    "a generated column of table %s depends on a setting of the session, such as its time zone, and is part of an index"
+    " or of a table with a long unique key; use the time zone +00:00"
+)
+_FIRST_LITERAL = re.compile(rb"NULL|\d+|'(?:[^'\\]|\\.){0,60}'?", re.DOTALL)
 
 
 def make_store(name: str, options: Mapping[str, Any]) -> "MariaDbStore":
@@ -54,111 +73,74 @@ class MariaDbStore:
         self._socket = socket
         self._database = database
         self._user = user
-        self._connected: Optional[Session] = None
-        self._log: Optional[BinlogReader] = None
-        self._schema = Schema(b"", {}, [])
-        self._cascades = Cascades(set(), {})
-        self._counters: Dict[bytes, bytes] = {}
-        self._statement_count = -1
-        self._unordered: Set[bytes] = set()
-        self._unsynced: Set[bytes] = set()
-        """The tables that have changed since the last `flush`."""
-        self._is_schema_unsynced = False
+        self._opened: Optional[Tuple[Connection, TableWatch]] = None
+        self._tracked: Optional[_Tracker] = None
 
     def open(self) -> None:
         """See `Store`."""
         self.close()
         with self._errors():
-            self._connected = Session(self._socket, self._database)
-            self._start_capture()
+            connection = Connection(self._socket, self._database)
+            self._opened = connection, TableWatch(connection)
+            self._tracked = _Tracker(*self._opened)
 
     def close(self) -> None:
         """See `Store`."""
-        if self._connected is not None:
+        if self._opened is not None:
+            self._opened[1].close()
             with suppress(pymysql.MySQLError):
-                self._connected.close()
-        self._connected = None
+                self._connection.close()
+        self._opened = self._tracked = None
 
     def begin_request(self, seed: bytes) -> None:
         """Restore the canonical order of rows in tables that are not stored in key order."""
         with self._errors():
-            if self._unordered:
-                for table in self._unordered:
-                    self._session.reorder(table)
-                self._unsynced |= self._unordered
-                self._unordered.clear()
-                self._set_counters({})
-                self.flush()  # Sorting has moved the rows to new files.
+            self._tracker.reorder()
 
     def prevent_writes(self) -> None:
         """See `DatabaseStore`. The setting does not apply to `root`, and the service's account cannot change it."""
         with self._errors():
             # A reused thread adds microseconds to a time that it has seen before, as when a read is executed again.
-            self._session.query(b"SET GLOBAL read_only = 1, GLOBAL thread_cache_size = 0")
+            self._connection.query(b"SET GLOBAL read_only = 1, GLOBAL thread_cache_size = 0")
 
     def allow_writes(self, disconnect: bool) -> bool:
         """See `DatabaseStore`."""
         with self._errors():
             if disconnect:
-                self._session.disconnect_service()
-            has_closed = self._session.activity()[0] > 1 and self._session.end_open_transactions()
-            self._session.query(b"SET GLOBAL read_only = 0")
+                self._connection.disconnect_service()
+            has_closed = self._connection.activity()[0] > 1 and self._connection.end_open_transactions()
+            self._connection.query(b"SET GLOBAL read_only = 0")
             return has_closed
 
     def capture(self) -> Change:
         """See `Store`. A transaction that is still open is rolled back and raises `UnsupportedChange`."""
         with self._errors():
-            connection_count, statement_count = self._session.activity()
-            if statement_count == self._statement_count:
-                return Change(b"", b"")
-            if connection_count > 1 and self._session.end_open_transactions():
-                raise UnsupportedChange(
-                    "the service left a transaction open in MariaDB database %s; it must commit or roll back before"
-                    " a request ends" % self._database
-                )
-            change = self._read_change()
-            self._statement_count = statement_count
-            return change
+            return self._tracker.capture()
 
     def apply(self, update: bytes) -> None:
         """See `Store`."""
-        records = [unpack_fields(record) for record in unpack_fields(update)]
         with self._errors():
-            self._apply_rows([_decode_rows(fields) for kind, *fields in records if kind == b"events"])
-            counters = {fields[0]: fields[1] for kind, *fields in records if kind == b"counter"}
-            if any(record[0] == b"schema" for record in records):
-                self._replace_tables(records)
-            self._set_counters(counters)
+            self._tracker.apply(update)
 
     def flush(self) -> None:
         """Make everything that was captured, applied or loaded survive a power cut, except rows in MEMORY tables."""
-        if not (self._unsynced or self._is_schema_unsynced):
-            return
-        tables = self._schema.tables
-        others = [name for name in self._unsynced & tables.keys() if b"\n) ENGINE=InnoDB" not in tables[name]]
         with self._errors():
-            if others:
-                self._session.query(b"FLUSH LOCAL TABLES " + b",".join(map(quote, others)))
-            if others or self._is_schema_unsynced:
-                self._sync_files()
-            self._session.sync_redo_log()
-        self._unsynced.clear()
-        self._is_schema_unsynced = False
+            self._tracker.flush()
 
     def snapshot_records(self) -> Iterator[bytes]:
         """See `Store`."""
-        with self._errors(), closing(Session(self._socket, self._database)) as session:
-            schema = session.schema()
-            yield from session.records(schema, schema.tables)
+        with self._errors(), closing(Connection(self._socket, self._database)) as connection:
+            catalog = Catalog(connection)
+            schema = catalog.schema().supported()
+            yield from Content(connection, catalog).records(schema, schema.tables)
 
     def take_state(self, records: Iterator[bytes]) -> None:
         """See `Store`."""
-        with self._errors():
-            self._session.clear(self._database.encode())
+        with self._replacing():
+            content = Content(self._connection, Catalog(self._connection))
             for record in records:
                 kind, *fields = unpack_fields(record)
-                self._session.write(kind, fields)
-            self._start_capture()
+                content.write(kind, fields)
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""
@@ -169,27 +151,44 @@ class MariaDbStore:
         return number_repeats(chain.from_iterable(map(_describe, records)))
 
     def dump(self, path: Path) -> None:
-        """See `Store`."""
-        options = ["--routines", "--hex-blob", "--skip-dump-date", "--order-by-primary", "--single-transaction"]
+        """See `Store`. The store need not be open. A view whose tables are missing is only named in a comment."""
         with self._errors(), path.open("wb") as file:
-            file.writelines(portable(output_of(self._client("mariadb-dump", "root", *options))))
+            with closing(Connection(self._socket, self._database)) as connection:
+                omitted = [text(name) for name in Catalog(connection).broken_views()]
+            command = [
+                *("mariadb-dump", "--no-defaults", "--default-character-set=utf8mb4", "--max-allowed-packet=1G"),
+                *("--socket=" + self._socket, "--user=root", "--routines", "--hex-blob", "--skip-dump-date"),
+                *("--order-by-primary", "--single-transaction"),
+                *("--ignore-table=%s.%s" % (self._database, name) for name in omitted),
+            ]
+            file.writelines(portable(output_of([*command, self._database])))
+            file.writelines(b"-- Omitted: the view %a, which refers to something missing.\n" % name for name in omitted)
 
     def load(self, path: Path) -> None:
         """See `Store`. The dump runs with the rights of the service's account."""
-        with self._errors():
-            self._session.clear(self._database.encode())
+        with self._replacing():
             load_dump(path, self._socket, self._database, self._user)
-            self._start_capture()
 
     @property
-    def _session(self) -> Session:
-        if self._connected is None:
+    def _connection(self) -> Connection:
+        if self._opened is None:
             raise StoreError("the store %s is not open" % self.name)
-        return self._connected
+        return self._opened[0]
 
-    def _client(self, program: str, user: str, *options: str) -> List[str]:
-        common = ["--no-defaults", "--default-character-set=utf8mb4", "--max-allowed-packet=1G"]
-        return [program, *common, "--socket=" + self._socket, "--user=" + user, *options, self._database]
+    @property
+    def _tracker(self) -> "_Tracker":
+        if self._tracked is None:
+            raise StoreError("the store %s is not open, or has failed to load its content" % self.name)
+        return self._tracked
+
+    @contextmanager
+    def _replacing(self) -> Iterator[None]:
+        """Empty the database before the block, and capture changes relative to the content after it."""
+        with self._errors():
+            self._connection.clear(self._connection.database)
+            yield
+            assert self._opened is not None
+            self._tracked = _Tracker(*self._opened)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -198,159 +197,363 @@ class MariaDbStore:
         except (pymysql.MySQLError, OSError) as error:
             raise StoreError("MariaDB database %s: %s" % (self._database, error)) from error
 
-    def _sync_files(self) -> None:
-        """Sync the files of the database. The server does not sync MyISAM tables, and seldom syncs directories."""
-        top, name = self._session.query(b"SELECT @@datadir, CAST(CONVERT(DATABASE() USING filename) AS BINARY)")[0]
-        tree = FileTree(Path(os.fsdecode(top)), Exclusions(() if self._is_schema_unsynced else ["*.frm"]))
-        tree.sync([*tree.children(name), name, b""])
 
-    def _purge_logs(self, current: Path) -> None:
-        """Delete the older files of the log. Crash recovery fails if the current file still refers to one."""
-        directory = FileTree(current.parent, Exclusions(()))
-        directory.sync([current.name.encode()])
-        self._session.query(b"PURGE BINARY LOGS TO '%s'" % current.name.encode())
-        directory.sync([current.name.encode()])
+class _Tracker:
+    """Knows the database as of the last capture, and keeps that knowledge current while it applies updates."""
 
-    def _start_capture(self) -> None:
-        file, offset = self._session.query(b"SHOW MASTER STATUS")[0][:2]
-        directory = Path(text(self._session.query(b"SELECT @@log_bin_basename")[0][0])).parent
-        self._log = BinlogReader(directory / text(file), int(offset), self._database.encode())
-        self._purge_logs(self._log.path)
-        self._session.query(b"BINLOG '%s'" % base64.b64encode(self._log.format_description))
-        self._unordered.clear()
+    def __init__(self, connection: Connection, watch: TableWatch) -> None:
+        self._connection = connection
+        self._watch = watch
+        self._catalog = Catalog(connection)
+        self._content = Content(connection, self._catalog)
+        self._log = connection.follow_log(connection.database)
+        self._purge_logs()
+        self._statement_count = -1
+        self._unordered: Set[bytes] = set()
+        self._unsynced: Set[bytes] = set()
+        """The tables that have changed since the last `flush`."""
         self._read_catalog()
-        self._note_changed(self._schema.tables)
+        self._note_changed(self._schema.supported().tables)
 
-    def _read_catalog(self) -> None:
-        self._is_schema_unsynced = True
-        self._schema = self._session.schema()
-        self._cascades = self._session.cascades()
-        self._counters = self._session.counters()
-        self._unordered &= self._schema.tables.keys()
+    def capture(self) -> Change:
+        connection_count, statement_count = self._connection.activity()
+        if statement_count == self._statement_count:
+            return Change(b"", b"")
+        was_left_open = connection_count > 1 and self._connection.end_open_transactions()
+        if was_left_open:
+            self._connection.disconnect_service()  # Waits for the rollback.
+        change = self._read_change()
+        if was_left_open:
+            self._refuse(
+                "the service left a transaction open in MariaDB database %s; it must commit or roll back before a"
+                " request ends" % text(self._connection.database),
+                change.undo,
+            )
+        self._statement_count = statement_count
+        return change
 
-    def _note_changed(self, tables: Iterable[bytes]) -> None:
-        for table in tables:
-            self._unsynced.add(table)
-            definition = self._schema.tables.get(table)
-            if definition and not (b"\n  PRIMARY KEY " in definition and b"\n) ENGINE=InnoDB" in definition):
-                self._unordered.add(table)
+    def apply(self, update: bytes) -> None:
+        records = [unpack_fields(record) for record in unpack_fields(update)]
+        events = [_decode_rows(fields) for kind, *fields in records if kind == b"events"]
+        if events:
+            self._applier.apply(events)
+            self._note_events(events)
+        if any(record[0] == b"schema" for record in records):
+            self._replace_tables(records)
+        self._set_counters({fields[0]: fields[1] for kind, *fields in records if kind == b"counter"})
+
+    def reorder(self) -> None:
+        if not self._unordered:
+            return
+        for name in sorted(self._unordered & self._schema.tables.keys()):
+            self._content.reorder(self._schema.tables[name])
+        self._unsynced |= self._unordered
+        self._unordered.clear()
+        self._set_counters({})
+        self.flush()  # Sorting has moved the rows to new files.
+
+    def flush(self) -> None:
+        if not (self._unsynced or self._is_schema_unsynced):
+            return
+        tables = self._schema.tables
+        others = [name for name in self._unsynced & tables.keys() if tables[name].engine != INNODB]
+        if others:
+            self._connection.query(b"FLUSH LOCAL TABLES " + b",".join(map(quote, others)))
+            self._set_counters({})  # A partitioned table forgets its counter when it is closed.
+        if others or self._is_schema_unsynced:
+            # The server does not sync MyISAM tables, and seldom syncs directories.
+            top, name = self._connection.directory.parent, self._connection.directory.name.encode()
+            tree = FileTree(top, Exclusions(() if self._is_schema_unsynced else ["*.frm"]))
+            tree.sync([*tree.children(name), name, b""])
+        self._connection.sync_redo_log()
+        self._unsynced.clear()
+        self._is_schema_unsynced = False
+
+    # ── capturing ──
 
     def _read_change(self) -> Change:
-        assert self._log is not None
         file = self._log.path
         events = self._log.read()
         if self._log.path != file:
-            self._purge_logs(self._log.path)
+            self._purge_logs()
+        rows = [event for event in events if isinstance(event, Rows)]
+        before, self._status = self._status, self._catalog.status()
+        opaque = self._opaque_tables(rows, before)
+        if opaque or len(rows) < len(events) or self._watch.has_noticed():
+            change = self._read_schema_change(events, opaque, before)
+            if change is not None:
+                return change
+        self._note_events(rows)
+        counters, old_counters = _moved_counters(self._schema.tables, before, self._status)
+        if any(may_cascade(event, self._keys) for event in rows):
+            change = Change(pack_fields([*map(_encode_rows, rows), *counters]), None)
+        else:
+            forward, backward = _net_records(rows)
+            change = Change(pack_fields(forward + counters), pack_fields(backward + old_counters))
+        self._check_generated_values(rows, change.undo)
+        return change
+
+    def _opaque_tables(self, rows: List[Rows], before: Status) -> Set[bytes]:
+        """Return the tables whose events do not explain their rows, or would not apply."""
+        tables = self._schema.tables
+        counts = Counter(before.row_counts)
+        opaque = set()
+        for event in rows:
+            counts[event.table] += {WRITE: 1, UPDATE: 0, DELETE: -1}[event.kind] * len(event.images)
+            table = tables.get(event.table)
+            if table is None or not event.images or _resists_events(table, event, self._keys):
+                opaque.add(event.table)
+            if table is not None and table.engine == MERGE:
+                opaque.update(name for name in tables if tables[name].engine in (b"MyISAM", MERGE))
+        return opaque | {name for name, count in self._status.row_counts.items() if count != counts[name]}
+
+    def _read_schema_change(self, events: List[Event], opaque: Set[bytes], before: Status) -> Optional[Change]:
+        """Return None if the row events are the whole change after all."""
+        old, old_keys = self._schema, self._keys
         rows = [event for event in events if isinstance(event, Rows)]
         statements = [event for event in events if isinstance(event, bytes)]
-        if statements:
-            return self._read_schema_change(statements, rows)
-        before, self._counters = self._counters, self._session.counters()
-        moved = [name for name in sorted(before) if self._counters[name] != before[name]]
-        counters, old_counters = _counter_records(moved, self._counters), _counter_records(moved, before)
-        self._note_changed({event.table for event in rows})
-        if any(_may_cascade(event, self._cascades) for event in rows):
-            return Change(pack_fields([*map(_encode_rows, rows), *counters]), None)
-        forward, backward = _net_records(rows)
-        return Change(pack_fields(forward + counters), pack_fields(backward + old_counters))
-
-    def _read_schema_change(self, statements: List[bytes], rows: List[Rows]) -> Change:
-        old, old_cascades, old_counters = self._schema, self._cascades, self._counters
-        self._read_catalog()
+        touched = self._watch.touched(old.tables.values())
+        with self._refusing(None):
+            self._read_catalog()
         new = self._schema
-        replaced = _affected_tables(old, new, statements)
-        if any(_may_cascade(event, cascades) for event in rows for cascades in (old_cascades, self._cascades)):
-            replaced |= {name for name, definition in new.tables.items() if b" FOREIGN KEY " in definition}
+        if all(map(_MAINTENANCE.match, statements)):
+            self._note_changed(touched)
+            touched = {name for name in touched if old.tables[name].stored_generated}  # They may be recomputed.
+        else:  # These engines keep no exact row count.
+            touched |= {name for name, table in old.tables.items() if table.engine not in (INNODB, MERGE)} - set(
+                before.row_counts
+            )
+        affected = touched | opaque | _redefined_tables(old, new)
+        if not (statements or affected) and old == new:
+            return None
+        affected |= _cascaded_tables(events, affected, old_keys, self._keys)
+        undo = None if affected & old.tables.keys() else _undo_additions(old, new, rows, before, self._status)
+        for message in new.unsupported.values():
+            self._refuse(message, undo)
+        affected &= new.tables.keys()
+        with self._refusing(undo):
+            try:
+                replaced = affected | _tables_of_release_0_2(new, events, old_keys, self._keys)
+                content = self._read_tables(replaced) if replaced or old != new else []
+            except UnsupportedChange:
+                replaced = affected
+                content = self._read_tables(replaced) if replaced or old != new else []
         kept = new.tables.keys() - replaced
-        records = _net_records([event for event in rows if event.table in kept])[0]
-        self._note_changed({event.table for event in rows})
-        moved = [name for name in sorted(kept) if self._counters.get(name) != old_counters.get(name)]
-        records += _counter_records(moved, self._counters)
-        if replaced or old != new:
-            drops = [pack_fields([b"drop", name]) for name in sorted((old.tables.keys() | replaced) - kept)]
-            what = "tables " + ", ".join(map(text, sorted(replaced)))
-            with closing(self._session.records(new, replaced)) as content:
-                tables = drops + limit_schema_change(content, what)
-            # An altered table can differ in hidden ways from one that is created from its definition.
-            self._replace_tables([unpack_fields(record) for record in tables])
-            records += tables
-        return Change(pack_fields(records), None if records else b"")
+        kept_rows = [event for event in rows if event.table in kept]
+        self._note_events(kept_rows)
+        self._check_generated_values(kept_rows, undo)
+        records = _net_records(kept_rows)[0] + _moved_counters(kept, before, self._status)[0]
+        if content:
+            drops = _drop_records((old.tables.keys() | replaced) - kept)
+            with self._refusing(None if replaced & old.tables.keys() else undo):
+                self._recreate(drops, content, replaced)
+            records += drops + content
+        return Change(pack_fields(records), undo if records else b"")
 
-    def _apply_rows(self, events: List[Rows]) -> None:
-        if not events:
-            return
-        self._session.query(b"BEGIN")
-        for rows in events:
-            data = binlog.build_events(self._database.encode(), rows)
-            self._session.query(b"BINLOG '%s'" % base64.b64encode(data))
-        self._session.query(b"COMMIT")
-        self._session.reset_settings()
-        self._note_changed({rows.table for rows in events})
+    def _read_tables(self, tables: Set[bytes]) -> List[bytes]:
+        with closing(self._content.records(self._schema, tables)) as records:
+            return limit_schema_change(records, "tables " + ", ".join(map(text, sorted(tables))))
+
+    def _recreate(self, drops: List[bytes], content: List[bytes], tables: Set[bytes]) -> None:
+        """Do what the other replicas will do, and check that a snapshot of the result loads as the same content.
+
+        An altered table can differ in hidden ways from one that is created from its definition. The server may also
+        print a definition differently once it has parsed its own output, so there are two attempts.
+        """
+        for _ in range(2):
+            self._replace_tables([unpack_fields(record) for record in drops + content])
+            written, content = content, self._read_tables(tables)
+            if content == written:
+                return
+            if list(filter(_is_of_rows, content)) != list(filter(_is_of_rows, written)):
+                break
+        labels = dict(chain.from_iterable(map(_describe, written))).items()
+        changed = labels ^ dict(chain.from_iterable(map(_describe, content))).items()
+        what = min((label for label, _ in changed), default="the order of rows")
+        raise UnsupportedChange("MariaDB does not load this as it prints it: %s" % what.partition(", row ")[0])
+
+    def _check_generated_values(self, rows: List[Rows], undo: Optional[bytes]) -> None:
+        """Refuse generated values that depend on the service's settings, where the server insists on computing them."""
+        for name in sorted({event.table for event in rows}):
+            table = self._schema.tables[name]
+            columns = _recomputed_columns(table)
+            if columns and self._applier.would_recompute_differently(table, columns, rows):
+                self._refuse(
+                    _DEPENDS_ON_SESSION % text(name), None if any(each.is_virtual for each in columns) else undo
+                )
+
+    @contextmanager
+    def _refusing(self, undo: Optional[bytes]) -> Iterator[None]:
+        """Refuse the request if the block cannot read or recreate what the service has made."""
+        try:
+            yield
+        except UnsupportedChange as error:
+            self._refuse(str(error), undo)
+        except pymysql.MySQLError as error:
+            if not is_rejection(error):
+                raise
+            self._refuse("MariaDB cannot recreate the changed schema: %s" % (error.args[-1],), undo)
+
+    def _refuse(self, reason: str, undo: Optional[bytes]) -> NoReturn:
+        if undo is None:
+            raise UnsupportedChange(reason)
+        try:
+            self.apply(undo)
+        except (StoreError, pymysql.MySQLError) as error:
+            raise UnsupportedChange(reason) from error
+        raise UndoneChange(reason)
+
+    # ── keeping track ──
+
+    @property
+    def _applier(self) -> Applier:
+        return Applier(self._connection, self._catalog, self._content, self._schema, self._keys)
+
+    def _purge_logs(self) -> None:
+        """Delete the older files of the log. Crash recovery fails if the current file still refers to one."""
+        directory, name = FileTree(self._log.path.parent, Exclusions(())), self._log.path.name.encode()
+        directory.sync([name])
+        self._connection.query(b"PURGE BINARY LOGS TO '%s'" % name)
+        directory.sync([name])
+
+    def _read_catalog(self) -> None:
+        self._is_schema_unsynced = True
+        self._schema = self._catalog.schema()
+        self._keys = self._catalog.foreign_keys(self._schema.tables)
+        self._status = self._catalog.status()
+        self._watch.reset()
+
+    def _note_events(self, events: List[Rows]) -> None:
+        self._note_changed({event.table for event in events})
+        parents = {event.table for event in events if may_cascade(event, self._keys)}
+        self._note_changed(_followers(parents, self._keys))
+
+    def _note_changed(self, tables: Iterable[bytes]) -> None:
+        for name in tables:
+            self._unsynced.add(name)
+            table = self._schema.tables.get(name)
+            if table and not (table.engine == INNODB and table.has_key):
+                self._unordered.add(name)
 
     def _replace_tables(self, records: List[List[bytes]]) -> None:
+        expected = dict(self._status.counters)
         for kind, *fields in records:
             if kind == b"drop":
-                self._session.query(b"DROP TABLE IF EXISTS " + quote(fields[0]))
+                self._connection.query(b"DROP TABLE IF EXISTS " + quote(fields[0]))
+                expected.pop(fields[0], None)
             elif kind != b"events":
-                self._session.write(kind, fields)
-        expected = self._counters
+                self._content.write(kind, fields)
         self._read_catalog()
-        self._counters = {name: expected.get(name, value) for name, value in self._counters.items()}
+        self._status.counters.update(expected)
         self._note_changed(fields[0] for kind, *fields in records if kind == b"table")
 
     def _set_counters(self, changed: Dict[bytes, bytes]) -> None:
-        self._counters.update(changed)
-        for name, value in self._session.counters().items():
-            if self._counters[name] != value:
-                self._session.write(b"counter", [name, self._counters[name]])
+        """Set the counters in `changed`, and reset those that the store's own statements have moved."""
+        expected = {**self._status.counters, **changed}
+        self._status = self._catalog.status()
+        moved = [name for name, value in self._status.counters.items() if expected.get(name, value) != value]
+        for name in moved:
+            self._content.write(b"counter", [name, expected[name]])
+            self._unsynced.add(name)
+        if moved:
+            self._status = self._catalog.status()
+        if self._watch.has_noticed():
+            self._watch.reset()
 
 
-def _affected_tables(old: Schema, new: Schema, statements: List[bytes]) -> Set[bytes]:
-    """Return the tables whose definition changed, or that a statement which can change rows mentions.
+def _resists_events(table: Table, event: Rows, keys: ForeignKeys) -> bool:
+    """Whether an event may fail on another replica, or its undo on this one."""
+    if any(column.name == b"FTS_DOC_ID" for column in table.columns):  # InnoDB accepts each value only once.
+        return True
+    # The server itself must find a row whose change cascades, and without a key it compares all columns.
+    is_volatile = any(column.expression or b"COMPRESSED" in column.type for column in table.columns)
+    return not table.has_key and is_volatile and may_cascade(event, keys)
 
-    The second case covers TRUNCATE and RENAME, which can change a table's rows without changing its definition.
+
+def _recomputed_columns(table: Table) -> List[Column]:
+    """Return the generated columns that the server computes anew on another replica, and whose values it keeps."""
+    columns = table.stored_generated if table.has_hash_key else []
+    generated = [column for column in table.columns if column.expression]
+    times = [quote(column.name) for column in table.columns if column.kind == b"timestamp"]
+    if any(column.kind == b"timestamp" or any(name in column.expression for name in times) for column in generated):
+        columns += [column for column in generated if column.is_virtual and column.is_indexed]
+    return columns
+
+
+def _redefined_tables(old: Schema, new: Schema) -> Set[bytes]:
+    return {name for name in old.tables.keys() | new.tables.keys() if old.tables.get(name) != new.tables.get(name)}
+
+
+def _followers(parents: Set[bytes], *all_keys: ForeignKeys) -> Set[bytes]:
+    """Return the tables to which changes of `parents` can cascade, directly or not."""
+    found: Set[bytes] = set()
+    while parents:
+        parents = {child for keys in all_keys for parent in parents for child in keys.followers.get(parent, ())} - found
+        found |= parents
+    return found
+
+
+def _cascaded_tables(events: List[Event], affected: Set[bytes], old: ForeignKeys, new: ForeignKeys) -> Set[bytes]:
+    """Return the tables that a foreign key may have changed in a request that replaces the tables `affected`."""
+    positions = [index for index, event in enumerate(events) if isinstance(event, bytes)] or [0]
+    parents = set()
+    for index, event in enumerate(events):
+        if isinstance(event, Rows) and event.checks_foreign_keys and event.kind != WRITE:
+            if not event.images or may_cascade(event, old) or may_cascade(event, new):
+                parents.add(event.table)
+            if positions[0] < index < positions[-1]:  # The affected tables may have had any name and any foreign key.
+                parents |= affected
+    return _followers(parents, old, new)
+
+
+def _tables_of_release_0_2(schema: Schema, events: List[Event], *all_keys: ForeignKeys) -> Set[bytes]:
+    """Return the tables that release 0.2.0 replaces, often needlessly. An update includes them if they fit.
+
+    Replicas of both releases vote together during a roll-out, so they must give the same update.
     """
-    joined = b"\n".join(statement for statement in statements if not _KEEPS_ROWS.match(statement))
+    joined = b"\n".join(event for event in events if isinstance(event, bytes) and not _MENTIONS_NO_TABLE.match(event))
+    has_cascade = any(may_cascade(event, keys) for event in events if isinstance(event, Rows) for keys in all_keys)
     return {
         name
-        for name, definition in new.tables.items()
-        if old.tables.get(name) != definition
-        or re.search(rb"(?<![\w$])%s(?![\w$])" % re.escape(quote(name)[1:-1]), joined)
+        for name, table in schema.tables.items()
+        if re.search(rb"(?<![\w$])%s(?![\w$])" % re.escape(quote(name)[1:-1]), joined)
+        or (has_cascade and b" FOREIGN KEY " in table.definition)
     }
 
 
-def _may_cascade(rows: Rows, cascades: Cascades) -> bool:
-    if not rows.checks_foreign_keys or rows.kind == WRITE:
-        return False
-    if rows.kind == DELETE:
-        return rows.table in cascades.on_delete
-    if rows.table not in cascades.on_update:
-        return False
-    columns, positions = binlog.parse_columns(rows.layout), cascades.on_update[rows.table]
-    values = [binlog.split_image(columns, image)[0] for image in rows.images]
-    keys = [[value for index, value in enumerate(row) if index in positions] for row in values]
-    return keys[0::2] != keys[1::2]
+def _undo_additions(old: Schema, new: Schema, rows: List[Rows], before: Status, after: Status) -> bytes:
+    """Return the undo of a change that has replaced none of the old tables."""
+    records = _net_records([event for event in rows if event.table in old.tables])[1]
+    records += _moved_counters(old.tables, before, after)[1]
+    records += _drop_records((new.tables.keys() | new.unsupported.keys()) - old.tables.keys())
+    return pack_fields([*records, pack_fields([b"schema", *old.options]), pack_fields([b"objects", *old.objects])])
 
 
 def _net_records(events: List[Rows]) -> Tuple[List[bytes], List[bytes]]:
     """Return the records of the net effect, and those that undo it."""
-    tables: Dict[Tuple[bytes, bytes], Tuple[List[bytes], List[bytes]]] = {}
-    for table, layout, kind, _, images in events:
-        removed, added = tables.setdefault((table, layout), ([], []))
-        removed += images[0::2] if kind == UPDATE else images if kind == DELETE else []
-        added += images[1::2] if kind == UPDATE else images if kind == WRITE else []
     forward: List[bytes] = []
     backward: List[bytes] = []
-    for (table, layout), changes in sorted(tables.items()):
-        gone, new = net_effect(*changes)
+    for table, layout, gone, new in net_changes(events):
         for records, deleted, written in ((forward, gone, new), (backward, new, gone)):
             for kind, images in ((DELETE, deleted), (WRITE, written)):
                 records += [_encode_rows(Rows(table, layout, kind, False, batch)) for batch in batches(images)]
     return forward, backward
 
 
-def _counter_records(names: List[bytes], counters: Dict[bytes, bytes]) -> List[bytes]:
-    return [pack_fields([b"counter", name, counters[name]]) for name in names]
+def _moved_counters(tables: Iterable[bytes], before: Status, after: Status) -> Tuple[List[bytes], List[bytes]]:
+    """Return the records that set the counters that have moved, and those that reset them."""
+    known = before.counters.keys() & after.counters.keys() & set(tables)
+    moved = sorted(name for name in known if before.counters[name] != after.counters[name])
+    new, old = ([pack_fields([b"counter", name, each.counters[name]]) for name in moved] for each in (after, before))
+    return new, old
+
+
+def _drop_records(tables: Set[bytes]) -> List[bytes]:
+    return [pack_fields([b"drop", name]) for name in sorted(tables)]
+
+
+def _is_of_rows(record: bytes) -> bool:
+    return unpack_fields(record)[0] in (b"rows", b"exact")
 
 
 def _encode_rows(rows: Rows) -> bytes:
@@ -372,7 +575,7 @@ def _describe(record: bytes) -> Iterator[Tuple[str, bytes]]:
             values = list(map(binlog.render_value, columns, binlog.split_image(columns, image)[0]))
             row = "old row" if rows.kind == DELETE else "row"
             yield "%s, %s %s" % (table, row, text(values[0][:60]).strip("'")), b",".join(values)
-    elif kind == b"rows":
+    elif kind in (b"rows", b"exact"):
         for literals in fields[1:]:
             first = _FIRST_LITERAL.match(literals)
             yield "%s, row %s" % (table, text(first[0]).strip("'") if first else "?"), literals
@@ -380,7 +583,7 @@ def _describe(record: bytes) -> Iterator[Tuple[str, bytes]]:
         for object_kind, name, *definition in map(unpack_fields, fields):
             yield "%s %s" % (text(object_kind).lower(), text(name)), b" ".join(definition)
     elif kind == b"schema":
-        yield "collation of the database", fields[0]
+        yield "collation of the database", b" ".join(fields)
     else:
         part = {b"table": "definition", b"counter": "counter", b"drop": "dropped"}[kind]
         yield "%s, %s" % (table, part), b"".join(fields[1:])

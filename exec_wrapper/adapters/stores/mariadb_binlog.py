@@ -10,7 +10,7 @@ import re
 import struct
 import time
 from pathlib import Path
-from typing import Dict, Iterator, List, NamedTuple, Optional, Tuple, Union
+from typing import Callable, Dict, Iterator, List, NamedTuple, Optional, Tuple, Union
 
 from exec_wrapper.adapters.stores.sql_records import text
 from exec_wrapper.adapters.stores.store import UnsupportedChange
@@ -21,7 +21,7 @@ _HEADER = struct.Struct("<IBIIIH")
 """Time, type, server id, length, next position, flags."""
 _FIRST_EVENT_OFFSET = 4
 _TABLE_ID = (1).to_bytes(6, "little")
-_STATEMENT_END, _NO_FOREIGN_KEY_CHECKS = 1, 2
+_STATEMENT_END, _NO_FOREIGN_KEY_CHECKS, _NO_CHECK_CONSTRAINTS = 1, 2, 128
 
 _INTEGER_BYTES = {1: 1, 2: 2, 3: 4, 8: 8, 9: 3}
 _FIXED_BYTES = {**_INTEGER_BYTES, 4: 4, 5: 8, 6: 0, 7: 4, 10: 3, 11: 3, 12: 8, 13: 1, 14: 3}
@@ -53,7 +53,10 @@ class Rows(NamedTuple):
     kind: int
     checks_foreign_keys: bool
     images: List[bytes]
-    """For `UPDATE`, the old and the new image of each row alternate."""
+    """For `UPDATE`, the old and the new image of each row alternate.
+
+    Empty if the session has logged only some columns, by changing `binlog_row_image`.
+    """
 
 
 Event = Union[Rows, bytes]
@@ -63,13 +66,15 @@ Event = Union[Rows, bytes]
 class BinlogReader:
     """Follows the log from a position, across its files."""
 
-    def __init__(self, path: Path, offset: int, database: bytes) -> None:
+    def __init__(
+        self, path: Path, offset: int, database: bytes, savepoint_key: Callable[[bytes], bytes] = bytes.lower
+    ) -> None:
+        """`savepoint_key` gives equal results for the names that the server takes for the same savepoint."""
         self.path = path
         self._offset = offset
         self._database = database
-        with path.open("rb") as file:
-            header = file.read(_FIRST_EVENT_OFFSET + _HEADER.size)[_FIRST_EVENT_OFFSET:]
-            self.format_description = header + file.read(_HEADER.unpack(header)[3] - _HEADER.size)
+        self._savepoint_key = savepoint_key
+        self.format_description = _read_format_description(path)
 
     def read(self) -> List[Event]:
         """Return what was committed since the last call."""
@@ -90,7 +95,7 @@ class BinlogReader:
                 raise UnsupportedChange("MariaDB logged an XA transaction or an incident; neither can be replicated")
             elif kind in (_XID, _QUERY):
                 statement = _parse_query(body) if kind == _QUERY else b"COMMIT"
-                _follow_statement(statement, committed, pending, savepoints)
+                self._follow(statement, committed, pending, savepoints)
         return committed + pending
 
     def _events(self) -> Iterator[Tuple[int, bytes]]:
@@ -111,22 +116,32 @@ class BinlogReader:
             self._offset += length
             yield kind, body
 
+    def _follow(self, statement: bytes, committed: List[Event], pending: List[Event], marks: Dict[bytes, int]) -> None:
+        """Apply a logged statement to the pending and committed events, honoring rollbacks and savepoints.
 
-def _follow_statement(statement: bytes, committed: List[Event], pending: List[Event], marks: Dict[bytes, int]) -> None:
-    """Apply a logged statement to the pending and committed events, honoring rollbacks and savepoints.
+        If a transaction also changed a MyISAM table, MariaDB logs its rolled-back rows, followed by the rollback. The
+        server writes these statements itself, in one form.
+        """
+        savepoint = re.fullmatch(rb"(SAVEPOINT|ROLLBACK TO) ([`\"]?)(.*)\2", statement, re.DOTALL)
+        if savepoint:
+            key = self._savepoint_key(savepoint[3].replace(2 * savepoint[2], savepoint[2]))
+            if savepoint[1] == b"SAVEPOINT":
+                marks[key] = len(pending)
+            else:
+                del pending[marks.get(key, 0) :]
+        elif statement in (b"COMMIT", b"ROLLBACK"):
+            committed += pending if statement == b"COMMIT" else []
+            pending.clear()
+            marks.clear()
+        elif statement != b"BEGIN":
+            committed.append(statement)
 
-    If a transaction also changed a MyISAM table, MariaDB logs its rolled-back rows, followed by the rollback.
-    """
-    savepoint = re.fullmatch(rb"(SAVEPOINT|ROLLBACK TO) [`\"]?(.*?)[`\"]?", statement)
-    if savepoint and savepoint[1] == b"SAVEPOINT":
-        marks[savepoint[2].lower()] = len(pending)
-    elif savepoint:
-        del pending[marks.get(savepoint[2].lower(), 0) :]
-    elif statement in (b"COMMIT", b"ROLLBACK"):
-        committed += pending if statement == b"COMMIT" else []
-        pending.clear()
-    elif statement != b"BEGIN":
-        committed.append(statement)
+
+def _read_format_description(path: Path) -> bytes:
+    """Return the first event of a log file, which a session must apply before any other."""
+    with path.open("rb") as file:
+        header = file.read(_FIRST_EVENT_OFFSET + _HEADER.size)[_FIRST_EVENT_OFFSET:]
+        return header + file.read(_HEADER.unpack(header)[3] - _HEADER.size)
 
 
 def build_events(database: bytes, rows: Rows) -> bytes:
@@ -134,7 +149,7 @@ def build_events(database: bytes, rows: Rows) -> bytes:
     names = b"".join(bytes([len(name)]) + name + b"\0" for name in (database, rows.table))
     count, end = _packed_integer(rows.layout, 0)
     present = b"\xff" * ((count + 7) // 8) * (2 if rows.kind == UPDATE else 1)
-    flags = _STATEMENT_END | (0 if rows.checks_foreign_keys else _NO_FOREIGN_KEY_CHECKS)
+    flags = _STATEMENT_END | _NO_CHECK_CONSTRAINTS | (0 if rows.checks_foreign_keys else _NO_FOREIGN_KEY_CHECKS)
     bodies = (
         (_TABLE_MAP, _TABLE_ID + b"\1\0" + names + rows.layout),
         (rows.kind, b"".join([_TABLE_ID, struct.pack("<H", flags), rows.layout[:end], present, *rows.images])),
@@ -217,19 +232,19 @@ def _parse_table_map(body: bytes) -> Tuple[bytes, bytes, bytes]:
 
 
 def _parse_rows(table: bytes, layout: bytes, kind: int, body: bytes) -> Rows:
-    columns = parse_columns(layout)
+    columns, checks_foreign_keys = parse_columns(layout), not body[6] & _NO_FOREIGN_KEY_CHECKS
     count, offset = _packed_integer(body, 8)
     all_columns, bitmap_bytes = (1 << count) - 1, (count + 7) // 8
     for _ in range(2 if kind == UPDATE else 1):
         if int.from_bytes(body[offset : offset + bitmap_bytes], "little") & all_columns != all_columns:
-            raise UnsupportedChange("table %s was changed with binlog_row_image other than FULL" % text(table))
+            return Rows(table, layout, kind, checks_foreign_keys, [])
         offset += bitmap_bytes
     images = []
     while offset < len(body):
         _, end = split_image(columns, body, offset)
         images.append(body[offset:end])
         offset = end
-    return Rows(table, layout, kind, not body[6] & _NO_FOREIGN_KEY_CHECKS, images)
+    return Rows(table, layout, kind, checks_foreign_keys, images)
 
 
 def _parse_query(body: bytes) -> bytes:
