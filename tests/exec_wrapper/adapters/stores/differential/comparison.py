@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 
 import psycopg2
 import pymysql
+from pymysql.constants import ER
 
 from exec_wrapper.adapters.stores.service_state import ServiceState
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
@@ -243,7 +244,8 @@ def _outcome(subject: SqlSubject, statement: str) -> str | list[str]:
     except psycopg2.Error as error:
         return f"error {error.pgcode}"
     except pymysql.MySQLError as error:
-        return f"error {error.args[0]}"
+        # A partitioned table reports a duplicate key with either code, depending on the statements before.
+        return f"error {ER.DUP_ENTRY if error.args[0] == ER.DUP_KEY else error.args[0]}"
 
 
 def _contrast(found: Any, expected: Any) -> str:
