@@ -3,9 +3,15 @@
 from typing import Any, NamedTuple
 
 from agreement.pbft.catching_up import CatchingUp
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.forgotten_votes import ForgottenVotes
 from agreement.pbft.pacing import Pacing
 from agreement.pbft.pending import Pending
 from agreement.pbft.replica import Replica
+from replica_manager.admin.byzantine import membership_plan, trust, verdict
+from replica_manager.admin.byzantine.sources import Sources
+from replica_manager.byzantine import domains, link_proof
+from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.donor import Donor
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.passive import Passive
@@ -42,6 +48,23 @@ REMOVALS: dict[str, Removal] = {
     "every_slot_is_progress": edit(CatchingUp._note_progress, "slot >= self._context.stable_slot", "True"),
     "no_turns_of_sources": edit(Transfer.on_heartbeat, " or self._is_turn_over", ""),
     "old_domain_counts_for_new": edit(Recovery._reached_slot, "return min(", "return max("),
+    "unsigned_handover": edit(Epochs.is_next, "self._accepts_unsigned or", "True or"),
+    "order_of_another_handover": edit(Epochs.restore, "not self._is_ordered(handover)", "False"),
+    "operator_believes_one_server": edit(trust.believed, "if count < needed and", "if False and"),
+    "no_renewal": edit(membership_plan.plan_change, "len(others) < len(current.weights)", "False"),
+    "votes_not_recalled": edit(ForgottenVotes.__init__, "if is_restart else", "if False else"),
+    "known_vote_counts_as_forgotten": edit(ForgottenVotes._is_forgotten, "record.view < vote", "record.view <= vote"),
+    "one_server_judges_clocks": edit(Clocks._findings, "len(spans) >= membership.weak_count", "spans := spans * 16"),
+    "file_f_ignored": edit(trust.needed_count, "file_f + 1", "0"),
+    "trusted_epoch_ignored": edit(verdict.judge, "if trusted is None else", "if True else"),
+    "first_source_kept": edit(Sources.choose, "key=self._rates.__getitem__", "key=lambda _: 0"),
+    "claim_blocks_change": edit(membership_plan.plan_change, "return False", "raise"),
+    "certificate_locks_out": edit(
+        link_proof.admission, "    if proof.signature", "    return Admission.CLOSE\n    if proof.signature"
+    ),
+    "import_mark_removed_early": edit(
+        domains.ends_import, "not msgspec.msgpack.decode(one, type=Disks).is_clean", "one"
+    ),
 }
 
 
@@ -97,5 +120,22 @@ CANARIES = {
     "no_state_at_limit": Canary(
         "liveness",
         _LIAR | {"attacks": ("checkpoints",), "faults": ("isolation",), "checkpoint_slots": 2, "history_slots": 1},
+    ),
+    "unsigned_handover": Canary("no handover is forged", RARE["stolen quorum"]),
+    "order_of_another_handover": Canary("no handover is forged", RARE["stolen quorum"]),
+    "operator_believes_one_server": Canary("no handover is forged", RARE["stolen quorum"]),
+    "no_renewal": Canary("stolen keys do not add up", RARE["repaired intrusion"]),
+    "votes_not_recalled": Canary("no conflicting votes", _FOUR | RARE["noticed restored log"]),
+    "known_vote_counts_as_forgotten": Canary("no correct server is blamed", _FOUR | {"faults": ("restart",) * 3}),
+    "one_server_judges_clocks": Canary(
+        "no right clock is blamed", _FOUR | {"adversary": "", "faults": ("clock",), "faults_ms": 8000, "think_ms": 2000}
+    ),
+    "file_f_ignored": Canary("a backup is the state of a correct server", RARE["hidden rise of f"]),
+    "trusted_epoch_ignored": Canary("status confirms no lie", RARE["hidden rise of f"]),
+    "first_source_kept": Canary("a slow source costs one turn", _FOUR | {"faults": ()}),
+    "claim_blocks_change": Canary("no claim blocks a reconfiguration", _FOUR | {"faults": ()}),
+    "certificate_locks_out": Canary("liveness", _FOUR | {"adversary": "silence", "faults": ("stolen certificate",)}),
+    "import_mark_removed_early": Canary(
+        "an imported state is never replaced", _FOUR | {"faults": ("power cut",) * 3, "faults_ms": 200, "sync_ms": 30}
     ),
 }

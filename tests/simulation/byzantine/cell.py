@@ -47,6 +47,10 @@ class Cell:
         """The keys that the adversary holds."""
         self.suspects: set[int] = set()
         """The ids of the servers that are faulty, or were so before they were reinstalled."""
+        self.stolen_certificates: set[int] = set()
+        """The ids of the servers whose TLS key a thief uses, so that the others keep that certificate shut out."""
+        self.wrong_clocks: set[int] = set()
+        """The ids of the servers whose clocks have ever jumped."""
         self.passes: Callable[[str, str, Any], bool] | None = None
         """Decides for each message between two addresses whether it is delivered."""
         self.trace: Callable[[str], None] | None = None

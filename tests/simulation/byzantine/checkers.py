@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.membership import Membership
+from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import Checkpoint, Commit, NewView, Prepare, PrePrepare, ViewChange
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.operation import Operation
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _SIGNED = (PrePrepare, Prepare, Commit, Checkpoint, ViewChange, NewView)
 _ACCUSATIONS = ("server_equivocated", "server_misbehaved", "state_part_damaged")
-_CONFESSIONS = ("results_contradicted", "domain_misbehaved")
+_CONFESSIONS = ("results_contradicted", "domain_misbehaved", "memory_lost")
 FIXED_LIMIT_MAX = 64
 """The largest constant that limits a collection of claims in the core, `outcomes.KEPT_MAX`."""
 _LOSES_REPLIES = ("restart", "wiped server", "domain reboot", "skipped slots", "state transfer")
@@ -107,6 +107,10 @@ def check_blame(cell: "Cell", server: SimulatedServer, output: Output) -> None:
     accused += [server.id for event in output.events if event.kind in _CONFESSIONS]
     for one in (*output.offenders, *accused):
         require(one in cell.suspects, "no correct server is blamed", f"{server.address} of s{one}: {output.events}")
+    doubtful = cell.suspects | cell.wrong_clocks
+    for kind, data in output.events if len(doubtful) <= server.context.membership.f else ():
+        if kind == "clock_wrong" and server.id not in doubtful:
+            require(data["clock_of"] in map(client_name_of, doubtful), "no right clock is blamed", data["text"])
 
 
 # -- clients -----------------------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """What goes wrong in the first phase of a run, apart from the mutator's lies."""
 
 from collections.abc import Callable
+from copy import deepcopy
 from functools import partial
 from itertools import product
 from typing import Any
@@ -9,13 +10,15 @@ from agreement.pbft.messages import Commit, Decided, Fetched, NewView, Prepare, 
 from replica_manager.byzantine.messages import StateWanted
 from tests.simulation.byzantine.cell import Cell
 from tests.simulation.byzantine.clients import FaultyClient
+from tests.simulation.byzantine.intruder import Intruder
 from tests.simulation.byzantine.mutator import Mutator
-from tests.simulation.byzantine.operator import Operator
+from tests.simulation.byzantine.operator import Operator, is_live
 from tests.simulation.byzantine.options import CLIENTS, SKEW_MS
 from tests.simulation.byzantine.order import LETHAL
 from tests.simulation.byzantine.server import SimulatedServer
 from tests.simulation.cell.misbehaviour import KINDS
 from tests.simulation.cell.network import NetworkFaults
+from tests.simulation.fake_storage import FakeStableStorage
 
 _OF_A_VIEW = (PrePrepare, Prepare, Commit, ViewChange, NewView)
 _KINDS = {kind.__name__: kind for kind in _OF_A_VIEW}
@@ -125,6 +128,41 @@ class Faults:
             if self._draw.random() < 0.5:
                 domain.service.rows[b"a"] = b"corrupt"
 
+    @property
+    def _may_add_fault(self) -> bool:
+        """Whether no other class of this run can make a server faulty, or change what the cell tolerates."""
+        others = {"wipe", "reconfiguration"}.intersection(self._options.faults)
+        return bool(self._options.f) and not (others or self._options.adversary)
+
+    def _intruder(self) -> None:
+        if self._may_add_fault:
+            self._after(0, partial(Intruder, self._cell, self.operator))
+
+    def _stolen_certificate(self) -> None:
+        self._after(self._draw.random() / 2, lambda: self._cell.stolen_certificates.add(self._victim().id))
+
+    def _restored_log(self) -> None:
+        """Put back an older copy of a log. If its peers have had all its votes, the server must not contradict them."""
+        cell, options, server = self._cell, self._options, self._draw.choice(self._cell.correct[:2])
+        is_noticeable = options.faults == ("restored log",) and not (
+            options.loss or options.spike or options.bytes_per_ms
+        )
+
+        def restore(storage: FakeStableStorage) -> None:
+            cell.log(f"the log of {server.address} is restored from a copy")
+            cell.note("restart")
+            cell.suspects.add(server.id)
+            server.stop()
+            storage.crash(self._draw)
+            server.storage, server.is_correct, server.is_honest = storage, False, is_noticeable
+            self._after(self._draw.uniform(0.05, 0.1), server.start)
+
+        def copy() -> None:
+            self._after(self._draw.random() / 3, partial(restore, deepcopy(server.storage)))
+
+        if self._may_add_fault and "intruder" not in options.faults and is_live(cell, cell.first, without=server.id):
+            self._after(0.1 + self._draw.random() / 3, copy)
+
     # -- the network -----------------------------------------------------------------------------------------------
 
     def _cut(self, links: list[tuple[str, str]], share: float) -> None:
@@ -192,7 +230,8 @@ class Faults:
 
     def _clock(self) -> None:
         def jump() -> None:
-            self._victim().clock_offset_us += self._draw.choice((-20, -3, -1, 1, 3, 20)) * SKEW_MS * 1000
+            self._cell.wrong_clocks.add((victim := self._victim()).id)
+            victim.clock_offset_us += self._draw.choice((-20, -3, -1, 1, 3, 20)) * SKEW_MS * 1000
 
         self._sometimes(2, jump)
 
@@ -259,6 +298,9 @@ class Faults:
 
     def _reconfiguration(self) -> None:
         self._sometimes(2, lambda: self.operator.plan(self.operator.reconfigure))
+
+    def _rise_of_f(self) -> None:
+        self._after(self._draw.random() / 2, lambda: self.operator.plan(self.operator.raise_f))
 
     def _snapshot(self) -> None:
         self._sometimes(2, lambda: self.operator.client.submit(StateWanted().command))

@@ -42,7 +42,8 @@ class Operator:
         if self.plans:
             self._cell.world.after(PATIENCE_US, self._continue)
 
-    def _submit(self, successor: Membership, situation: str) -> None:
+    def submit(self, successor: Membership, situation: str) -> None:
+        """Order a membership, and count the situation."""
         self.wanted = successor
         self._cell.note(situation)
         self._cell.log(f"the operator orders: {situation}, weights {successor.weights}")
@@ -75,7 +76,7 @@ class Operator:
             if machine.id == server:
                 machine.retire()
         cell.add_machine(server, successor.server_keys[server], is_founder=False).start()
-        self._submit(successor, "wiped server")
+        self.submit(successor, "wiped server")
 
     def reconfigure(self) -> None:
         """Add or remove a server, replace a key, or change weights, `f`, rules or clients."""
@@ -84,9 +85,14 @@ class Operator:
         if is_live(self._cell, present):
             change(present, draw.choice(present.servers))
 
+    def raise_f(self) -> None:
+        """Let a cell that tolerates no faulty server tolerate one."""
+        if not self.wanted.f:
+            self._try(self.wanted.successor(f=1), "new rules")
+
     def _try(self, successor: Membership, situation: str) -> None:
         if not successor.objection() and is_live(self._cell, successor) and self._holds_state(successor):
-            self._submit(successor, situation)
+            self.submit(successor, situation)
 
     def _add(self, present: Membership, _: Server) -> None:
         server = max(machine.id for machine in self._cell.servers.values()) + 1

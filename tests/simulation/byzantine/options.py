@@ -22,7 +22,8 @@ SHAPES = {
     ((1, 1, 1, 1, 0), 1): 3,
     ((1,) * 7, 2): 4,
     ((1, 1, 1), 1): 3,
-    ((1, 1, 1), 0): 3,
+    ((1, 1, 1), 0): 2,
+    ((1, 1, 1, 1), 0): 3,
     ((1,), 0): 2,
 }
 """Weights and `f`, with how often they are drawn. Three servers with `f = 1` are safe with a fault, but not live."""
@@ -44,6 +45,10 @@ FAULTS = {
     "fragile operation": 0.2,
     "impatient client": 0.08,
     "slow domain": 0.08,
+    "stolen certificate": 0.1,
+    "restored log": 0.05,
+    "intruder": 0.04,
+    "rise of f": 0.5,
 }
 """The chance of each class in a run. `faults.Faults` has a method for each."""
 ATTACKS = (
@@ -193,4 +198,9 @@ def draw_options(seed: int, **steered: Any) -> Options:
     )
     if options.adversary == "mutator" and {"states", "slow parts"} & set(options.attacks):
         options = replace(options, faults=(*options.faults, "recovery", "recovery"))  # someone must fetch a state
+    if f:
+        options = replace(options, faults=tuple(one for one in options.faults if one != "rise of f"))
+    if {"restored log", "intruder"} & set(options.faults):  # Each uses up the fault bound, and needs the operator.
+        faults = tuple(one for one in options.faults if one not in ("wipe", "reconfiguration"))
+        options = replace(options, adversary="", faults=faults, faults_ms=4000 if "intruder" in faults else 2000)
     return replace(options, **steered)

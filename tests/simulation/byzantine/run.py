@@ -14,6 +14,7 @@ from tests.simulation.byzantine.operator import is_live
 from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
 from tests.simulation.byzantine.order import LETHAL
 from tests.simulation.byzantine.server import TICK_US, SimulatedServer
+from tests.simulation.byzantine.workstation import Workstation
 from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.rules import RuleBroken, require
 
@@ -57,6 +58,7 @@ class Run:
             if is_live(cell, cell.first):
                 self._finish()
                 self._probe()
+                Workstation(cell, self._members).run_commands()
         except _Split:
             cell.note("stop beyond the fault bound")
         finally:

@@ -12,6 +12,7 @@ from tests.agreement.pbft.fake_signer import FakeSigner
 from tests.simulation.byzantine.conduct import Conduct
 from tests.simulation.byzantine.domains import Domains
 from tests.simulation.byzantine.options import CLIENTS, HEARTBEAT_MS, SKEW_MS
+from tests.simulation.byzantine.shell_rules import ImportMark, is_locked_out
 from tests.simulation.cell.rules import require
 from tests.simulation.fake_part_spool import MemorySpool
 from tests.simulation.fake_storage import FakeStableStorage
@@ -31,6 +32,7 @@ class SimulatedServer:
         self.cell, self.world, self.id, self.address = cell, cell.world, own, address
         self.signer, self._is_founder = FakeSigner(key), is_founder
         self.storage, self.domains = FakeStableStorage(is_synced=False), Domains(self)
+        self._import_mark = ImportMark(is_founder=is_founder)
         self.clock_offset_us = self.world.random.randrange(SKEW_MS * 1000 // 2)
         self.is_up = self.is_retired = False
         """A retired machine never starts again."""
@@ -61,6 +63,7 @@ class SimulatedServer:
         )
         self.context = self.core.replica.context
         self.conduct = Conduct(self)
+        self._import_mark.on_start()
         self.is_up, self._is_pass_due, self._synced_us = True, False, 0
         cell.network.join(self.address, self._receive)
         self._follow(self.context.membership)
@@ -118,7 +121,7 @@ class SimulatedServer:
             messages = [message for message in messages if self.mutator.hears(message)]
         if (peer := self.cell.servers.get(address)) is None:
             self._receive_from_client(address, messages)
-        else:
+        elif not is_locked_out(self, peer):
             self._receive_from_peer(peer, messages)
         self.touch()
 
@@ -154,6 +157,8 @@ class SimulatedServer:
         cell, output = self.cell, self.core.take_output()
         if self.is_honest:
             cell.observe(self, output)
+        if self.is_correct:
+            self._import_mark.on_output(self.address, output)
         if output.token is not None:
             self._write(output)
         if output.membership is not None:
@@ -175,6 +180,7 @@ class SimulatedServer:
 
         def synced() -> None:
             self.storage.sync(1)
+            self._import_mark.on_persisted(token)
             self.core.on_persisted(token, self.world.now_ms)
             self.touch()
 

@@ -23,6 +23,7 @@ _OF_EVENTS = {
     "state_part_damaged": "rejected part",
     "domain_rewound": "rewind",
     "request_disputed": "disputed operation",
+    "memory_lost": "noticed restored log",
 }
 _CHANGES = ("added server", "removed server", "new key", "new weights", "new rules")
 SITUATIONS = (
@@ -44,9 +45,12 @@ SITUATIONS = (
     "slow supply",
     "large requests in a calm cell",
     "wiped server",
+    "repaired intrusion",
+    "hidden rise of f",
     *_CHANGES,
 )
 CALM_AND_BUSY = {"adversary": "", "faults": (), "loss": 0, "spike": 0, "bytes_per_ms": 20, "has_small_buffers": False}
+_INTRUDER = {"weights": (1, 1, 1, 1), "f": 1, "adversary": "", "faults": ("intruder",), "faults_ms": 4000}
 RARE: dict[str, dict[str, Any]] = {
     "skipped operation": {"faults": ("lethal operation",)},
     "contradicted domain": {"adversary": "domain", "faults": ()},
@@ -55,6 +59,10 @@ RARE: dict[str, dict[str, Any]] = {
     "lost reply": {"faults": ("power cut",), "has_small_buffers": True},
     "slow supply": {"adversary": "mutator", "attacks": ("slow slots",), "faults": ("isolation",)},
     "large requests in a calm cell": CALM_AND_BUSY,
+    "noticed restored log": CALM_AND_BUSY | {"faults": ("restored log",), "bytes_per_ms": 0, "faults_ms": 2000},
+    "repaired intrusion": _INTRUDER,
+    "stolen quorum": _INTRUDER,
+    "hidden rise of f": {"weights": (1, 1, 1, 1), "f": 0, "adversary": "", "faults": ("rise of f",)},
     **{change: {"adversary": "", "faults": ("reconfiguration",) * 3} for change in _CHANGES},
 }
 """The situations that a hundred seeds may miss, each with options that make it frequent."""
