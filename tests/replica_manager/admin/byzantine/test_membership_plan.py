@@ -2,14 +2,22 @@
 
 import os
 from collections.abc import Collection
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
 from agreement.pbft.membership import Membership
-from replica_manager.admin.byzantine.membership_plan import Step, Wanted, plan_steps
+from replica_manager.admin.byzantine.membership_plan import (
+    Step,
+    Wanted,
+    plan_change,
+    plan_renewal,
+    plan_steps,
+    shared_keys,
+)
 from replica_manager.protocol.control_errors import RequestRefused
-from tests.agreement.pbft.fake_signer import RULES, membership_of
+from tests.agreement.pbft.fake_signer import RULES, key_of, membership_of
 
 FOUR, SEVEN = membership_of(), membership_of([1] * 7, f=2)
 SAME = Wanted.of(FOUR)
@@ -70,3 +78,21 @@ def test_a_lost_server_is_replaced_but_no_other_one_meanwhile() -> None:
 def test_an_impossible_change_is_refused(wanted: Wanted, refreshed: list[str], cause: str) -> None:
     with pytest.raises(RequestRefused, match=cause):
         plan(FOUR, wanted, refreshed)
+
+
+def test_all_servers_get_new_keys_together_with_one_of_them() -> None:
+    (step,) = plan_change(FOUR, SAME, ["s2"], (), FOUR.weights, partial(key_of, generation=1), pytest.fail)
+    assert not set(step.membership.server_keys.values()) & set(FOUR.server_keys.values())
+
+
+def test_a_new_key_of_a_client_renews_no_server() -> None:
+    (step,) = plan_change(FOUR, SAME, ["bob"], (), FOUR.weights, partial(key_of, generation=1), pytest.fail)
+    assert step.membership.server_keys == FOUR.server_keys
+
+
+@pytest.mark.parametrize(("first", "wanted"), CHANGES)
+def test_no_key_outlives_a_change_of_the_servers_their_weights_or_f(first: Membership, wanted: Wanted) -> None:
+    chain = [first, *(step.membership for step in plan(first, wanted))]
+    steps = plan_renewal(chain, wanted.weights, partial(key_of, generation=1), pytest.fail)
+    assert len(steps) == ((first.f, first.weights) != (wanted.f, wanted.weights))
+    assert shared_keys([*chain, *(step.membership for step in steps)]) == []

@@ -1,0 +1,50 @@
+"""Rule K3: which handovers the operator believes, and what the key directory remembers of them."""
+
+from pathlib import Path
+
+import pytest
+
+from agreement.pbft.epochs import Trust
+from agreement.pbft.membership import OPERATOR
+from replica_manager.admin.byzantine.trust import believed
+from replica_manager.config import signing_files
+from replica_manager.config.key_files import HANDOVERS
+from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
+
+FIRST = membership_of()
+SECOND, OTHER = FIRST.successor(clients=()), FIRST.successor(f=0)
+SERVERS = FakeSigner(*FIRST.server_keys.values())
+WITH_OPERATOR = FakeSigner(*SERVERS.keys, key_of(OPERATOR))
+SIGNED, UNSIGNED = handover_of(FIRST, SECOND, WITH_OPERATOR), handover_of(FIRST, SECOND, SERVERS)
+
+
+def test_one_server_suffices_only_for_a_handover_that_the_operator_has_signed() -> None:
+    assert believed({0: [SIGNED], 1: []}, 2) == [SIGNED]
+    assert believed({0: [UNSIGNED], 1: []}, 2) == []
+    assert believed({0: [UNSIGNED], 1: [UNSIGNED]}, 2) == [UNSIGNED]
+
+
+def test_a_signed_handover_that_is_contradicted_needs_enough_servers() -> None:
+    """The operator may have signed an order that never took effect."""
+    abandoned = handover_of(FIRST, OTHER, WITH_OPERATOR)
+    assert believed({0: [abandoned], 1: [SIGNED]}, 2) == []
+    assert believed({0: [abandoned], 1: [SIGNED], 2: [SIGNED]}, 2) == [SIGNED]
+
+
+def test_a_key_directory_of_release_0_2_0_accepts_unsigned_handovers_until_it_has_a_signed_one(tmp_path: Path) -> None:
+    assert signing_files.read_trust(tmp_path, FIRST) == Trust(accepts_unsigned=True)
+    signing_files.write_handovers(tmp_path, [UNSIGNED])
+    assert signing_files.read_trust(tmp_path, FIRST) == Trust([UNSIGNED], accepts_unsigned=True)
+    signing_files.write_handovers(tmp_path, [SIGNED])
+    assert signing_files.read_trust(tmp_path, FIRST) == Trust([SIGNED], accepts_unsigned=False)
+
+
+def test_a_new_cell_never_accepts_unsigned_handovers(tmp_path: Path) -> None:
+    signing_files.write_membership(tmp_path, FIRST)
+    assert not signing_files.read_trust(tmp_path, FIRST).accepts_unsigned
+
+
+def test_a_damaged_file_of_handovers_is_an_error(tmp_path: Path) -> None:
+    (tmp_path / HANDOVERS).write_bytes(b"\x91")
+    with pytest.raises(signing_files.SigningFileError, match="is damaged"):
+        signing_files.read_trust(tmp_path, FIRST)
