@@ -286,7 +286,7 @@ class ByzantineCore:
 
     def _pump(self) -> None:
         context, donor, serving = self.context, self._donor, self._domains.serving
-        self._recovery.pump(is_donating=donor.is_busy)
+        self._recovery.pump(is_donating=donor.is_busy, are_all_upgraded=self.jobs.are_all_upgraded)
         feed = self._domains.serving
         if feed is not serving:
             self._execution.advance(feed)

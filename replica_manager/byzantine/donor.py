@@ -1,6 +1,8 @@
 """Takes snapshots for servers that need the state and for the operator, and serves their parts from disk.
 
 A snapshot may block the service, so a server that has asked for one is ignored for ten times as long as that one took.
+It may name the donors (rule B5 of `docs/protocol.md`), but it must not block one group after the other that way. So a
+server that it has left out cannot be named by it for `state_ms`.
 """
 
 from collections import deque
@@ -13,7 +15,14 @@ from exec_wrapper.protocol.wire import NextPart, StatePart, TakeState
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.journal import Position
-from replica_manager.byzantine.messages import FetchState, Manifest, StateFetched, StateOffer, StateWanted
+from replica_manager.byzantine.messages import (
+    FetchState,
+    Manifest,
+    StateFetched,
+    StateOffer,
+    StateWanted,
+    StateWantedFrom,
+)
 from replica_manager.core.execution.power import Power
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.state_digest import StateOrderError, StateReader
@@ -71,6 +80,8 @@ class Donor:
         """Those that the domain has not been asked for, in the order of their positions."""
         self._taking: tuple[Snapshot, StateReader, DomainId] | None = None
         self._rest_ms: dict[str, int] = {}
+        self._left_out_ms: dict[str, int] = {}
+        """Until when each requester cannot name this server as a donor."""
         self._fetches: dict[int, deque[FetchState]] = {}
         self._spent: dict[int, int] = {}
         self._key = 0
@@ -81,7 +92,8 @@ class Donor:
 
     def want(self, request: Request | Summary) -> None:
         """Take a snapshot at the end of the journal, if the request is a `StateWanted` and its sender may have one."""
-        context, client, wanted = self._context, request.client, StateWanted.of(request.command)
+        context, client = self._context, request.client
+        wanted = StateWanted.of(request.command) or self._wanted_from_here(request)
         earlier = self.snapshots.get(client)
         is_busy = earlier is not None and self._taking is not None and self._taking[0] is earlier
         if wanted is None or (client != OPERATOR and (is_busy or context.now_ms < self._rest_ms.get(client, 0))):
@@ -97,6 +109,13 @@ class Donor:
         snapshot = Snapshot(self._key, client, request.number, context.journal.end, wanted, extra)
         self.snapshots[client] = snapshot
         self._waiting.append(snapshot)
+
+    def _wanted_from_here(self, request: Request | Summary) -> StateWantedFrom | None:
+        context, wanted = self._context, StateWantedFrom.of(request.command)
+        if wanted is not None and context.own not in wanted.donors:
+            self._left_out_ms[request.client] = context.now_ms + context.settings.state_ms
+            return None
+        return wanted if context.now_ms >= self._left_out_ms.get(request.client, 0) else None
 
     def _drop(self, snapshot: Snapshot) -> None:
         if self.snapshots.get(snapshot.client) is snapshot:

@@ -5,13 +5,23 @@ authenticates.
 """
 
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, Self
 
 import msgspec
 from msgspec import Meta
 
 from agreement.pbft.membership import Digest, Number, Value, digest_of
-from agreement.pbft.messages import AskVotes, Command, Handover, Head, LastVotes, Message, Reconfigure, Signature
+from agreement.pbft.messages import (
+    AskVotes,
+    Command,
+    Handover,
+    Head,
+    LastVotes,
+    Message,
+    Reconfigure,
+    ServerSet,
+    Signature,
+)
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.state_digest import PARTS_MAX
 
@@ -55,12 +65,18 @@ class StateWanted(Value, frozen=True, tag=121):
         return Command(msgspec.msgpack.encode(self))
 
     @classmethod
-    def of(cls, command: Command | Reconfigure | None) -> "StateWanted | None":
+    def of(cls, command: Command | Reconfigure | None) -> Self | None:
         """Decode a command; None if it is anything else."""
         try:
             return msgspec.msgpack.decode(command.data, type=cls) if isinstance(command, Command) else None
         except (msgspec.DecodeError, UnicodeDecodeError):
             return None
+
+
+class StateWantedFrom(StateWanted, frozen=True, tag=126):
+    """A command of version 2: like `StateWanted`, but only these servers take a snapshot."""
+
+    donors: ServerSet = ()
 
 
 class Manifest(Value, frozen=True, dict=True):

@@ -12,7 +12,7 @@ from replica_manager.byzantine.execution import Execution
 from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.byzantine.status import RecoveryStatus
-from replica_manager.byzantine.transfer import OUTRUN, Transfer
+from replica_manager.byzantine.transfer import OUTRUN, Transfer, choose_donors
 from replica_manager.core.execution.power import Power, PowerAction
 
 ATTEMPTS_MAX = 3
@@ -166,8 +166,11 @@ class Recovery:
 
     # -- the fresh domain ------------------------------------------------------------------------------------------
 
-    def pump(self, *, is_donating: bool) -> None:
-        """Fill and feed the fresh domain, and let it serve once it has caught up."""
+    def pump(self, *, is_donating: bool, are_all_upgraded: bool = False) -> None:
+        """Fill and feed the fresh domain, and let it serve once it has caught up.
+
+        `are_all_upgraded` says whether all servers read the commands of version 2.
+        """
         job, old, fresh = self._job, self._domains.serving, self._domains.fresh
         if job is None or fresh is None or fresh.power is Power.STARTING:
             return
@@ -176,7 +179,12 @@ class Recovery:
             return
         if self.transfer is None:
             state_format = min(fresh.hello.state_format, (old.hello or fresh.hello).state_format)
-            self.transfer = Transfer(self._context, fresh, state_format, job.first_slot, trusts_self=not old.suspicion)
+            donors: tuple[int, ...] = ()
+            if are_all_upgraded and not job.attempts and not fresh.hello.is_snapshot_concurrent:
+                donors = choose_donors(self._context, has_state=old.has_state and not (old.is_held or old.suspicion))
+            self.transfer = Transfer(
+                self._context, fresh, state_format, job.first_slot, trusts_self=not old.suspicion, donors=donors
+            )
         if self.transfer.failure or (fresh.is_filled and not fresh.has_state):
             self._fail(self.transfer.failure or OUTRUN.format(self.transfer.slot))
         elif fresh.is_filled:

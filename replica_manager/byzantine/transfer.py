@@ -2,13 +2,23 @@
 
 Their offers name the digest of a manifest, and the manifest has the digest of every part, so each answer is checked on
 its own. Only a few parts are in memory at a time.
+
+A service with blocking snapshots executes nothing while it gives its state. If `f + 1` other servers can go on
+answering, the first attempt therefore asks only `f + 1` donors. This is rule B5 of `docs/protocol.md`.
 """
 
 from agreement.pbft.messages import Request
 from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.feed import Feed
-from replica_manager.byzantine.messages import FetchState, Manifest, StateFetched, StateOffer, StateWanted
+from replica_manager.byzantine.messages import (
+    FetchState,
+    Manifest,
+    StateFetched,
+    StateOffer,
+    StateWanted,
+    StateWantedFrom,
+)
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.protocol.identifiers import domain_id, server_of
 
@@ -19,11 +29,44 @@ the donors' rest, or they might never accept the same request."""
 OUTRUN = "writes outran the snapshot of slot {}; raise log_bytes_max and log_entries_max on all servers"
 
 
+def choose_donors(context: Context, *, has_state: bool) -> tuple[int, ...]:
+    """Return `f + 1` servers without which the cell still answers; nothing if too few have the state.
+
+    `has_state` says whether this server can be one of them. Passive servers come next, because no client needs them.
+    """
+    agreement, journal, count = context.agreement, context.journal, context.agreement.membership.weak_count
+    passive = journal[journal.end.slot].delivery.head.passive if journal.end.slot > journal.base.slot else ()
+    peers = [
+        peer
+        for peer, status in agreement.statuses.items()
+        if peer in agreement.peers and _is_heard(context, peer) and status.executed_slot >= agreement.stable_slot
+    ]
+    able = [context.own] * has_state + sorted(peers, key=lambda peer: (peer not in passive, peer == agreement.leader))
+    return tuple(sorted(able[:count])) if len(able) >= 2 * count else ()
+
+
+def _is_heard(context: Context, server: int) -> bool:
+    heard_ms = context.agreement.heard_ms.get(server)
+    return server == context.own or (heard_ms is not None and context.now_ms - heard_ms <= context.election_ms)
+
+
 class Transfer:
     """One attempt. It ends when the feed is filled, or with `failure`."""
 
-    def __init__(self, context: Context, feed: Feed, state_format: int, first_slot: int, *, trusts_self: bool) -> None:
-        """Ask for a snapshot at `first_slot` or later. `trusts_self` says whether this server's own offer counts."""
+    def __init__(
+        self,
+        context: Context,
+        feed: Feed,
+        state_format: int,
+        first_slot: int,
+        *,
+        trusts_self: bool,
+        donors: tuple[int, ...] = (),
+    ) -> None:
+        """Ask for a snapshot at `first_slot` or later. `trusts_self` says whether this server's own offer counts.
+
+        All servers are asked, unless `donors` names those to try first.
+        """
         self._context, self._feed, self._format = context, feed, state_format
         self._first_slot, self._trusts_self = first_slot, trusts_self
         self.slot = context.journal.end.slot
@@ -41,17 +84,24 @@ class Transfer:
         self._request: Request | None = None
         self._pause_ms = 2 * context.election_ms
         self._ask_ms = self._asked_ms = self._turn_ms = self._moved_ms = context.now_ms
+        self._donors, self._began = donors, (self.slot, context.now_ms)
+        self._widen_ms = context.now_ms + context.settings.state_ms
+        """When all servers are asked instead of `_donors`."""
         self._want()
 
     def _want(self) -> None:
-        """Ask all servers for a snapshot. The pause before the next request begins when this one is delivered."""
-        context = self._context
+        """Ask for a snapshot. The pause before the next request begins when this one is delivered."""
+        context, donors = self._context, self._donors
+        if donors and (context.now_ms >= self._widen_ms or not all(_is_heard(context, one) for one in donors)):
+            # This also replaces a request that is pending for good, because the window is full.
+            self._donors, self._request, self._ask_ms = (), None, context.now_ms
         if self._request is not None and self._request in context.replica.pending:
             self._ask_ms = context.now_ms + self._pause_ms
         elif context.now_ms >= self._ask_ms:
             if self._request is not None:
                 self._pause_ms = min(2 * self._pause_ms, PAUSE_FACTOR_MAX * context.settings.state_ms)
-            self._request = context.submit_command(SESSION, StateWanted(self._format).command)
+            wanted = StateWantedFrom(self._format, donors=self._donors) if self._donors else StateWanted(self._format)
+            self._request = context.submit_command(SESSION, wanted.command)
             self._ask_ms = context.now_ms + (self._pause_ms if self._request else 0)
 
     def on_offer(self, sender: int, offer: StateOffer) -> None:
@@ -60,6 +110,9 @@ class Transfer:
         if sender == context.own and not self._trusts_self:
             return
         self.offers[sender] = offer
+        began_slot, began_ms = self._began
+        if sender in self._donors and offer.slot > began_slot:  # The others get as long again as the first has taken.
+            self._widen_ms = min(self._widen_ms, 2 * context.now_ms - began_ms + 2 * context.election_ms)
         if self._chosen is not None:
             if offer == self._chosen and sender not in self._sources and sender not in self._dropped:
                 self._sources.append(sender)
