@@ -76,6 +76,8 @@ def resolve(
     }[action]
     if config.cell.is_byzantine:
         plan = [f"tell every server to {action} {what}, if its domain fails on it"]
+        if action == "skip":
+            plan.append(f"risk losing an acknowledged write if any server has executed {what}; see `spare explain`")
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=action == "skip"):
         return ExitCode.OK
     if config.cell.is_byzantine:
