@@ -193,6 +193,13 @@ def test_explain_names_the_server_whose_result_differs(cell: FakeByzantineCell) 
     assert document(cell, "explain", "1")["outcome"] == "unconfirmed"
 
 
+@pytest.mark.parametrize("action", ["--skip", "--retry"])
+def test_the_plan_of_a_skip_names_the_risk_to_an_acknowledged_write(cell: FakeByzantineCell, action: str) -> None:
+    result = cell.run("resolve", "7", action, "--dry-run")
+    assert result.exit_code == 0, result.output
+    assert ("losing an acknowledged write" in result.output) == (action == "--skip")
+
+
 def test_a_handover_without_a_certificate_is_ignored(cell: FakeByzantineCell) -> None:
     first = current_membership(cell.config)
     state = AgreementState(first.successor(f=0))
