@@ -11,7 +11,7 @@ same transaction commits. No other session, and no crash recovery, ever sees a s
     domain constraints                    are not checked, at any depth of an array or a composite value
     generated columns                     are ordinary columns, and take the stored value
     exclusion constraints                 are not checked
-    unique expression or partial indexes  are maintained, but accept duplicates
+    unique expression or partial indexes  are maintained, but accept duplicates; so do those on a `tsquery`
     functions that indexes call           are guarded; see `postgresql_suspension.sql`
     publications                          do not demand a replica identity
 
@@ -38,11 +38,12 @@ _RELATIONS = """
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relkind IN ('r', 'S', 'm', 'f') AND {of_service}
 """.format(of_service=OF_SERVICE)
-_PLAIN_TYPES = (
-    "{bool,int2,int4,int8,float4,float8,numeric,text,varchar,bpchar,bytea,date,time,timetz,timestamp,timestamptz,uuid,"
-    "json,jsonb,inet,cidr}"
-)
-"""The server reads back every value of these types, and of enums, from the text that it prints."""
+_PLAIN_TYPES = "{bool,int2,int4,int8,float4,float8,numeric,text,varchar,bpchar,bytea,date,time,uuid,inet,cidr}"
+"""The server reads back every value of these types from the text that it prints, as it does for enums and timestamps.
+
+That is not true of JSON, which can be nested too deeply, of `timetz`, which can have too large an offset, or of a
+timestamp with a precision, which can be rounded beyond the last valid one.
+"""
 _TABLES = """
     SELECT c.oid,
         ARRAY(SELECT quote_ident(attname) FROM pg_attribute
@@ -56,7 +57,12 @@ _TABLES = """
         EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid),
         NOT EXISTS (
             SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
-            AND typtype <> 'e' AND NOT ARRAY[t.oid, typelem]::regtype[] && '{plain}'::regtype[]
+            AND typtype <> 'e' AND NOT (t.oid = ANY ('{{timestamp,timestamptz}}'::regtype[]) AND atttypmod IN (-1, 6))
+            AND (CASE typcategory WHEN 'A' THEN typelem ELSE t.oid END) <> ALL ('{plain}'::regtype[])
+        ),
+        EXISTS (
+            SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+            WHERE attrelid = c.oid AND t.oid >= 16384 AND typtype <> 'e'
         ),
         ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class x ON x.oid = indexrelid JOIN pg_am a ON a.oid = x.relam
               WHERE indrelid = c.oid AND (num_nonnulls(indexprs, indpred) > 0 OR amname = 'gist'))
@@ -64,7 +70,7 @@ _TABLES = """
     WHERE c.relkind = 'r' AND c.oid >= 16384
 """.format(plain=_PLAIN_TYPES)
 # The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
-# so both sides are cast to the base type.
+# so both sides are cast to the base type. The text of a `tsquery` omits parentheses by which its operators compare.
 _LOOKUPS = """
     WITH RECURSIVE bases (domain, base) AS (
         SELECT oid, typbasetype FROM pg_type WHERE typtype = 'd'
@@ -82,7 +88,7 @@ _LOOKUPS = """
     LEFT JOIN (bases JOIN pg_type b ON b.oid = base AND b.typtype <> 'd') ON domain = atttypid
     WHERE indrelid >= 16384 AND indisunique AND indisvalid AND num_nonnulls(indexprs, indpred) = 0
     GROUP BY indrelid, indexrelid, indisprimary
-    HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position])
+    HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position] AND opcname <> 'tsquery_ops')
     ORDER BY indrelid, indisprimary DESC, indexrelid
 """
 # Each row has a table (or NULL for a domain), a statement that suspends something, and one that restores it. An update
@@ -100,6 +106,7 @@ _SUSPENSIONS = """
         SELECT indrelid, 'pg_index', 'indexrelid = ' || indexrelid, 'indisunique = false, indisexclusion = false',
             format('indisunique = %L, indisexclusion = %L', indisunique, indisexclusion)
         FROM pg_index WHERE num_nonnulls(indexprs, indpred) > 0 OR indisexclusion
+            OR (SELECT oid FROM pg_opclass WHERE opcname = 'tsquery_ops' AND opckeytype = 0) = ANY (indclass)
         UNION ALL
         SELECT c.oid, 'pg_publication', 'oid = ' || p.oid, 'pubdelete = false', 'pubdelete = true'
         FROM pg_publication p, pg_class c WHERE pubdelete AND relkind = 'r'
@@ -136,6 +143,8 @@ class Table(NamedTuple):
     calls_functions: bool = False
     suspensions: Mapping[str, str] = {}
     """Each statement that suspends something, with the statement that restores it."""
+    domain_suspensions: Mapping[str, str] = {}
+    """Those of `suspensions` that are needed to read a row from its text."""
 
 
 class SequenceInfo(NamedTuple):
@@ -198,9 +207,10 @@ def _read_tables(query: Query) -> Dict[int, Table]:
             has_plain_types=is_plain,
             computed_indexes=indexes,
             calls_functions=oid in callers,
-            suspensions={**suspensions.get(oid, {}), **(suspensions[None] if indexes or not is_plain else {})},
+            suspensions={**suspensions.get(oid, {}), **(suspensions[None] if indexes or has_own_types else {})},
+            domain_suspensions=suspensions[None] if has_own_types else {},
         )
-        for oid, columns, generated, _, key, key_index, is_referenced, is_plain, indexes in rows
+        for oid, columns, generated, _, key, key_index, is_referenced, is_plain, has_own_types, indexes in rows
     }
 
 

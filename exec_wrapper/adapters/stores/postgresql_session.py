@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple
+from typing import Any, ContextManager, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
 
 import psycopg2
 
@@ -78,6 +78,15 @@ _RESET_DATABASE = """
 _OPERATING_ERRORS = ("08", "40", "53", "55", "57", "58")
 """The classes of SQLSTATE that depend on the server's condition: connections, locks, space, shutdown and I/O."""
 _FETCHED_ROWS = 200
+# Whether a long value fits in an index depends on how it is compressed, and the service may choose either method.
+_SWAP_COMPRESSION = (
+    "SELECT set_config('default_toast_compression',"
+    " CASE current_setting('default_toast_compression') WHEN 'lz4' THEN 'pglz' ELSE 'lz4' END, true)"
+)
+# A nested value that is read back must also be readable by the statements that write it, which use more of the stack.
+_REDUCE_STACK = (
+    "SELECT set_config('max_stack_depth', (pg_size_bytes(current_setting('max_stack_depth')) / 1100)::text, true)"
+)
 
 
 def pin_settings(socket_directory: str) -> None:
@@ -93,6 +102,7 @@ class Session:
         self._connection = psycopg2.connect(host=socket_directory, user="root", dbname=database)
         self._connection.autocommit = True
         self.catalog = Catalog({}, {})
+        self._incompletely_indexed: Set[str] = set()
         self.query(_SETTINGS)
 
     @property
@@ -126,15 +136,9 @@ class Session:
             raise
         self.query("COMMIT")
 
-    @contextmanager
-    def suspended(self, names: Iterable[str]) -> Iterator[None]:
+    def suspended(self, names: Iterable[str]) -> ContextManager[None]:
         """Within a transaction, suspend everything that would judge the rows of these tables."""
-        statements = {key: value for name in names for key, value in self._table(name).suspensions.items()}
-        if statements:
-            self.query("".join(statements))
-        yield
-        if statements:
-            self.query("".join(statements.values()))
+        return self._suspending({key: value for name in names for key, value in self._table(name).suspensions.items()})
 
     # ── capture ──
 
@@ -222,7 +226,8 @@ class Session:
         if self._table(name).has_plain_types or not rows:
             return True
         try:
-            with self.transaction(), self.suspended([name]):
+            with self.transaction(), self._suspending(self._table(name).domain_suspensions):
+                self.query(_REDUCE_STACK)
                 select = "SELECT ROW(given.*)::text FROM "
                 read = [
                     row[0].encode() for batch in batches(rows) for row in self.query(select + self._given(name, batch))
@@ -240,8 +245,8 @@ class Session:
         """
         indexes = self._table(name).computed_indexes
         if not indexes:
-            self.query(self._insertion(name, rows))
-        elif not self._attempt(self._insertion(name, rows)):
+            self._insert_all(name, rows)
+        elif not self._attempt_insertion(name, rows):
             rejected = {}
             for index in indexes:
                 with self._without_indexes(name, [other for other in indexes if other != index]):
@@ -251,8 +256,10 @@ class Session:
                 groups.setdefault(tuple(index for index in indexes if row in rejected[index]), []).append(row)
             for failing, group in groups.items():
                 with self._without_indexes(name, failing):
-                    self.query(self._insertion(name, group))
-            _logger.warning("an index expression of table %s fails for stored rows; correct or drop the index", name)
+                    self._insert_all(name, group)
+            if any(groups) and name not in self._incompletely_indexed:
+                self._incompletely_indexed.add(name)
+                _logger.warning("an index of table %s fails for stored rows; correct its expression or drop it", name)
 
     def delete(self, name: str, rows: List[bytes]) -> None:
         """Delete rows given in text form. In a table without a key, delete only as many duplicates as are listed."""
@@ -307,6 +314,14 @@ class Session:
 
     # ── internals ──
 
+    @contextmanager
+    def _suspending(self, statements: Mapping[str, str]) -> Iterator[None]:
+        if statements:
+            self.query("".join(statements))
+        yield
+        if statements:
+            self.query("".join(statements.values()))
+
     def _attempt(self, statement: str) -> bool:
         """Within a transaction, execute statements. If the server rejects them, undo them and return False."""
         try:
@@ -321,9 +336,26 @@ class Session:
     def _insertion(self, name: str, rows: List[bytes]) -> str:
         return "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT * FROM %s" % (name, self._given(name, rows))
 
+    def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
+        insertion = self._insertion(name, rows)
+        return self._attempt(insertion + afterwards) or self._attempt(
+            ";".join([_SWAP_COMPRESSION, insertion, _SWAP_COMPRESSION]) + afterwards
+        )
+
+    def _insert_all(self, name: str, rows: List[bytes]) -> None:
+        """Insert rows in their order, or raise the error of the first that fails with both compression methods."""
+        if self._attempt_insertion(name, rows):
+            return
+        half = len(rows) // 2
+        if half:
+            self._insert_all(name, rows[:half])
+            self._insert_all(name, rows[half:])
+        else:
+            self.query(self._insertion(name, rows))
+
     def _rejected_rows(self, name: str, rows: List[bytes]) -> List[bytes]:
         """Find the rows that cannot be inserted by bisection, and insert none."""
-        if self._attempt(self._insertion(name, rows) + "; ROLLBACK TO attempt"):
+        if self._attempt_insertion(name, rows, "; ROLLBACK TO attempt"):
             return []
         half = len(rows) // 2
         return self._rejected_rows(name, rows[:half]) + self._rejected_rows(name, rows[half:]) if half else rows

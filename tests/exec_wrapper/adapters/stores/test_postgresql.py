@@ -149,7 +149,27 @@ def test_constraints_and_indexes_still_judge_the_service(pair: Pair) -> None:
     assert pair.passive.run("INSERT INTO t VALUES (2) RETURNING b") == [(4,)]
 
 
+NOISE = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 75) n)"
 CHANGES = {
+    "key that fits in its index only with the session's compression": (
+        [
+            "CREATE TABLE t (a text PRIMARY KEY); CREATE TABLE u (a text UNIQUE); CREATE INDEX ON u (length(a))",
+            f"SET default_toast_compression = lz4; INSERT INTO t VALUES ('a'), ({NOISE} || repeat('x', 500))",
+            "INSERT INTO u TABLE t",
+        ],
+        "SET enable_seqscan = off; SELECT length(a) FROM t JOIN u USING (a) WHERE length(u.a) > 1",
+        [(2900,)],
+    ),
+    "different keys with the same text": (
+        [
+            "CREATE TABLE t (a tsquery PRIMARY KEY, b int)",
+            "INSERT INTO t VALUES ('a & (b & c)', 1)",
+            "INSERT INTO t VALUES ('d & (e & f)', 2), ('(d & e) & f', 2)",
+            "UPDATE t SET b = b + 1",
+        ],
+        "SELECT sum(b) FROM t",
+        [(8,)],
+    ),
     "constraint that is not valid": (
         ["CREATE TABLE t AS SELECT 1 a", "ALTER TABLE t ADD CHECK (a > 1) NOT VALID"],
         "TABLE t",
@@ -260,6 +280,35 @@ def test_a_change_that_would_not_come_back_is_refused(pair: Pair, cause: str) ->
     pair.replicate(accepted)
     pair.active.run(refused)
     with pytest.raises(UnsupportedChange, match=cause):
+        pair.active.store.capture()
+
+
+@long
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        ("timestamp(0)", "'294276-12-31 23:59:59.9'"),
+        ("timetz", "'12:00+00'::timetz AT TIME ZONE 'UTC+20'"),
+        ("json", "json_build_array(nested(99))"),
+        ("jsonb[]", "ARRAY[nested(99)::jsonb]"),
+    ],
+)
+def test_a_value_that_the_server_prints_but_cannot_read_is_refused(pair: Pair, kind: str, value: str) -> None:
+    deepest = """
+        DECLARE depth int := 0; step int := 1 << 17; BEGIN
+            WHILE step > 0 LOOP
+                BEGIN
+                    PERFORM (repeat('[', depth + step) || repeat(']', depth + step))::json;
+                    depth := depth + step;
+                EXCEPTION WHEN statement_too_complex THEN END;
+                step := step / 2;
+            END LOOP;
+            RETURN repeat('[', depth - margin) || repeat(']', depth - margin);
+        END
+    """
+    pair.replicate(function("nested(margin int) RETURNS json", deepest, "plpgsql"), f"CREATE TABLE t (a {kind})")
+    pair.active.run(f"INSERT INTO t VALUES ({value})")
+    with pytest.raises(UnsupportedChange, match="cannot read back"):
         pair.active.store.capture()
 
 
