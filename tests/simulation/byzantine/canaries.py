@@ -47,6 +47,7 @@ REMOVALS: dict[str, Removal] = {
     "replacement_restarts_timer": edit(Pending._replace, "self._allow_for(request)", "self._begin_wait(waiting)"),
     "every_slot_is_progress": edit(CatchingUp._note_progress, "slot >= self._context.stable_slot", "True"),
     "no_turns_of_sources": edit(Transfer.on_heartbeat, " or self._is_turn_over", ""),
+    "named_donors_kept": edit(Transfer._want, "if donors and", "if False and"),
     "old_domain_counts_for_new": edit(Recovery._reached_slot, "return min(", "return max("),
     "unsigned_handover": edit(Epochs.is_next, "self._accepts_unsigned or", "True or"),
     "order_of_another_handover": edit(Epochs.restore, "not self._is_ordered(handover)", "False"),
@@ -113,6 +114,12 @@ CANARIES = {
     ),
     "no_turns_of_sources": Canary(
         "take turns", _LIAR | _LONG | {"attacks": ("slow parts",), "faults": ("recovery",) * 2, "is_persistent": True}
+    ),
+    "named_donors_kept": Canary(
+        "liveness",
+        _LIAR
+        | {"weights": (1,) * 5, "is_blocking": True, "attacks": (), "is_persistent": False}
+        | {"faults": ("isolation",), "checkpoint_slots": 2, "history_slots": 1},
     ),
     "old_domain_counts_for_new": Canary(
         "the log is kept", _FOUR | _LONG | {"adversary": "", "faults": ("slow domain",), "history_slots": 2}

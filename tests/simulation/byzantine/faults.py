@@ -257,10 +257,18 @@ class Faults:
             cell.fragile.deaths[payload] = {one.address: draw.choice((1, 2, 2, 2, 3)) for one in victims}
             cell.clients[CLIENTS[0]].submit(payload)
             for server in correct:
-                if draw.random() < (0.1 if server in victims else 0.5):
-                    cell.world.after(draw.randrange(400_000), partial(self._restart_slowly, server, payload))
+                if draw.random() < (0.25 if server in victims else 0.7):
+                    restart = draw.choice((self._restart_slowly, self._restart_once_bound, self._restart_once_bound))
+                    cell.world.after(draw.randrange(400_000), partial(restart, server, payload))
 
         self._sometimes(2, submit)
+
+    def _restart_once_bound(self, server: SimulatedServer, fragile: bytes) -> None:
+        """Restart a server when it has something to forget: its result of the operation, or its promise."""
+        if server.is_up and self._cell.fragile.is_bound(server, fragile):
+            self._restart_slowly(server, fragile)
+        elif not self._is_over:
+            self._cell.world.after(40_000, partial(self._restart_once_bound, server, fragile))
 
     def _restart_slowly(self, server: SimulatedServer, fragile: bytes) -> None:
         """The replay may stop a domain that has survived the operation before."""

@@ -53,6 +53,12 @@ class Fragile:
         payloads = enumerate([one.payload for one in self._cell.order.operations], 1)
         return [number for number, one in payloads if one in self.deaths or one.startswith(LETHAL)]
 
+    def is_bound(self, server: "SimulatedServer", payload: bytes) -> bool:
+        """Return whether a server has executed an operation, or has promised never to do so."""
+        operations, executed = self._cell.order.operations, server.core.status().executed_sequence
+        sequences = [one for one in self.sequences if operations[one - 1].payload == payload]
+        return any(one <= executed or one in server.core.context.journal.barred for one in sequences)
+
     def is_promised_by_all(self, servers: list["SimulatedServer"], sequence: int) -> bool:
         """Return whether none of these servers can ever execute the operation."""
         return all(sequence in server.core.context.journal.barred for server in servers)

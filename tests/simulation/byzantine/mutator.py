@@ -36,7 +36,16 @@ from agreement.pbft.messages import (
     Vote,
 )
 from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded
-from replica_manager.byzantine.messages import Body, FetchState, StateFetched, StateOffer, StateWanted, Stuck, Update
+from replica_manager.byzantine.messages import (
+    Body,
+    FetchState,
+    StateFetched,
+    StateOffer,
+    StateWanted,
+    StateWantedFrom,
+    Stuck,
+    Update,
+)
 from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.passive import body_digest
 from replica_manager.byzantine.settlement import ResultVote, Settle, Verdict
@@ -318,7 +327,8 @@ class Mutator:
         """Claim that an operation stops the domain, or settle one with a choice of votes and a wrong update."""
         order, draw = self._cell.order, self._draw
         if not self._cell.options.is_best_effort:
-            sequence = draw.choice(self._cell.fragile.sequences or [len(order.operations)])
+            stuck = [one.core.status().stuck_sequence for one in self._cell.correct if one.is_up]
+            sequence = draw.choice([*filter(None, stuck)] or self._cell.fragile.sequences or [len(order.operations)])
             return [Stuck(sequence, *draw.choice(((False, True), (True, True), (True, False))))]
         first, votes = len(order.states), self._cell.votes.results
         chosen = {server: vote for server, vote in votes.items() if vote.first == first and draw.random() < 0.7}
@@ -340,7 +350,12 @@ class Mutator:
 
     def _command(self) -> Request:
         """Ask for the state without end, or order a command that means nothing."""
-        commands = (StateWanted().command, StateWanted(7, keeps_parts=False).command, Command(b"\x92\x79\xc1"))
+        wishes = (
+            StateWanted(),
+            StateWanted(7, keeps_parts=False),
+            StateWantedFrom(donors=tuple(sorted(self._victims))),
+        )
+        commands = (*(wish.command for wish in wishes), Command(b"\x92\x79\xc1"))
         return self._request(self._draw.choice(commands), (bytes(2000),) * (self._draw.random() < 0.1))
 
     def _request(self, command: Command, attachments: tuple[bytes, ...] = ()) -> Request:

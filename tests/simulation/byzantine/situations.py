@@ -5,6 +5,7 @@ import zlib
 from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.membership import client_name_of
+from replica_manager.byzantine.messages import StateWantedFrom
 from replica_manager.byzantine.output import NamedEvent
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ SITUATIONS = (
     "suspended domain",
     "state transfer",
     "state transfer at the limit",
+    "named donors",
     "restart",
     "crash before sync",
     "power cut of all",
@@ -56,6 +58,7 @@ RARE: dict[str, dict[str, Any]] = {
     "contradicted domain": {"adversary": "domain", "faults": ()},
     "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 3},
     "state transfer at the limit": {"adversary": "silence", "faults": ("isolation", "wipe"), "checkpoint_slots": 2},
+    "named donors": {"adversary": "", "faults": ("recovery",), "is_blocking": True},
     "lost reply": {"faults": ("power cut",), "has_small_buffers": True},
     "slow supply": {"adversary": "mutator", "attacks": ("slow slots",), "faults": ("isolation",)},
     "large requests in a calm cell": CALM_AND_BUSY,
@@ -82,5 +85,7 @@ def of_event(cell: "Cell", server: int, event: NamedEvent) -> str:
     if event.kind == "domain_replaced":
         requests = [one for batch in cell.order.batches[: event.data["slot"]][-1:] for one in batch.requests]
         is_ordered = any(request.client == client_name_of(server) for request in requests)
+        if any(one.client == client_name_of(server) and StateWantedFrom.of(one.command) for one in requests):
+            return "named donors"
         return "" if is_ordered else "state transfer at the limit"
     return _OF_EVENTS.get(event.kind, "")
