@@ -6,7 +6,7 @@ import re
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import ContextManager, Iterator, List, Tuple
+from typing import Any, ContextManager, Dict, Iterator, List, Tuple
 
 import pymysql
 from pymysql.constants import COMMAND, CR
@@ -174,17 +174,16 @@ class Connection:
 
     def _connect(self) -> "pymysql.Connection[pymysql.cursors.Cursor]":
         socket, database = self._address
-        return pymysql.connect(
-            unix_socket=socket, user="root", database=database, autocommit=True, use_unicode=False, conv={}
-        )
+        # Preparing for TLS takes longer than all the rest of a local connection.
+        options: Dict[str, Any] = {"autocommit": True, "use_unicode": False, "conv": {}, "ssl_disabled": True}
+        return pymysql.connect(unix_socket=socket, user="root", database=database, **options)
 
     def _savepoint_key(self, name: bytes) -> bytes:
         """Return a value that is equal for the names that the server takes for the same savepoint."""
         if name.isascii():
             return name.upper().decode().encode("utf-16-be")
-        return self.query(b"SELECT WEIGHT_STRING(_utf8mb3 x'%s' COLLATE utf8mb3_general_ci)" % name.hex().encode())[0][
-            0
-        ]
+        query = b"SELECT WEIGHT_STRING(_utf8mb3 x'%s' COLLATE utf8mb3_general_ci)" % name.hex().encode()
+        return self.query(query)[0][0]
 
     def _disconnect(self, threads: List[bytes]) -> None:
         for thread in threads:

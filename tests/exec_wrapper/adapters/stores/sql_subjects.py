@@ -88,8 +88,8 @@ class MariaDbSubject(SqlSubject):
         self.store = mariadb.make_store(spec.name, spec.options)
 
     def connect(self, user: str) -> Any:
-        options = self.options
-        return pymysql.connect(unix_socket=options["socket"], user=user, database=options["database"], autocommit=True)
+        socket, database = self.options["socket"], self.options["database"]
+        return pymysql.connect(unix_socket=socket, user=user, database=database, autocommit=True, ssl_disabled=True)
 
     def run_unlogged(self, statement: str) -> None:
         """Change the database behind the store's back."""
