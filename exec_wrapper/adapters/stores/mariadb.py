@@ -54,8 +54,8 @@ _MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
 """The first word of a statement that may move rows to new storage, but never changes them."""
 _MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
 _DEPENDS_ON_SESSION = (
-    "a generated column of table %s depends on a setting of the session, such as its time zone, and is part of an index"
-    " or of a table with a long unique key; use the time zone +00:00"
+    "a generated column of table %s depends on a setting of the session, such as its time zone or SQL mode, and other"
+    " replicas would compute it again; use the time zone +00:00, or a STORED column and no long unique key"
 )
 _FIRST_LITERAL = re.compile(rb"NULL|\d+|'(?:[^'\\]|\\.){0,60}'?", re.DOTALL)
 
@@ -471,12 +471,26 @@ def _resists_events(table: Table, event: Rows, keys: ForeignKeys) -> bool:
 
 
 def _recomputed_columns(table: Table) -> List[Column]:
-    """Return the generated columns that the server computes anew on another replica, and whose values it keeps."""
-    columns = table.stored_generated if table.has_hash_key else []
+    """Return the generated columns that another replica computes anew, and where another value could do harm.
+
+    It could violate a unique key or fit no partition. In any other index it can only mislead a query, so such a column
+    is worth the check only if the table computes something from a `TIMESTAMP`.
+    """
     generated = [column for column in table.columns if column.expression]
+    if not generated:
+        return []
     times = [quote(column.name) for column in table.columns if column.kind == b"timestamp"]
-    if any(column.kind == b"timestamp" or any(name in column.expression for name in times) for column in generated):
-        columns += [column for column in generated if column.is_virtual and column.is_indexed]
+    has_time = any(each.kind == b"timestamp" or any(name in each.expression for name in times) for each in generated)
+    users = table.definition.partition(b"\n PARTITION BY ")[2]
+    columns = []
+    for column in reversed(generated):  # An expression can refer only to the generated columns before it.
+        if not column.is_virtual:
+            is_needed = table.has_hash_key
+        else:
+            is_needed = column.is_unique or (column.is_indexed and has_time) or quote(column.name) in users
+        if is_needed:
+            columns.append(column)
+            users += column.expression
     return columns
 
 

@@ -53,6 +53,8 @@ class Column(NamedTuple):
     """The type with its parameters and its collation."""
     is_nullable: bool
     is_indexed: bool
+    is_unique: bool
+    """Whether it is part of a unique key."""
     expression: bytes
     """Empty unless the column is generated."""
     is_virtual: bool
@@ -240,7 +242,7 @@ class Catalog:
             b"SELECT column_name, data_type, column_type, collation_name, is_nullable, extra, column_default,"
             b" column_key FROM information_schema.columns%s ORDER BY ordinal_position" % where
         )
-        indexed = {row[4] for row in indexes}
+        indexed, unique = {row[4] for row in indexes}, {row[4] for row in indexes if row[1] == b"0"}
         columns, start = [], 0
         for column, kind, full_type, collation, nullable, extra, default, _ in described:
             heading = b"\n  %s " % quote(column)
@@ -260,10 +262,8 @@ class Catalog:
                 definition = definition[: found.start(1)] + exact + definition[found.end(1) :]
                 long_default = exact if kind == b"float" and exact != found[1] else b""
             full_type += b" COLLATE " + quote(collation) if collation else b""
-            is_nullable, is_virtual = nullable == b"YES", b"VIRTUAL" in extra
-            columns.append(
-                Column(column, kind, full_type, is_nullable, column in indexed, expression, is_virtual, long_default)
-            )
+            flags = nullable == b"YES", column in indexed, column in unique
+            columns.append(Column(column, kind, full_type, *flags, expression, b"VIRTUAL" in extra, long_default))
         primary_key = [row[4] for row in indexes if row[2] == b"PRIMARY"]
         has_key = any(row[7] == b"PRI" for row in described)
         has_hash_key = engine != b"MEMORY" and any(row[10] == b"HASH" for row in indexes)

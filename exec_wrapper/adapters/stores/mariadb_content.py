@@ -40,6 +40,8 @@ from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 _SORTED_COLUMNS_MAX = 16
 _GEOMETRY = re.compile(rb"geometry.*|(multi)?(point|linestring|polygon)")
 _LITERAL = re.compile(rb"'(?:[^'\\]|\\.)*'|\w+", re.DOTALL)
+_FORGOTTEN_OPTION = re.compile(rb"\n\) ENGINE=[^'\n]* (PAGE_CHECKSUM=\d)")
+"""`ALTER TABLE` drops this option unless it is given again."""
 _MISSING = (ER.NO_SUCH_TABLE, ER.BAD_FIELD_ERROR)
 
 
@@ -159,8 +161,9 @@ class Content:
     def _alter(self, table: Table, change: bytes) -> None:
         """Alter a table but not its rows. The server recomputes stored columns if it copies them."""
         rounded = [column for column in table.columns if column.long_default]
-        defaults = [b"ALTER %s SET DEFAULT %s" % (quote(column.name), column.long_default) for column in rounded]
-        statement = b"ALTER TABLE %s %s" % (quote(table.name), b",".join([*defaults, change]))
+        repeated = [b"ALTER %s SET DEFAULT %s" % (quote(column.name), column.long_default) for column in rounded]
+        repeated += _FORGOTTEN_OPTION.findall(table.definition)
+        statement = b"ALTER TABLE %s %s" % (quote(table.name), b",".join([*repeated, change]))
         if not self.differs_when_recomputed(table.stored_generated, quote(table.name)):
             self._connection.query(statement)
             return

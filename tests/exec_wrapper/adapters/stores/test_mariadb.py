@@ -118,6 +118,11 @@ def test_values_that_the_server_prints_with_a_loss_are_kept(pair: Pair) -> None:
     assert_everywhere(pair, "SELECT e + 0, e, s, round(f * 1e7) FROM t ORDER BY 1", expected)
 
 
+def test_resetting_a_counter_keeps_the_options_of_the_table(pair: Pair) -> None:
+    replicate(*pair, "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY) ENGINE=InnoDB PAGE_CHECKSUM=1")
+    replicate_and_undo(*pair, "INSERT INTO t VALUES ()")
+
+
 def test_a_view_outlives_its_table(pair: Pair, tmp_path: Path) -> None:
     replicate(*pair, "CREATE TABLE t (a int)", "CREATE VIEW v AS SELECT a FROM t", "CREATE VIEW w AS SELECT a FROM v")
     replicate(*pair, "DROP TABLE t")
@@ -144,6 +149,22 @@ def test_tables_whose_events_do_not_apply_travel_as_content(pair: Pair) -> None:
 def test_adding_tables_and_views_has_an_undo(pair: Pair) -> None:
     replicate(*pair, "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY)")
     replicate_and_undo(*pair, "INSERT INTO t VALUES ()", "CREATE TABLE u SELECT * FROM t", "CREATE VIEW v AS SELECT 1")
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        ", UNIQUE (v))",
+        ", w bigint AS (v + 1), UNIQUE (w))",
+        ") PARTITION BY RANGE (v) (PARTITION p VALUES LESS THAN (1577836801))",
+    ],
+)
+def test_a_virtual_value_that_could_fail_in_another_time_zone_is_refused(pair: Pair, use: str) -> None:
+    table = "CREATE TABLE t (at datetime, v bigint AS (UNIX_TIMESTAMP(at))" + use
+    replicate(*pair, table, "INSERT INTO t (at) VALUES ('2020-01-01')")
+    pair[0].run(TOKYO, "INSERT INTO t (at) VALUES ('2020-01-01 01:00')")
+    with pytest.raises(UnsupportedChange, match="table t depends on a setting"):
+        pair[0].store.capture()
 
 
 @pytest.mark.parametrize(

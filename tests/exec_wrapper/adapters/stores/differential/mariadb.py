@@ -2,6 +2,8 @@
 
 A column's name determines its type. The generator reads the current tables from the database that has no store, so most
 statements fit the schema. Every statement that visits several rows has a complete order.
+
+It leaves out what `docs/database-limits.md` lists as differing from a database alone.
 """
 
 import random
@@ -86,7 +88,6 @@ _SESSION = {
     "foreign_key_checks": ("0",),
     "check_constraint_checks": ("0",),
     "div_precision_increment": ("0", "9"),
-    "auto_increment_increment": ("5",),
     "column_compression_threshold": ("0", "10000"),
     "explicit_defaults_for_timestamp": ("0",),
 }
@@ -111,7 +112,7 @@ class MariaDbWorkload:
 
     def clear(self, subject: SqlSubject) -> None:
         self._alone = subject
-        subject.run("CREATE OR REPLACE DATABASE site", "USE site")
+        subject.run("SET foreign_key_checks = 0", "CREATE OR REPLACE DATABASE site", "USE site")
 
     def requests(self) -> Iterator[Request]:
         while True:
@@ -121,8 +122,8 @@ class MariaDbWorkload:
             if len(self._tables) < 3:
                 statements += self._create()
             else:
-                for _ in range(self._source.randint(1, 5)):
-                    statements += self._schema_change() if self._chance(0.06) else self._row_changes()
+                for _ in range(self._source.randint(1, 8)):
+                    statements += self._schema_change() if self._chance(0.05) else self._row_changes()
             yield Request(statements, self._refusal)
 
     def observe(self, subject: SqlSubject) -> Mapping[str, Any]:
@@ -134,7 +135,7 @@ class MariaDbWorkload:
                 seen[f"view {name}"] = _attempt(subject, f"SELECT * FROM {quote(name)}")
                 continue
             definition = _definition(subject, name)
-            seen[f"definition of {name}"] = definition
+            seen[f"definition of {name}"] = definition.split("\n")
             columns = re.findall(r"\n  `([^`]+)`", definition)
             values = ", ".join(_bytes_of(column) for column in columns if column != "volatile")
             seen[f"rows of {name}"] = _attempt(subject, f"SELECT {values} FROM {quote(name)}")
@@ -339,7 +340,7 @@ class MariaDbWorkload:
         """A parent has a primary key, because InnoDB's choice among equal parents depends on their order."""
         parent, child = self._source.sample(TABLES, 2)
         actions = [self._one("CASCADE", "CASCADE", "SET NULL", "RESTRICT") for _ in range(2)]
-        key = f"FOREIGN KEY (n) REFERENCES {quote(parent)} (id) ON DELETE {actions[0]} ON UPDATE {actions[1]}"
+        key = f"KEY (n), FOREIGN KEY (n) REFERENCES {quote(parent)} (id) ON DELETE {actions[0]} ON UPDATE {actions[1]}"
         extra = self._one("", f", {_column('volatile')}", f", {_column('twice')}")
         self._tables[child] = ["id", "n"]
         return [
