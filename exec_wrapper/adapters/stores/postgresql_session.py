@@ -78,10 +78,12 @@ _RESET_DATABASE = """
 _OPERATING_ERRORS = ("08", "40", "53", "55", "57", "58")
 """The classes of SQLSTATE that depend on the server's condition: connections, locks, space, shutdown and I/O."""
 _FETCHED_ROWS = 200
-# Whether a long value fits in an index depends on how it is compressed, and the service may choose either method.
-_SWAP_COMPRESSION = (
-    "SELECT set_config('default_toast_compression',"
-    " CASE current_setting('default_toast_compression') WHEN 'lz4' THEN 'pglz' ELSE 'lz4' END, true)"
+_TOO_LARGE = "54000"
+_COMPRESSION_METHODS = ("pglz", "lz4")
+_COMPRESSED_INSERTION = (
+    "SET LOCAL default_toast_compression = %s; CREATE TEMP TABLE compressed AS SELECT * FROM %s;"
+    " INSERT INTO %s OVERRIDING SYSTEM VALUE TABLE pg_temp.compressed; DROP TABLE pg_temp.compressed;"
+    " RESET default_toast_compression"
 )
 # A nested value that is read back must also be readable by the statements that write it, which use more of the stack.
 _REDUCE_STACK = (
@@ -324,26 +326,38 @@ class Session:
 
     def _attempt(self, statement: str) -> bool:
         """Within a transaction, execute statements. If the server rejects them, undo them and return False."""
+        return self._rejection(statement) is None
+
+    def _rejection(self, statement: str) -> Optional[str]:
+        """Like `_attempt`, but return the SQLSTATE with which the statements are rejected, if any."""
         try:
             self.query("SAVEPOINT attempt; %s; RELEASE attempt" % statement)
         except psycopg2.Error as error:
             if _is_operating_error(error):
                 raise
             self.query("ROLLBACK TO attempt; RELEASE attempt")
-            return False
-        return True
+            return str(error.pgcode)
+        return None
 
     def _insertion(self, name: str, rows: List[bytes]) -> str:
         return "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT * FROM %s" % (name, self._given(name, rows))
 
     def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
-        insertion = self._insertion(name, rows)
-        return self._attempt(insertion + afterwards) or self._attempt(
-            ";".join([_SWAP_COMPRESSION, insertion, _SWAP_COMPRESSION]) + afterwards
+        """See `_attempt`. A row that is too large for its table or an index is compressed as the service may have.
+
+        The session chooses the method, and a value that is copied from another table stays compressed as it was there,
+        whatever the options of its new column.
+        """
+        rejection = self._rejection(self._insertion(name, rows) + afterwards)
+        if rejection != _TOO_LARGE or len(rows) > 1:
+            return rejection is None
+        insertions = (
+            _COMPRESSED_INSERTION % (method, self._given(name, rows), name) for method in _COMPRESSION_METHODS
         )
+        return any(self._attempt(insertion + afterwards) for insertion in insertions)
 
     def _insert_all(self, name: str, rows: List[bytes]) -> None:
-        """Insert rows in their order, or raise the error of the first that fails with both compression methods."""
+        """Insert rows in their order, or raise the error of the first that fails however it is compressed."""
         if self._attempt_insertion(name, rows):
             return
         half = len(rows) // 2

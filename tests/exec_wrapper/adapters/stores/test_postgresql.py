@@ -160,6 +160,17 @@ CHANGES = {
         "SET enable_seqscan = off; SELECT length(a) FROM t JOIN u USING (a) WHERE length(u.a) > 1",
         [(2900,)],
     ),
+    "values that fit only because they were copied in compressed form": (
+        [
+            "CREATE TABLE s (a text, b text COMPRESSION lz4); CREATE TABLE u (a text); CREATE INDEX ON u (length(a))",
+            "CREATE TABLE t (a text PRIMARY KEY, b text COMPRESSION pglz UNIQUE)",
+            "ALTER TABLE t ALTER a SET STORAGE EXTERNAL; ALTER TABLE u ALTER a SET STORAGE PLAIN",
+            f"INSERT INTO s VALUES ('a', 'b'), (repeat('x', 9000), {NOISE} || repeat('x', 500))",
+            "INSERT INTO t TABLE s; INSERT INTO u SELECT a FROM s",
+        ],
+        "SET enable_seqscan = off; SELECT length(a), length(b) FROM t JOIN u USING (a) WHERE length(u.a) > 1",
+        [(9000, 2900)],
+    ),
     "different keys with the same text": (
         [
             "CREATE TABLE t (a tsquery PRIMARY KEY, b int)",
