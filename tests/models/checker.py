@@ -62,13 +62,14 @@ def search(check: Check, *, is_traced: bool = False) -> Verdict:
     if shutil.which("spin") is None:
         raise ModelError("spin is not installed; run `make setup` or `apt install spin`")
     spin = ("spin", *(f"-D{define}" for define in check.defines))
-    # A quick search takes less time than the optimizer would.
-    options = ("-O0" if check.is_quick else "-O2", "-w", "-DSAFETY", "-DNOFAIR", f"-DMEMLIM={MEMORY_MIB_MAX}")
+    # A quick search, or one that ends at a violation, takes less time than the optimizer would.
+    is_large = check.must_hold and not check.is_quick
+    options = ("-O1" if is_large else "-O0", "-w", "-DSAFETY", "-DNOFAIR", f"-DMEMLIM={MEMORY_MIB_MAX}")
     with tempfile.TemporaryDirectory(prefix="spare-model-") as directory:
         shutil.copy(check.model, directory)
         _run(directory, *spin, "-a", check.model.name)
         _run(directory, "gcc", *options, *(["-DBFS"] if is_traced else []), "-o", "pan", "pan.c")
-        report = _run(directory, "./pan", "-E", "-n", f"-m{DEPTH_MAX}", "-w20" if check.is_quick else "-w24")
+        report = _run(directory, "./pan", "-E", "-n", f"-m{DEPTH_MAX}", "-w24" if is_large else "-w20")
         violation = re.search(r"assertion violated +(.*) \(at depth", report)
         states = re.search(r"([\d.e+]+) states, stored", report)
         is_complete = "errors: 0" in report and not re.search("too small|not completed|MEMLIM|out of memory", report)
