@@ -6,7 +6,7 @@ from pathlib import Path
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
-RULE_ID = r"[ABDLMRSV]\d{1,2}"
+RULE_ID = r"[ABDKLMRSV]\d{1,2}"
 
 
 def page(name: str) -> str:
