@@ -201,6 +201,11 @@ class MariaDbStore:
 class _Tracker:
     """Knows the database as of the last capture, and keeps that knowledge current while it applies updates."""
 
+    _schema: Schema
+    _keys: ForeignKeys
+    _status: Status
+    _is_schema_unsynced: bool
+
     def __init__(self, connection: Connection, watch: TableWatch) -> None:
         self._connection = connection
         self._watch = watch
