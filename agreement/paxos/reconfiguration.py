@@ -22,6 +22,8 @@ class _Wanted(NamedTuple):
     change: Change
     incarnation: int
     """The member's latest incarnation when the change was requested."""
+    is_local: bool
+    """Whether the local caller has requested it, and not only another server."""
 
 
 class _Learner(NamedTuple):
@@ -67,7 +69,7 @@ class Changing:
         if objection is not None:
             context.outbox.report(ChangeRefused(change, objection))
             return
-        self._keep(change)
+        self._keep(change, is_local=True)
         self._ask()
 
     def on_forward(self, message: ForwardChange) -> None:
@@ -82,11 +84,15 @@ class Changing:
         if self._context.configuration.objection(message.change) is None:
             self._keep(message.change)
 
-    def _keep(self, change: Change) -> None:
-        context = self._context
+    def _keep(self, change: Change, *, is_local: bool = False) -> None:
         subject = _subject(change)
-        incarnation = context.configuration.latest_incarnation(subject)
-        self._wanted[type(change), subject] = _Wanted(change, incarnation)
+        key = type(change), subject
+        earlier = self._wanted.get(key)
+        if earlier is not None:
+            is_local |= earlier.is_local
+            if isinstance(earlier.change, ServerLeft) and earlier.change.fenced:
+                change = earlier.change
+        self._wanted[key] = _Wanted(change, self._context.configuration.latest_incarnation(subject), is_local)
         self._count_without(change)
 
     def is_fenced(self, server: MemberId) -> bool:
@@ -147,7 +153,7 @@ class Changing:
         for key, wanted in list(self._wanted.items()):
             is_stale = configuration.latest_incarnation(key[1]) != wanted.incarnation
             objection = configuration.objection(wanted.change)
-            if is_stale or self._is_reopened(wanted.change) or objection is not None:
+            if is_stale or self._is_reopened(wanted) or objection is not None:
                 del self._wanted[key]
                 if objection == LAST_SERVER:
                     # The request was valid when it was made, so tell the caller that the server stays.
@@ -155,13 +161,15 @@ class Changing:
             else:
                 self._count_without(wanted.change)
 
-    def _is_reopened(self, change: Change) -> bool:
-        """Return whether a new configuration cancels the request for `change`, so that the caller must repeat it.
+    def _is_reopened(self, wanted: _Wanted) -> bool:
+        """Return whether a new configuration cancels a request, so that the caller must repeat it.
 
-        This applies to the removal of another server that is not fenced. The caller judged that the cell could do
-        without that server, but another server may have left since. A server's own request to leave stays.
+        This applies to the removal of a server that is not fenced. The caller judged that the cell could do without
+        that server, but another server may have left since. A server's own request to leave stays.
         """
-        return isinstance(change, ServerLeft) and not change.fenced and _subject(change) != self._context.own
+        change = wanted.change
+        is_own_request = wanted.is_local and _subject(change) == self._context.own
+        return isinstance(change, ServerLeft) and not change.fenced and not is_own_request
 
     def flush(self) -> None:
         """On the leader, propose one justified change, if there is one."""

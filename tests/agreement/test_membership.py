@@ -5,7 +5,7 @@ import pytest
 from agreement.errors import NotAMember
 from agreement.identifiers import MemberId
 from agreement.output import ChangeRefused, ConfigurationChanged, Removed, ServerRestarted, ServerSuspected
-from agreement.paxos.messages import Accepted, CatchUp, Decision, Entry, ServerJoined, ServerLeft
+from agreement.paxos.messages import Accepted, CatchUp, Decision, Entry, ForwardChange, ServerJoined, ServerLeft
 from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, S2, W0, W1, LocalCell
 
@@ -253,6 +253,29 @@ def test_a_server_s_own_wish_to_leave_outlives_the_departure_of_another() -> Non
     cell.propose_change(S2, ServerLeft(2, fenced=False))
     cell.advance(10_000)
     assert changes(cell) == [ServerLeft(1, fenced=False), ServerLeft(2, fenced=False)]
+
+
+def test_a_server_does_not_take_a_forwarded_eviction_for_its_own_wish_to_leave() -> None:
+    """A server that knows no leader sends its request to all servers, including the one that it wants to evict."""
+    cell = LocalCell(tolerated_faults=2)
+    cell.elect()
+    cell.advance(200)
+    cell.cut.add(S1)
+    cell.advance(1_000)
+    cell.node(S2).receive(S0, ForwardChange(1, 1, ServerLeft(2, fenced=False)), cell.now_ms)
+    cell.advance(10_000)
+    assert changes(cell) == [ServerLeft(1, fenced=False)]
+
+
+def test_an_eviction_does_not_weaken_a_fence() -> None:
+    cell = LocalCell()
+    cell.elect()
+    cell.advance(200)
+    cell.crash(S0)
+    cell.propose_change(S1, ServerLeft(0, fenced=True))
+    cell.propose_change(S1, ServerLeft(0, fenced=False))
+    cell.advance_until(lambda: cell.node(S1).configuration.number == 2)
+    assert changes(cell) == [ServerLeft(0, fenced=True)]
 
 
 def test_what_is_above_a_change_is_void_and_forwarded_again() -> None:

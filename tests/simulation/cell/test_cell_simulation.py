@@ -120,6 +120,13 @@ def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_positi
     assert run.live[0].core.cell.domains[DomainId("s2.g4")].reason == "server 2 left"
 
 
+def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> None:
+    """In this seed server 2 asks to evict server 1 while there is no leader, and server 0 then leaves first."""
+    run = Run(280000596, draw_options(280000596))
+    run.go()
+    assert {data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"} >= {0, 1}
+
+
 def quiet_run(seed: int = 0) -> Run:
     run = Run(seed, draw_pinned_options(seed), with_empty_batches)
     run.go()
