@@ -364,7 +364,8 @@ class ByzantineCore:
         is_due = (
             journal.end.sequence - self._synced.sequence >= SYNC_OPERATIONS or context.backlog(self._synced.slot) >= 0.5
         )
-        if (is_due or self._execution.needs_sync(feed)) and feed.sync_wanted is None:
+        was_lost = not feed.is_owing and max(feed.durable, journal.base.sequence) < self._synced.sequence
+        if (is_due or was_lost or self._execution.needs_sync(feed)) and feed.sync_wanted is None:
             self._synced, feed.sync_wanted = journal.end, journal.end.sequence
         reached = max(self._execution.slot, context.restart_slot)
         is_left_behind = reached < context.agreement.stable_slot and context.backlog(reached) > 1

@@ -126,6 +126,17 @@ def test_the_log_is_cut_only_where_the_domain_has_synced():
     assert [server.core.context.journal.base.slot for server in cell.servers] == [16, 0, 16, 16]
 
 
+def test_a_sync_that_was_lost_with_the_domain_is_repeated():
+    cell = Cell(agreement=SHORT_HISTORY)
+    receive = cell[1].domain.receive
+    cell[1].domain.receive = lambda frame: [one for one in receive(frame) if not isinstance(one, Synced)]
+    cell.write(8)
+    cell.run(100)
+    assert cell[1].core.status().domains[0].synced_cursor == 1
+    cell[1].kill_domain("s1.g1")
+    cell.run_until(lambda: cell[1].core.status().domains[0].synced_cursor == 9, limit_ms=2000)
+
+
 @pytest.mark.parametrize("mode", ["pbft", "rebft"])
 def test_a_power_cut_of_all_servers_undoes_nothing(mode):
     cell = Cell(mode, agreement=SHORT_HISTORY)
