@@ -126,6 +126,8 @@ class Cell:
             server.conduct.observe(output)
             if not self.options.is_best_effort:
                 self.fragile.observe(server, output)
+        if self.options.is_best_effort and not server.context.peers:  # It has nobody to send its vote to.
+            self.votes.observe(server, server.core._execution._settler._votes.get(server.id))
         last = None
         for _, message in output.sends:
             if message is not last:

@@ -71,6 +71,6 @@ class Fragile:
         for sequence in set(self.sequences) - self._skipped:
             free = [one for one in servers if sequence not in one.core.context.journal.barred]
             able = [one for one in free if one.core.status().executed_sequence >= sequence]
-            if len(free) < len(servers) and 0 < len(able) <= self._cell.order.memberships[-1].f:
+            if len(free) < len(servers) and able and len(able) <= able[0].context.membership.f:
                 return True
         return False

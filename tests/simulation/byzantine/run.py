@@ -37,6 +37,8 @@ class Run:
         self._world, self._options, self._count = cell.world, options, 0
         self._skips = 0
         """How often servers had skipped slots when the operator last asked for a snapshot."""
+        self._offering: set[str] = set()
+        """The servers that have offered that snapshot. They delete it if nobody reads it."""
         self._clients = [cell.clients[name] for name in CLIENTS]
         self._faults = Faults(cell)
 
@@ -157,7 +159,7 @@ class Run:
         client, slot = self._clients[0], len(self.cell.order.batches)
         client.submit(b"append a last")
         self._ask_for_snapshot()
-        self._await(lambda: self._unfinished() or self._missing_offer(slot))
+        self._await(lambda: self._missing_offer(slot) or self._unfinished())
         require(client.calls[-1].outcome is Outcome.ANSWERED, "liveness", client.calls[-1])
 
     def _ask_for_snapshot(self) -> None:
@@ -170,9 +172,10 @@ class Run:
             self._ask_for_snapshot()
         for server in self._members:
             offer = server.core.offer_for(self._faults.operator.client.address)
-            if offer is None or offer[1].slot <= slot:
-                return f"{server.address} takes no snapshot for the operator"
-        return ""
+            if offer is not None and offer[1].slot > slot:
+                self._offering.add(server.address)
+        lacking = [server.address for server in self._members if server.address not in self._offering]
+        return f"{lacking[0]} takes no snapshot for the operator" if lacking else ""
 
 
 def run_seed(seed: int, trace: Callable[[str], None] | None = None, **steered: Any) -> dict[str, Any]:

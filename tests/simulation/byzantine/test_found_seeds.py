@@ -9,6 +9,10 @@ FOUND = {
     "a server skips the slot in which the operator asks for a snapshot": 2579,
     "a domain is replaced in the output that boots it again": 2739,
     "a passive server's buffer fills before its refresh is due": 3599,
+    "the only server abstains": 600074,
+    "the cell stops before a lower f takes effect": 600406,
+    "a sync is lost with the domain": 600757,
+    "a snapshot expires before the last request is answered": 600939,
 }
 
 
