@@ -128,10 +128,11 @@ class Resolving:
         self._left_at = self._cell.sequence
 
     def _is_surely_open(self, record: RequestRecord) -> bool:
-        """Whether no client can have received the request's result, not even from a server that has left.
+        """Whether an operator may skip the request, because no live server can have revealed its result.
 
-        A request from before the last departure or restart may have been stable in a process that no longer exists. It
-        counts as open only if it is held or its votes cannot yield a stable digest.
+        A request from before the last departure or restart may have been answered by a process that no longer exists.
+        The operator may take that risk only if the request blocks the cell: it is held, or its votes cannot yield a
+        stable digest.
         """
         if record.stable_digest is not None or self._is_revealed(record):
             return False
