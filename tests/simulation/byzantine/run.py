@@ -159,7 +159,7 @@ class Run:
         client, slot = self._clients[0], len(self.cell.order.batches)
         client.submit(b"append a last")
         self._ask_for_snapshot()
-        self._await(lambda: self._missing_offer(slot) or self._unfinished())
+        self._await(lambda: self._missing_offer(slot))
         require(client.calls[-1].outcome is Outcome.ANSWERED, "liveness", client.calls[-1])
 
     def _ask_for_snapshot(self) -> None:
@@ -167,13 +167,15 @@ class Run:
         self._faults.operator.client.submit(StateWanted().command)
 
     def _missing_offer(self, slot: int) -> str:
-        # With a history of a few slots, mere reordering can make a server skip the one with the request.
-        if self._skips != self.cell.situations["skipped slots"]:
-            self._ask_for_snapshot()
         for server in self._members:
             offer = server.core.offer_for(self._faults.operator.client.address)
             if offer is not None and offer[1].slot > slot:
                 self._offering.add(server.address)
+        if unfinished := self._unfinished():
+            return unfinished
+        # With a history of a few slots, mere reordering can make a server skip the one with the request.
+        if self._skips != self.cell.situations["skipped slots"]:
+            self._ask_for_snapshot()
         lacking = [server.address for server in self._members if server.address not in self._offering]
         return f"{lacking[0]} takes no snapshot for the operator" if lacking else ""
 
