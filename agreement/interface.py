@@ -16,7 +16,7 @@ from agreement.output import Output
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.departure import undo_departure
 from agreement.paxos.messages import Accept, Message
-from agreement.paxos.records import PREFIX, PREFIX_END, read_head, read_storage
+from agreement.paxos.records import PREFIX, PREFIX_END, put_slot, read_head, read_storage
 from agreement.paxos.settings import AgreementSettings
 from agreement.storage import StableStorage, Write
 
@@ -153,3 +153,23 @@ def writes_to_undo_departure(records: Iterable[tuple[bytes, bytes]]) -> list[Wri
     This forks the history. It is only for a server whose successors are all lost.
     """
     return undo_departure(read_storage(records))
+
+
+def writes_to_decide_votes(records: Iterable[tuple[bytes, bytes]]) -> list[Write]:
+    """Return the writes that mark the votes after a log's decided prefix as decided, up to the first gap.
+
+    A decision reaches the disk only with the next vote, so a client may know of more than the prefix. The cell may
+    also have decided otherwise, so this is only for a copy of a log that no member will use.
+    """
+    configurations = read_storage(records).configurations
+    if not configurations:
+        return []
+    number = max(configurations)
+    stored = configurations[number]
+    decided = last = stored.decided
+    while last + 1 in stored.slots:
+        last += 1
+    if last == decided or stored.end is not None:
+        return []
+    vote = stored.slots[last]
+    return [put_slot(number, last, vote.ballot, last, vote.batch)]

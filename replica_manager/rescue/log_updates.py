@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from agreement.errors import StorageError
+from agreement.interface import scan_log, writes_to_decide_votes
 from exec_wrapper.adapters.stores.journal import Journal
 from exec_wrapper.service_adapter import SequencedUpdate
 from replica_manager.config.paths import CellPaths
@@ -27,7 +28,7 @@ from replica_manager.server.storage.snapshots import read_checkpoint
 
 
 def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch: Path) -> bool:
-    """Append the updates that the log has decided, if the log reaches back to the journal. The log is not modified.
+    """Append the updates that the server has voted for, if its log reaches back to the journal. It works on a copy.
 
     Return False if the log shows that the domain does not hold the state. A domain that never loaded a snapshot has
     the journal of its image, to which the updates do not belong.
@@ -44,6 +45,7 @@ def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch
     if isinstance(log, str):
         raise StorageError(log)
     with closing(log):
+        log.write(writes_to_decide_votes(scan_log(log)))
         settings = core_settings(config, server)
         mode = settings.mode
         cell = read_checkpoint(log) or CellState(

@@ -1,0 +1,1 @@
+"""Tests of the dumps from the disks of a cell that cannot export."""
