@@ -91,6 +91,7 @@ _WITNESS = (
     *_of_manager("records.audit", "server.ordering", "server.peers", "server.storage", "server.witness"),
     *_of_manager(*(f"server.control.{name}" for name in ("access", "control_socket", "key_store", "management_port"))),
     *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "log_files", "member_status"))),
+    *_of_manager("records.replacement", "server.control.revocations", "server.replaced_member"),
 )
 MEMBERS = {
     "witness": Allowed(_WITNESS, ("agreement.paxos.node", *_BYZANTINE)),
