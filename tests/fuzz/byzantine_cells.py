@@ -24,7 +24,7 @@ from agreement.pbft.messages import (
     Vote,
 )
 from replica_manager.byzantine.client_messages import Recall, Submit, Superseded
-from replica_manager.byzantine.messages import StateFetched, StateWanted, Stuck, Update
+from replica_manager.byzantine.messages import Cosigned, StateFetched, StateWanted, Stuck, Update
 from replica_manager.byzantine.passive import body_digest
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import ResultVote
@@ -124,6 +124,7 @@ def strict_cell() -> Cell:
     cell[3].core.recover()
     cell.run_until(lambda: any(isinstance(one, StateFetched) and one.index for _, _, one in cell.sent))
     cell.send(0, 1, Stuck(cell[0].core.status().delivered_slot))
+    cell.send(0, 1, Cosigned(1, bytes(32), bytes(64)))
     cell.network = lambda _, __, message: None if isinstance(message, Commit) else message
     cell.submit(b"set open 1")
     cell.network = lambda _, __, message: message
@@ -170,7 +171,8 @@ def client_traffic(cell: Cell) -> list[Any]:
 
 
 def _handovers(cell: Cell) -> list[Any]:
-    return cell[0].core.context.agreement.epochs.handovers
+    handovers = cell[0].core.context.agreement.epochs.handovers
+    return [*handovers, *(one.unsigned for one in handovers)]
 
 
 def from_client(cell: Cell, count: int, message: Any) -> None:

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from agreement.pbft.membership import OPERATOR
-from agreement.pbft.messages import Command, Commit
+from agreement.pbft.messages import AskVotes, Command, Commit
 from tests.agreement.pbft.lockstep import REBFT, SETTINGS, Cell
 
 
@@ -21,6 +21,8 @@ def recorded_cell() -> Cell:
     cell.isolated = set()
     cell.run(600)
     cell.send(1, [0], cell[1].context.history.decided(1))
+    cell.send(1, [0], cell[1].context.epochs.handovers[0].unsigned)
+    cell.send(1, [0], AskVotes(1))
     cell.lose(Commit)
     cell.submit(b"open")
     cell.lose()
