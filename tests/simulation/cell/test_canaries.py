@@ -19,7 +19,7 @@ mistakes that they must find within `SEEDS_MAX`."""
 SEEN_IN = {
     "accepts-any-part": 100,
     "activates-without-need": 6,
-    "believes-first-state": 624,
+    "believes-first-state": 57,
     "boots-what-was-first": 53,
     "convicts-on-suspicion": 55,
     "cuts-ahead": 153,

@@ -223,7 +223,7 @@ CANARIES = {
     ),
     "counts-time-in-the-queue": ReadCanary(
         in_part("watch", CountsTimeInTheQueue),
-        "^suspicion alone gives nobody up: .* a read exceeded the execution limit",
+        "^suspicion alone gives nobody up: .*'a read exceeded the execution limit",
         busy(clients=8, requests_per_client=3, reads=ReadOptions(lanes=8, extra_max=3)),
         reads_queue_for_one_lane,
     ),

@@ -47,6 +47,7 @@ def assert_everywhere(pair: Pair, query: str, expected: list[tuple[object, ...]]
     for subject in pair:
         subject.store.begin_request(bytes(32))
         assert subject.run(query) == expected
+    passive.disconnect()  # Loading closes a connection that has replied, but not yet finished its statement.
     passive.store.take_state(active.store.snapshot_records())
     passive.store.begin_request(bytes(32))
     assert passive.run(query) == expected
@@ -151,14 +152,13 @@ def test_adding_tables_and_views_has_an_undo(pair: Pair) -> None:
     replicate_and_undo(*pair, "INSERT INTO t VALUES ()", "CREATE TABLE u SELECT * FROM t", "CREATE VIEW v AS SELECT 1")
 
 
-@pytest.mark.parametrize(
-    "use",
-    [
-        ", UNIQUE (v))",
-        ", w bigint AS (v + 1), UNIQUE (w))",
-        ") PARTITION BY RANGE (v) (PARTITION p VALUES LESS THAN (1577836801))",
-    ],
-)
+def test_a_table_can_be_partitioned_by_a_virtual_column(pair: Pair) -> None:
+    replicate(*pair, "CREATE TABLE t (n int, v int AS (n % 3)) PARTITION BY HASH (v) PARTITIONS 2")
+    replicate_and_undo(*pair, "INSERT INTO t (n) VALUES (1), (2), (5)", "UPDATE t SET n = 3 WHERE n = 1")
+    assert_everywhere(pair, "SELECT n, v FROM t ORDER BY n", [(2, 2), (3, 0), (5, 2)])
+
+
+@pytest.mark.parametrize("use", [", UNIQUE (v))", ", w bigint AS (v + 1), UNIQUE (w))"])
 def test_a_virtual_value_that_could_fail_in_another_time_zone_is_refused(pair: Pair, use: str) -> None:
     table = "CREATE TABLE t (at datetime, v bigint AS (UNIX_TIMESTAMP(at))" + use
     replicate(*pair, table, "INSERT INTO t (at) VALUES ('2020-01-01')")
