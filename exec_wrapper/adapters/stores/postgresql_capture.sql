@@ -14,6 +14,7 @@ INSERT INTO spare_capture.schema_changes VALUES ('installation');
 CREATE FUNCTION spare_capture.log_row() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {text_settings} AS $$
 DECLARE
     functions oid[];
+    checks oid[];
 BEGIN
     IF TG_OP IN ('UPDATE', 'DELETE') THEN
         INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, textin(record_out(OLD)), false);
@@ -27,10 +28,17 @@ BEGIN
         IF NOT EXISTS (SELECT FROM spare_capture.changed_rows WHERE relation = TG_RELID AND image IS NULL) THEN
             functions := ARRAY(SELECT function FROM spare_capture.index_functions WHERE relation = TG_RELID);
             PERFORM spare_capture.guard(function) FROM unnest(functions) function;
+            -- The planner simplifies the table's index expressions, and the constraints of the domains in them.
+            IF EXISTS (SELECT FROM pg_index WHERE indrelid = TG_RELID AND num_nonnulls(indexprs, indpred) > 0)
+                OR EXISTS (SELECT FROM pg_statistic_ext WHERE stxrelid = TG_RELID) THEN
+                checks := ARRAY(SELECT oid FROM pg_constraint WHERE contypid >= 16384 AND contype = 'c');
+                UPDATE pg_constraint SET contype = 'x' WHERE oid = ANY (checks);
+            END IF;
             EXECUTE format(
                 'INSERT INTO spare_capture.changed_rows SELECT $1, false, ROW(t.*)::text, true FROM ONLY %s t',
                 TG_RELID::regclass
             ) USING TG_RELID;
+            UPDATE pg_constraint SET contype = 'c' WHERE oid = ANY (checks);
             PERFORM spare_capture.unguard(function) FROM unnest(functions) function;
             INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, NULL, true);
         END IF;

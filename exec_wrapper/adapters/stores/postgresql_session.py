@@ -220,7 +220,8 @@ class Session:
 
     def read_rows(self, name: str) -> Iterator[bytes]:
         """Yield the rows of a table in canonical order, in a transaction of their own."""
-        with self.transaction(), self.suspended([name] if self._table(name).calls_functions else []):
+        table = self._table(name)
+        with self.transaction(), self.suspended([name] if table.calls_functions or table.computed_indexes else []):
             yield from self._fetch(name)
 
     def reads_back(self, name: str, rows: List[bytes]) -> bool:

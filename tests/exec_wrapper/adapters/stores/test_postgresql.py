@@ -171,6 +171,17 @@ CHANGES = {
         "SET enable_seqscan = off; SELECT length(a), length(b) FROM t JOIN u USING (a) WHERE length(u.a) > 1",
         [(9000, 2900)],
     ),
+    "a truncated table whose index refers to a domain": (
+        [
+            "CREATE TABLE m (n int); INSERT INTO m VALUES (5); CREATE TABLE t (a int)",
+            "CREATE FUNCTION top() RETURNS int LANGUAGE sql STABLE AS 'SELECT max(n) FROM m'",
+            "CREATE DOMAIN low AS int CHECK (VALUE <= top()); CREATE INDEX ON t ((a::low))",
+            "INSERT INTO t VALUES (1)",
+            "TRUNCATE t; INSERT INTO t VALUES (2)",
+        ],
+        "SELECT a, (SELECT contype FROM pg_constraint WHERE conname = 'low_check') FROM t",
+        [(2, "c")],
+    ),
     "different keys with the same text": (
         [
             "CREATE TABLE t (a tsquery PRIMARY KEY, b int)",
