@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 
 import psycopg2
 import pymysql
+from psycopg2.errorcodes import EXCLUSION_VIOLATION, UNIQUE_VIOLATION
 from pymysql.constants import ER
 
 from exec_wrapper.adapters.stores.service_state import ServiceState
@@ -242,7 +243,8 @@ def _outcome(subject: SqlSubject, statement: str) -> str | list[str]:
     try:
         return sorted(map(repr, subject.run(statement)))
     except psycopg2.Error as error:
-        return f"error {error.pgcode}"
+        # Which of two violated indexes is reported depends on their OIDs, which change when a schema is loaded.
+        return f"error {UNIQUE_VIOLATION if error.pgcode == EXCLUSION_VIOLATION else error.pgcode}"
     except pymysql.MySQLError as error:
         # A partitioned table reports a duplicate key with either code, depending on the statements before.
         return f"error {ER.DUP_ENTRY if error.args[0] == ER.DUP_KEY else error.args[0]}"

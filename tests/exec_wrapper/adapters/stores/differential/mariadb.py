@@ -87,7 +87,7 @@ _SESSION = {
     "time_zone": ("'+09:00'", "'-05:30'"),
     "foreign_key_checks": ("0",),
     "check_constraint_checks": ("0",),
-    "div_precision_increment": ("0", "9"),
+    "auto_increment_increment": ("5",),
     "column_compression_threshold": ("0", "10000"),
     "explicit_defaults_for_timestamp": ("0",),
 }
@@ -118,7 +118,8 @@ class MariaDbWorkload:
         while True:
             self._read_tables()
             self._refusal = _RECOMPUTED if self._has_recomputed_columns else None
-            statements = [self._session()]
+            # A session remembers the default collation of its database until it selects another one.
+            statements = ["USE information_schema", "USE site", self._session()]
             if len(self._tables) < 3:
                 statements += self._create()
             else:
