@@ -34,12 +34,12 @@ class Fragile:
     def observe(self, server: "SimulatedServer", output: Output) -> None:
         """Check the output of a correct server in a strict cell."""
         order = self._cell.order
-        for kind, data in output.events:
-            if kind == "request_skipped" and (sequence := data["sequence"]) not in self._skipped:
-                require(self._answered < sequence, "no answer is taken back", f"{server.address} skips {sequence}")
-                require(sequence in self.sequences, "only an operation that stops domains is skipped", sequence)
-                self._skipped.add(sequence)
-                order.skip(sequence)
+        # The journal counts, not the event: a server that loses power after it has stored a skip reports none.
+        for sequence in sorted(server.core.context.journal.skipped - self._skipped):
+            require(self._answered < sequence, "no answer is taken back", f"{server.address} skips {sequence}")
+            require(sequence in self.sequences, "only an operation that stops domains is skipped", sequence)
+            self._skipped.add(sequence)
+            order.skip(sequence)
         for _, reply in output.replies:
             if isinstance(reply, Reply) and (first := order.first_sequences.get(reply.request)):
                 for sequence, result in enumerate(reply.results, first + reply.first):

@@ -13,6 +13,7 @@ FOUND = {
     "the cell stops before a lower f takes effect": 600406,
     "a sync is lost with the domain": 600757,
     "a snapshot expires before the last request is answered": 600939,
+    "a server loses power between storing a skip and reporting it": 617221,
 }
 
 
