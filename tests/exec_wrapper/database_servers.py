@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -58,7 +59,8 @@ def database_server(
             yield store
         finally:
             server.send_signal(signal.Signals[process.stop_signal])
-            server.wait()
+            if server.wait():  # The log of a crashed server explains why its clients have failed.
+                print((root / "log").read_text(errors="replace")[-8000:], file=sys.stderr)
 
 
 @functools.cache

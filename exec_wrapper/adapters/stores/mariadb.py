@@ -227,7 +227,9 @@ class _Tracker:
         was_left_open = connection_count > 1 and self._connection.end_open_transactions()
         if was_left_open:
             self._connection.disconnect_service()  # Waits for the rollback.
+        before = self._status
         change = self._read_change()
+        self._persist_counters(before)
         if was_left_open:
             self._refuse(
                 "the service left a transaction open in MariaDB database %s; it must commit or roll back before a"
@@ -451,6 +453,13 @@ class _Tracker:
         self._read_catalog()
         self._status.counters.update(expected)
         self._note_changed(fields[0] for kind, *fields in records if kind == b"table")
+
+    def _persist_counters(self, before: Status) -> None:
+        moved = [(name, value) for name, value in self._status.counters.items() if before.counters.get(name) != value]
+        altered = {name for name, value in moved if self._content.persist_counter(self._schema.tables[name], value)}
+        if altered:
+            self._unsynced |= altered
+            self._set_counters({})
 
     def _set_counters(self, changed: Dict[bytes, bytes]) -> None:
         """Set the counters in `changed`, and reset those that the store's own statements have moved."""

@@ -82,6 +82,8 @@ class Table(NamedTuple):
     """Whether the primary key, or a unique key that takes its place, identifies each row."""
     has_hash_key: bool
     """Whether a unique key is too long for an index. The server then adds a hidden virtual column."""
+    counted: bytes
+    """The name of the `AUTO_INCREMENT` column, if there is one."""
 
     @property
     def stored_generated(self) -> List[Column]:
@@ -141,8 +143,9 @@ class Catalog:
 
     def schema(self) -> Schema:
         """Read all definitions."""
+        # The server drops the spaces at the end of the comment whenever it reads the database's options again.
         options = self._connection.query(
-            b"SELECT default_collation_name, schema_comment FROM information_schema.schemata"
+            b"SELECT default_collation_name, RTRIM(schema_comment) FROM information_schema.schemata"
             b" WHERE schema_name = DATABASE()"
         )
         if not options:
@@ -267,7 +270,8 @@ class Catalog:
         primary_key = [row[4] for row in indexes if row[2] == b"PRIMARY"]
         has_key = any(row[7] == b"PRI" for row in described)
         has_hash_key = engine != b"MEMORY" and any(row[10] == b"HASH" for row in indexes)
-        return Table(name, definition, engine, file, columns, primary_key, has_key, has_hash_key)
+        counted = b"".join(row[0] for row in described if b"auto_increment" in row[5])
+        return Table(name, definition, engine, file, columns, primary_key, has_key, has_hash_key, counted)
 
     def _restore_members(self, table: bytes, described: List[Row], column: bytes, definition: bytes, at: int) -> bytes:
         """`SHOW CREATE TABLE` prints `?` for a character beyond U+FFFF in a member of an `ENUM` or a `SET`."""

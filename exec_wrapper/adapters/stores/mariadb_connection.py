@@ -23,6 +23,8 @@ _SETTINGS = (
     b" sql_quote_show_create = 1, lock_wait_timeout = 60, max_statement_time = 0, net_write_timeout = 86400"
 ) % SQL_MODE
 """The session accepts whatever any session of the service can have stored, whatever the server's defaults are."""
+_STATEMENT_END_TIMEOUT_S = 0.5
+"""A connection still counts as busy for a moment after it has replied."""
 _PACKET_BYTES_MAX = 1 << 30
 _OPEN_TRANSACTION = re.compile(
     rb"^---TRANSACTION [^\n]*, ACTIVE[^\n]*\n(?:(?!---)[^\n]*\n){0,3}?MariaDB thread id (\d+)", re.MULTILINE
@@ -168,7 +170,10 @@ class Connection:
         self.reset_settings()
         self.end_open_transactions(0)
         busy = b"SELECT id FROM information_schema.processlist WHERE command = 'Query' AND id <> CONNECTION_ID()"
-        self._disconnect([row[0] for row in self.query(busy + b" AND user <> 'root'")])
+        deadline = time.monotonic() + _STATEMENT_END_TIMEOUT_S
+        while (rows := self.query(busy + b" AND user <> 'root'")) and time.monotonic() < deadline:
+            time.sleep(0.001)
+        self._disconnect([row[0] for row in rows])
         self.query(b"CREATE OR REPLACE DATABASE " + quote(database))
         self.query(b"USE " + quote(database))
 

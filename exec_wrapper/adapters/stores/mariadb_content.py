@@ -96,6 +96,17 @@ class Content:
             if order:
                 self._alter(table, b"ORDER BY " + b",".join(map(quote, order)))
 
+    def persist_counter(self, table: Table, counter: bytes) -> bool:
+        """Store a counter that is ahead of the rows, as a replica does that applies it. Return whether it was ahead.
+
+        InnoDB keeps values that an `INSERT` has reserved but not used only in memory, and `ALTER TABLE` can lose them.
+        """
+        query = b"SELECT IFNULL(MAX(%s), 0) + 1 < %d FROM %s" % (quote(table.counted), int(counter), quote(table.name))
+        is_ahead = table.engine == INNODB and self._connection.query(query)[0][0] == b"1"
+        if is_ahead:
+            self._alter(table, b"AUTO_INCREMENT = %d" % int(counter))
+        return is_ahead
+
     def differs_when_recomputed(self, columns: Sequence[Column], source: bytes) -> bool:
         """Whether this session computes other values for generated columns than the table `source` holds."""
         for column in columns:

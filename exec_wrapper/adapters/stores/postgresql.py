@@ -258,8 +258,7 @@ class PostgreSqlStore:
             backward += [*_row_records(b"delete", name, new), *_row_records(b"rows", name, gone)]
         before, self._sequences = self._sequences, self._session.sequences()
         moved = [name for name in before if self._sequences[name] != before[name]]
-        for name in moved:
-            self._session.discard_cached_values(name)
+        self._session.discard_cached_values(moved)
         forward += _sequence_records({name: self._sequences[name] for name in moved})
         backward += _sequence_records({name: before[name] for name in moved})
         return Change(pack_fields(forward), pack_fields(backward))

@@ -7,7 +7,20 @@ import time
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, ContextManager, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
+from typing import (
+    Any,
+    Container,
+    ContextManager,
+    Dict,
+    Iterable,
+    Iterator,
+    List,
+    Mapping,
+    Optional,
+    Sequence,
+    Set,
+    Tuple,
+)
 
 import psycopg2
 
@@ -42,9 +55,10 @@ _PIN_SETTINGS = """
     FROM pg_settings WHERE context = 'user' AND name !~ '^transaction_'
     HAVING NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole = 'root'::regrole AND setdatabase = 0)
 """
+# An idle connection also starts a short transaction when it catches up with the schema changes of others.
 _IN_TRANSACTION = (
     " FROM pg_stat_get_activity(NULL) WHERE xact_start IS NOT NULL AND backend_type = 'client backend'"
-    " AND pid <> pg_backend_pid()"
+    " AND state <> 'idle' AND pid <> pg_backend_pid()"
 )
 # Event triggers miss ALTER DATABASE, ALTER ROLE, a table that EXPLAIN ANALYZE creates, and the invalid index that a
 # failed concurrent command leaves behind. Each of these changes the fingerprint.
@@ -210,11 +224,20 @@ class Session:
         """Set a sequence to a value that `sequences` returned."""
         self.query("SELECT setval(%s, %s, %s)", (name, *value.split(",")))
 
-    def discard_cached_values(self, name: str) -> None:
-        """Make all sessions forget the values of a sequence that they have reserved. Other replicas lack them."""
-        cache_size = self.catalog.sequences[name].cache_size
-        if cache_size > 1:
-            self.query("ALTER SEQUENCE %s CACHE %d" % (name, cache_size))
+    def discard_cached_values(self, moved: Container[str]) -> None:
+        """Make all sessions forget the values of sequences that they have reserved. Other replicas lack them.
+
+        A sequence that has not moved can have been set back and used again. That shows in `log_cnt`, which the
+        `ALTER SEQUENCE` below resets.
+        """
+        sizes = {name: one.cache_size for name, one in self.catalog.sequences.items() if one.cache_size > 1}
+        if not sizes:
+            return
+        reads = ",".join("(SELECT log_cnt > 0 FROM %s)" % name for name in sizes)
+        were_used = self.query("SELECT ARRAY[%s]" % reads)[0][0]
+        for index, (name, size) in enumerate(sizes.items()):
+            if name in moved or were_used[index]:
+                self.query("ALTER SEQUENCE %s CACHE %d" % (name, size))
 
     # ── rows ──
 

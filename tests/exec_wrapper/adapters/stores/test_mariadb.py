@@ -47,7 +47,6 @@ def assert_everywhere(pair: Pair, query: str, expected: list[tuple[object, ...]]
     for subject in pair:
         subject.store.begin_request(bytes(32))
         assert subject.run(query) == expected
-    passive.disconnect()  # Loading closes a connection that has replied, but not yet finished its statement.
     passive.store.take_state(active.store.snapshot_records())
     passive.store.begin_request(bytes(32))
     assert passive.run(query) == expected
@@ -122,6 +121,15 @@ def test_values_that_the_server_prints_with_a_loss_are_kept(pair: Pair) -> None:
 def test_resetting_a_counter_keeps_the_options_of_the_table(pair: Pair) -> None:
     replicate(*pair, "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY) ENGINE=InnoDB PAGE_CHECKSUM=1")
     replicate_and_undo(*pair, "INSERT INTO t VALUES ()")
+
+
+def test_reserved_values_survive_a_schema_change_on_the_replica_that_has_reserved_them(pair: Pair) -> None:
+    replicate(*pair, "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, n int UNIQUE)")
+    replicate(*pair, "INSERT IGNORE INTO t (n) VALUES (1), (1), (1), (1)")
+    for subject in pair:
+        subject.run("ALTER TABLE t ADD v int AS (n) VIRTUAL")
+    assert pair[0].store.capture().update == pair[1].store.capture().update
+    assert_everywhere(pair, "SELECT auto_increment FROM information_schema.tables WHERE table_name = 't'", [(5,)])
 
 
 def test_a_view_outlives_its_table(pair: Pair, tmp_path: Path) -> None:

@@ -284,6 +284,13 @@ def test_a_request_reserves_sequence_values_like_a_new_connection(pair: Pair) ->
     assert pair.active.run("SELECT nextval('s')") == pair.passive.run("SELECT nextval('s')") == [(11,)]
 
 
+def test_reserved_values_are_forgotten_if_a_sequence_returns_to_its_position(pair: Pair) -> None:
+    pair.replicate("CREATE SEQUENCE s CACHE 10", "SELECT nextval('s')")
+    pair.active.run("SELECT setval('s', 1, false)", "SELECT nextval('s')")
+    assert not pair.active.store.capture().update
+    assert pair.active.run("SELECT nextval('s')") == pair.passive.run("SELECT nextval('s')") == [(11,)]
+
+
 REFUSALS = {
     "cannot read back": ("CREATE TABLE t (a regproc)", "INSERT INTO t VALUES ('abs(int)'::regprocedure)"),
     "hash of an enum": ("CREATE TYPE e AS ENUM ('a')", "CREATE TABLE t (a e[]) PARTITION BY HASH (a)"),

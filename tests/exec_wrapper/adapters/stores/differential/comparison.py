@@ -145,7 +145,7 @@ class Comparison:
                     self._step(request)
                 self._restart()
                 self._load_snapshot()
-            except (Difference, StoreError) as error:
+            except (Difference, StoreError, psycopg2.Error, pymysql.MySQLError) as error:
                 last = "\n".join(statement[:500] for statement in self.history[-1].statements)
                 raise Difference(f"seed {seed}, request {len(self.history)}: {error}\n{last}") from error
         self.counts["seeds"] += 1

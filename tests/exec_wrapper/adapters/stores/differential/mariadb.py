@@ -145,7 +145,8 @@ class MariaDbWorkload:
             " FROM information_schema.triggers WHERE trigger_schema",
             "routines": "routine_name, routine_type, routine_definition, sql_mode"
             " FROM information_schema.routines WHERE routine_schema",
-            "database": "default_collation_name, schema_comment FROM information_schema.schemata WHERE schema_name",
+            "database": "default_collation_name, RTRIM(schema_comment)"  # As the server does when it reads it again.
+            " FROM information_schema.schemata WHERE schema_name",
         }.items():
             seen[subject_name] = sorted(subject.run(f"SELECT {query} = DATABASE()"))
         return seen
@@ -293,13 +294,14 @@ class MariaDbWorkload:
             f"DROP {quote(other)}",
             f"ADD KEY ({quote(other if other in _INDEXABLE else 'n')})",
             f"ENGINE={self._one(*_ENGINES)}",
-            f"AUTO_INCREMENT={self._source.randrange(60)}",
             self._one("FORCE", "DROP PRIMARY KEY", "ADD PRIMARY KEY (id)", "ADD CHECK (n < 9)", "COMMENT 'x'"),
             self._one("REMOVE PARTITIONING", "COALESCE PARTITION 1", "DROP PARTITION p0", *_PARTITIONS),
         )
         if _may_be_recomputed([*self._tables[table], added]):
             self._refusal = _RECOMPUTED
-        return [f"ALTER TABLE {self._spelled(table)} {change}"]
+        # A database alone can lose the values that earlier requests have reserved, which a store keeps.
+        counter = f"AUTO_INCREMENT={self._source.randrange(200)}"
+        return [f"ALTER TABLE {self._spelled(table)} {one}" for one in (counter, change)]
 
     def _replace_rows(self) -> list[str]:
         """Change rows without a row event, and mostly leave the definition as it was."""
@@ -325,15 +327,17 @@ class MariaDbWorkload:
         )
 
     def _rename(self) -> list[str]:
-        first, second = self._spelled(self._table()), self._spelled(self._table())
+        # MariaDB damages its list of foreign keys when it renames a table whose name is a reserved file name.
+        names = [name for name in self._tables if name != "con"] or ["none"]
+        first, second = self._spelled(self._one(*names)), self._spelled(self._one(*names))
         swap = f"RENAME TABLE {first} TO old, {second} TO {first}, old TO {second}"
         insert = f"INSERT IGNORE INTO {first} (id, n) VALUES (33, 3)"
         return self._source.choice(
             [
                 [swap],
                 [swap, insert, swap],
-                [f"RENAME TABLE {first} TO {quote(self._one(*TABLES))}"],
-                [f"DROP TABLE {first}"],
+                [f"RENAME TABLE {first} TO {quote(self._one(*(name for name in TABLES if name != 'con')))}"],
+                [f"DROP TABLE {self._spelled(self._table())}"],
             ]
         )
 
