@@ -155,6 +155,8 @@ class MariaDbWorkload:
 
     def _read_tables(self) -> None:
         self._tables = {}
+        indexes = f"SELECT 1 FROM information_schema.statistics {_HERE} AND index_type = 'FULLTEXT'"
+        self._has_full_text = bool(self._alone.run(indexes))
         for table, column in self._alone.run(
             f"SELECT table_name, column_name FROM information_schema.columns {_HERE}"
             " AND table_name NOT IN ('v0', 'v1', 'v2') ORDER BY BINARY table_name, ordinal_position"
@@ -241,7 +243,8 @@ class MariaDbWorkload:
 
     def _transaction(self) -> list[str]:
         statements = ["BEGIN", *[self._row_change() for _ in range(self._source.randrange(3))]]
-        for _ in range(self._source.randrange(3)):
+        # InnoDB can crash after a rollback to a savepoint in a table with a full-text index.
+        for _ in range(0 if self._has_full_text else self._source.randrange(3)):
             first, second = self._source.choice([("s", "S"), ("`é`", "E"), ("`a``\nb`", "`A``\nb`"), ("s", "e")])
             statements += [f"SAVEPOINT {first}", self._row_change(), f"ROLLBACK TO {second}", self._row_change()]
         return [*statements, self._one("COMMIT", "COMMIT", "ROLLBACK")]
@@ -274,6 +277,7 @@ class MariaDbWorkload:
             parts.append(f"{'KEY' if is_partitioned else self._one('KEY', 'UNIQUE')} ({quote(self._one(*indexable))})")
         if "body" in columns or "data" in columns:
             parts += self._source.choice([[], ["FULLTEXT (body)" if "body" in columns else "UNIQUE (data)"]])
+            self._has_full_text |= "FULLTEXT (body)" in parts
         if self._chance(0.15):
             parts.append("CHECK (n <> 13)")
         if _may_be_recomputed(columns):
