@@ -53,6 +53,7 @@ from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange,
 _MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
 """The first word of a statement that may move rows to new storage, but never changes them."""
 _MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
+_MISFIT = "a foreign key of table %s has no matching index in table %s; add the index, or drop the foreign key"
 _DEPENDS_ON_SESSION = (
     "a generated column of table %s depends on a setting of the session, such as its time zone or SQL mode, and other"
     " replicas would compute it again; use the time zone +00:00, or a STORED column and no long unique key"
@@ -337,6 +338,8 @@ class _Tracker:
         undo = None if affected & old.tables.keys() else _undo_additions(old, new, rows, before, self._status)
         for message in new.unsupported.values():
             self._refuse(message, undo)
+        for child, parent in sorted(self._keys.misfits - old_keys.misfits):
+            self._refuse(_MISFIT % (text(child), text(parent)), undo)
         affected &= new.tables.keys()
         with self._refusing(undo):
             try:

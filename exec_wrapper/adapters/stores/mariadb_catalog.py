@@ -132,6 +132,8 @@ class ForeignKeys(NamedTuple):
     """The parents whose deletes cascade."""
     on_update: Dict[bytes, Set[int]]
     """The positions of the columns whose updates cascade, by parent."""
+    misfits: Set[Tuple[bytes, bytes]]
+    """Each child and parent where the parent has no index that fits the key. The server cannot create them again."""
 
 
 class Catalog:
@@ -210,15 +212,18 @@ class Catalog:
 
     def foreign_keys(self, tables: Dict[bytes, Table]) -> ForeignKeys:
         """Read the foreign keys between `tables`."""
-        keys = ForeignKeys(set(), {}, set(), {})
-        for child, parent, column, on_delete, on_update in self._connection.query(
-            b"SELECT k.table_name, k.referenced_table_name, k.referenced_column_name, r.delete_rule, r.update_rule"
+        keys = ForeignKeys(set(), {}, set(), {}, set())
+        for child, parent, column, on_delete, on_update, index in self._connection.query(
+            b"SELECT k.table_name, k.referenced_table_name, k.referenced_column_name, r.delete_rule, r.update_rule,"
+            b" r.unique_constraint_name"
             b" FROM information_schema.key_column_usage k JOIN information_schema.referential_constraints r"
             b" ON BINARY k.table_name = r.table_name AND k.constraint_name = r.constraint_name"
             b" WHERE k.table_schema = DATABASE() AND r.constraint_schema = DATABASE()"
             b" AND k.referenced_table_name IS NOT NULL"
         ):
             keys.tables.update((child, parent))
+            if index is None and parent in tables and tables[parent].engine == INNODB:
+                keys.misfits.add((child, parent))
             if on_delete not in (b"RESTRICT", b"NO ACTION"):
                 keys.on_delete.add(parent)
                 keys.followers.setdefault(parent, set()).add(child)

@@ -132,6 +132,14 @@ def test_reserved_values_survive_a_schema_change_on_the_replica_that_has_reserve
     assert_everywhere(pair, "SELECT auto_increment FROM information_schema.tables WHERE table_name = 't'", [(5,)])
 
 
+@pytest.mark.parametrize("columns", ["id int", "id bigint PRIMARY KEY"])
+def test_a_parent_that_no_longer_fits_its_foreign_key_is_refused(pair: Pair, columns: str) -> None:
+    replicate(*pair, "CREATE TABLE p (id int PRIMARY KEY)", "CREATE TABLE q (n int REFERENCES p (id))")
+    pair[0].run("SET foreign_key_checks = 0", f"CREATE OR REPLACE TABLE p ({columns})")
+    with pytest.raises(UnsupportedChange, match="foreign key of table q has no matching index in table p"):
+        pair[0].store.capture()
+
+
 def test_a_view_outlives_its_table(pair: Pair, tmp_path: Path) -> None:
     replicate(*pair, "CREATE TABLE t (a int)", "CREATE VIEW v AS SELECT a FROM t", "CREATE VIEW w AS SELECT a FROM v")
     replicate(*pair, "DROP TABLE t")

@@ -8,7 +8,7 @@ import importlib
 import random
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, Protocol
@@ -32,8 +32,8 @@ class Request(NamedTuple):
     """Statements that run on one connection. They may fail, but must do so regardless of the order of rows."""
 
     statements: Sequence[str]
-    refusal: str | None = None
-    """A part of the message with which the store may refuse the request. Any other refusal is a difference."""
+    refusals: Collection[str] = ()
+    """Parts of the messages with which the store may refuse the request. Any other refusal is a difference."""
 
 
 class Workload(Protocol):
@@ -173,9 +173,10 @@ class Comparison:
         try:
             update = state.capture(sequence)
         except UnsupportedChange as error:
-            if request.refusal is None or request.refusal not in str(error):
+            refusal = next((part for part in request.refusals if part in str(error)), None)
+            if refusal is None:
                 raise Difference(f"the request was refused: {error}") from error
-            self.counts["refused: " + request.refusal] += 1
+            self.counts["refused: " + refusal] += 1
             subject.disconnect()
             state.discard()
             self._compare("after a refusal", subject)

@@ -87,12 +87,12 @@ _SESSION = {
     "time_zone": ("'+09:00'", "'-05:30'"),
     "foreign_key_checks": ("0",),
     "check_constraint_checks": ("0",),
-    "auto_increment_increment": ("5",),
     "column_compression_threshold": ("0", "10000"),
     "explicit_defaults_for_timestamp": ("0",),
 }
 _RARE_SESSION = {"unique_checks": ("0",)}
 _RECOMPUTED = "depends on a setting of the session"
+_MISFIT = "has no matching index"
 _HERE = "WHERE table_schema = DATABASE()"
 
 
@@ -108,7 +108,7 @@ class MariaDbWorkload:
     def __init__(self, source: random.Random) -> None:
         self._source = source
         self._tables: dict[str, list[str]] = {}
-        self._refusal: str | None = None
+        self._refusals: set[str] = set()
 
     def clear(self, subject: SqlSubject) -> None:
         self._alone = subject
@@ -117,7 +117,7 @@ class MariaDbWorkload:
     def requests(self) -> Iterator[Request]:
         while True:
             self._read_tables()
-            self._refusal = _RECOMPUTED if self._has_recomputed_columns else None
+            self._refusals = {_RECOMPUTED} if self._has_recomputed_columns else set()
             # A session remembers the default collation of its database until it selects another one.
             statements = ["USE information_schema", "USE site", self._session()]
             if len(self._tables) < 3:
@@ -125,7 +125,9 @@ class MariaDbWorkload:
             else:
                 for _ in range(self._source.randint(1, 8)):
                     statements += self._schema_change() if self._chance(0.05) else self._row_changes()
-            yield Request(statements, self._refusal)
+            if "foreign_key_checks = 0" in statements[2]:
+                self._refusals.add(_MISFIT)
+            yield Request(statements, self._refusals)
 
     def observe(self, subject: SqlSubject) -> Mapping[str, Any]:
         subject.run(_set(dict.fromkeys(_SESSION, "DEFAULT")))
@@ -281,7 +283,7 @@ class MariaDbWorkload:
         if self._chance(0.15):
             parts.append("CHECK (n <> 13)")
         if _may_be_recomputed(columns):
-            self._refusal = _RECOMPUTED
+            self._refusals.add(_RECOMPUTED)
         options = f"ENGINE={engine} {self._one('', '', 'AUTO_INCREMENT=20', 'CHARSET=utf8mb4 COLLATE=utf8mb4_bin')}"
         ending = self._one(*_PARTITIONS) if is_partitioned else ""
         self._tables[name] = ["id", "n", *columns]
@@ -302,10 +304,12 @@ class MariaDbWorkload:
             self._one("REMOVE PARTITIONING", "COALESCE PARTITION 1", "DROP PARTITION p0", *_PARTITIONS),
         )
         if _may_be_recomputed([*self._tables[table], added]):
-            self._refusal = _RECOMPUTED
-        # A database alone can lose the values that earlier requests have reserved, which a store keeps.
-        counter = f"AUTO_INCREMENT={self._source.randrange(200)}"
-        return [f"ALTER TABLE {self._spelled(table)} {one}" for one in (counter, change)]
+            self._refusals.add(_RECOMPUTED)
+        return [self._set_counter(table), f"ALTER TABLE {self._spelled(table)} {change}"]
+
+    def _set_counter(self, table: str) -> str:
+        """Precedes a rebuild, in which only a database alone can lose the values that earlier requests reserved."""
+        return f"ALTER TABLE {self._spelled(table)} AUTO_INCREMENT={self._source.randrange(200)}"
 
     def _replace_rows(self) -> list[str]:
         """Change rows without a row event, and mostly leave the definition as it was."""
@@ -325,7 +329,7 @@ class MariaDbWorkload:
                 [f"{alter} TRUNCATE PARTITION p0"],
                 [*exchange, f"{alter} EXCHANGE PARTITION p0 WITH TABLE spare", "DROP TABLE spare"],
                 [*copy, f"RENAME TABLE {name} TO old, spare TO {name}", "DROP TABLE IF EXISTS old, spare"],
-                [f"{alter} MODIFY n bit(1)", f"{alter} MODIFY n int"],
+                [self._set_counter(table), f"{alter} MODIFY n bit(1)", f"{alter} MODIFY n int"],
                 [f"CREATE OR REPLACE TABLE {quote(self._one(*TABLES))} SELECT id, n FROM {name}"],
             ]
         )
@@ -406,9 +410,10 @@ class MariaDbWorkload:
         )
 
     def _maintain(self) -> list[str]:
-        verb = self._one("OPTIMIZE", "OPTIMIZE LOCAL", "ANALYZE", "REPAIR")
+        table, verb = self._table(), self._one("OPTIMIZE", "OPTIMIZE LOCAL", "ANALYZE", "REPAIR")
         # The report depends on the physical state of the table, so an empty result comes first.
-        return [f"BEGIN NOT ATOMIC SELECT 1 LIMIT 0; {verb} TABLE {self._spelled(self._table())}; END"]
+        statement = f"BEGIN NOT ATOMIC SELECT 1 LIMIT 0; {verb} TABLE {self._spelled(table)}; END"
+        return [self._set_counter(table), statement]
 
     def _rare_change(self) -> list[str]:
         name = self._table()

@@ -173,9 +173,9 @@ _SCHEMA_CHANGES = (
     "ALTER DATABASE site RESET ALL",
 )
 _REFUSED = (
-    Request(["CREATE MATERIALIZED VIEW frozen AS SELECT 1"], "materialized view"),
-    Request(["CREATE TABLE hashed (m mood) PARTITION BY HASH (m)"], "hash of an enum"),
-    Request(["CREATE TABLE names AS SELECT 'abs(int)'::regprocedure::regproc"], "cannot be restored"),
+    Request(["CREATE MATERIALIZED VIEW frozen AS SELECT 1"], ["materialized view"]),
+    Request(["CREATE TABLE hashed (m mood) PARTITION BY HASH (m)"], ["hash of an enum"]),
+    Request(["CREATE TABLE names AS SELECT 'abs(int)'::regprocedure::regproc"], ["cannot be restored"]),
 )
 # A store makes every request start without reserved values, as on a new connection.
 _FORGET_CACHED = "DO $$ BEGIN IF to_regnamespace('spare_capture') IS NULL THEN DISCARD SEQUENCES; END IF; END $$"
@@ -247,7 +247,7 @@ class PostgreSqlWorkload:
             chance = source.random()
             if chance < 0.002:
                 refused = source.choice(_REFUSED)
-                yield self._request([self._insert(), *refused.statements])._replace(refusal=refused.refusal)
+                yield self._request([self._insert(), *refused.statements])._replace(refusals=refused.refusals)
             elif chance < 0.022:
                 changes = [statement for _ in range(source.randint(1, 5)) for statement in self._schema_change()]
                 yield self._request([*self._writes(), *changes, *self._writes()])
