@@ -328,6 +328,8 @@ class ManagerCore(Components):
         if self.raising.common > version and self.membership.standing is MemberState.SERVING:
             self.raising.maybe_raise(self.now_ms, output)
         if output.proposals:
+            if self.gate.deferred:
+                self.gate.release_deferred(output)
             self.membership.relay(output)
         if output.proposals or output.large_proposals or self.fragmenting.queue:
             output.proposals = self.fragmenting.route(output.proposals, output.large_proposals)

@@ -47,7 +47,8 @@ class IntakeGate:
         self._admission = admission
         self._requests = requests
         self._buffer = buffer
-        self._deferred: list[bytes] = []
+        self.deferred: list[bytes] = []
+        """The manager's own entries that agreement has refused."""
 
     def open_client(self, sink: ReplySink, token: int, random: bytes, output: CoreOutput) -> None:
         """Propose a new client id, or refuse at a limit. `random` is 16 random bytes."""
@@ -78,15 +79,18 @@ class IntakeGate:
         Otherwise an overload could keep out the very entries that would end it.
         """
         if not self._admission.withdraw(output, payload):
-            self._deferred.append(payload)
+            self.deferred.append(payload)
 
     def retry(self, output: CoreOutput) -> None:
         """Propose the refused entries again, and the next large request if its turn has come."""
-        if self._deferred:
-            output.proposals.extend(self._deferred)
-            self._deferred.clear()
+        self.release_deferred(output)
         if self._large is not None and self._large.turns and not self.is_full:
             self._large.maybe_order(output)
+
+    def release_deferred(self, output: CoreOutput) -> None:
+        """Propose the refused entries before all others, so that a domain's end cannot overtake its announcement."""
+        output.proposals[:0] = self.deferred
+        self.deferred.clear()
 
     @property
     def is_full(self) -> bool:
@@ -95,7 +99,7 @@ class IntakeGate:
         open_count = self._requests.last - buffer.prefix
         waiting_count = self._admission.waiting_count
         return (
-            bool(self._deferred)
+            bool(self.deferred)
             or open_count + waiting_count >= 2 * settings.open_requests_max
             or open_count >= settings.open_requests_max
             or self._requests.kept_count + max(open_count, waiting_count) >= settings.kept_requests_max
