@@ -24,6 +24,8 @@ from replica_manager.protocol.request_line import request_line
 CASES = ("reply_dissent", "update_dissent", "reply_disputed", "void")
 REPORT_WAIT_MS = 500
 """How long a report waits for a differing value from a peer."""
+STANDSTILL_MS = 200
+"""The time advances at least every 100 ms, unless the server stands still."""
 PROPOSE_AGAIN_MS = 2_000
 EXCERPT_BYTES = 8
 """Bytes shown of each value, from the first difference on: enough to recognise a date, too few to leak a token."""
@@ -65,6 +67,8 @@ class Disputes:
         self._reports: list[_Report] = []
         self._replaced_at = 0
         self._replace_due_ms = 0
+        self._noted_ms: int | None = None
+        """When the last replacement was applied, until the time has advanced once more."""
         self._propose_due_ms = 0
 
     def on_result(self, record: RequestRecord, cause: str, now_ms: int) -> None:
@@ -99,6 +103,11 @@ class Disputes:
         if self._replaced_at != self._cell.settlement.replaced_at:
             self._replaced_at = self._cell.settlement.replaced_at
             self._replace_due_ms = now_ms + self._settings.replace_interval_ms
+            self._noted_ms = now_ms
+        elif self._noted_ms is not None and now_ms > self._noted_ms:
+            if now_ms - self._noted_ms > STANDSTILL_MS:  # The entry was applied with the time before a standstill.
+                self._replace_due_ms = now_ms + self._settings.replace_interval_ms
+            self._noted_ms = None
         if self.dissents:
             self._maybe_replace(now_ms, output, is_serving=is_serving)
 

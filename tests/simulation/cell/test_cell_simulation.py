@@ -127,6 +127,12 @@ def test_the_end_of_a_fresh_domain_does_not_overtake_its_refused_announcement() 
     assert any(kind == "roll_out_complete" for _, kind, _ in run.history.core_events)
 
 
+def test_a_standstill_does_not_shorten_the_interval_between_replacements() -> None:
+    run = Run(290007126, draw_options(290007126))
+    run.go()
+    assert len(run.history.dissenters) >= 4
+
+
 def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> None:
     """In this seed server 2 asks to evict server 1 while there is no leader, and server 0 then leaves first."""
     run = Run(280000596, draw_options(280000596))
