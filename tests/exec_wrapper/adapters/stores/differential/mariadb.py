@@ -192,7 +192,8 @@ class MariaDbWorkload:
             return self._one("NULL", "DEFAULT")
         if column in COLUMNS:
             return self._one(*COLUMNS[column][1])
-        return str(self._source.randrange(-1, 16 if column == "n" else 40))
+        # The effect of a negative value on a counter is undefined.
+        return str(self._source.randrange(-1, 16) if column == "n" else self._source.randrange(40))
 
     def _given(self, table: str) -> list[str]:
         return [column for column in self._tables[table] if column not in GENERATED]
