@@ -132,7 +132,9 @@ class Clocks:
                 faults[process, "jumped"] = (server, Kind.CLOCK_JUMPED)
             for peer in (one for one in running if self._can_compare(server, one)):
                 if abs(peer.wall_us - server.wall_us) > WRONG_US:
-                    faults[process, peer.number, peer.life] = (server, Kind.CLOCK_SKEW)
+                    # A step of either clock outdates the readings that are on their way, so the count starts anew.
+                    clocks = (server.clock_offset_us, peer.clock_offset_us)
+                    faults[process, peer.number, peer.life, clocks] = (server, Kind.CLOCK_SKEW)
             for told in server.clock_watch.conditions:
                 seen_at = self._seen_at.get((server.number, told.kind), -2 * LOOKS_TO_TELL)
                 require(self._look_count - seen_at <= LOOKS_TO_TELL, "no right clock is called wrong", told.text)
