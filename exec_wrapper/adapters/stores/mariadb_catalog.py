@@ -222,7 +222,9 @@ class Catalog:
             b" AND k.referenced_table_name IS NOT NULL"
         ):
             keys.tables.update((child, parent))
-            if index is None and parent in tables and tables[parent].engine == INNODB:
+            if parent in tables and tables[parent].engine != INNODB:
+                continue  # InnoDB does not see this parent, so nothing cascades.
+            if index is None and parent in tables:
                 keys.misfits.add((child, parent))
             if on_delete not in (b"RESTRICT", b"NO ACTION"):
                 keys.on_delete.add(parent)

@@ -140,6 +140,16 @@ def test_a_parent_that_no_longer_fits_its_foreign_key_is_refused(pair: Pair, col
         pair[0].store.capture()
 
 
+@pytest.mark.parametrize("engine", ["MyISAM", "Aria", "MEMORY", "CSV"])
+def test_nothing_cascades_from_a_parent_with_another_engine(pair: Pair, engine: str) -> None:
+    table = f"CREATE TABLE t (id int NOT NULL, n int NOT NULL) ENGINE={engine}"
+    child = "CREATE TABLE c (n int REFERENCES t (id) ON DELETE CASCADE)"
+    replicate(*pair, table, "INSERT INTO t SELECT seq % 90, seq % 3 FROM seq_1_to_200")
+    replicate(*pair, "SET foreign_key_checks = 0", child, "INSERT INTO c VALUES (1)", "SET foreign_key_checks = 1")
+    replicate_and_undo(*pair, "DELETE FROM t WHERE n > 0")
+    replicate_and_undo(*pair, "DELETE FROM t WHERE TRUE ORDER BY id")
+
+
 def test_a_view_outlives_its_table(pair: Pair, tmp_path: Path) -> None:
     replicate(*pair, "CREATE TABLE t (a int)", "CREATE VIEW v AS SELECT a FROM t", "CREATE VIEW w AS SELECT a FROM v")
     replicate(*pair, "DROP TABLE t")

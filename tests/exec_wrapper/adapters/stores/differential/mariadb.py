@@ -318,7 +318,7 @@ class MariaDbWorkload:
         name, alter = self._spelled(table), f"ALTER TABLE {self._spelled(table)}"
         copy = [f"CREATE OR REPLACE TABLE spare LIKE {name}"]
         exchange = [*copy, "ALTER TABLE spare REMOVE PARTITIONING", "INSERT IGNORE INTO spare (id, n) VALUES (2, 2)"]
-        return self._source.choice(
+        statements = self._source.choice(
             [
                 [f"TRUNCATE {name}"],
                 [f"TRUNCATE TABLE {name}", self._insert(table)],
@@ -330,10 +330,11 @@ class MariaDbWorkload:
                 [f"{alter} TRUNCATE PARTITION p0"],
                 [*exchange, f"{alter} EXCHANGE PARTITION p0 WITH TABLE spare", "DROP TABLE spare"],
                 [*copy, f"RENAME TABLE {name} TO old, spare TO {name}", "DROP TABLE IF EXISTS old, spare"],
-                [self._set_counter(table), f"{alter} MODIFY n bit(1)", f"{alter} MODIFY n int"],
+                [f"{alter} MODIFY n bit(1)", f"{alter} MODIFY n int"],
                 [f"CREATE OR REPLACE TABLE {quote(self._one(*TABLES))} SELECT id, n FROM {name}"],
             ]
         )
+        return [self._set_counter(table), *statements]
 
     def _rename(self) -> list[str]:
         # MariaDB damages its list of foreign keys when it renames a table whose name is a reserved file name.
