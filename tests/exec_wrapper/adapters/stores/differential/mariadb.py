@@ -471,6 +471,7 @@ def _definition(subject: SqlSubject, table: str) -> str:
     subject.run("SET character_set_results = binary")
     try:
         shown = subject.run(f"SHOW CREATE TABLE {quote(table)}")[0][1].decode(errors="backslashreplace")
+        shown = shown.replace(" /* TRANSACTIONAL=0 */", "")  # An option of the former engine; no dump keeps it.
         # A MEMORY table shows a counter even if it has no column for one.
         return (
             shown if re.search(r"\n  `id` .*AUTO_INCREMENT", shown) else re.sub(r" AUTO_INCREMENT=\d+ D", " D", shown)
