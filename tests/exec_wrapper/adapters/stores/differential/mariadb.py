@@ -159,6 +159,7 @@ class MariaDbWorkload:
         self._tables = {}
         indexes = f"SELECT 1 FROM information_schema.statistics {_HERE} AND index_type = 'FULLTEXT'"
         self._has_full_text = bool(self._alone.run(indexes))
+        self._has_foreign_keys = bool(self._alone.run("SELECT 1 FROM information_schema.referential_constraints"))
         for table, column in self._alone.run(
             f"SELECT table_name, column_name FROM information_schema.columns {_HERE}"
             " AND table_name NOT IN ('v0', 'v1', 'v2') ORDER BY BINARY table_name, ordinal_position"
@@ -337,8 +338,9 @@ class MariaDbWorkload:
         return [self._set_counter(table), *statements]
 
     def _rename(self) -> list[str]:
-        # MariaDB damages its list of foreign keys when it renames a table whose name is a reserved file name.
-        names = [name for name in self._tables if name != "con"] or ["none"]
+        # MariaDB damages a foreign key when it renames a table whose file has another name than the table.
+        allowed = ("a", "b", "Sessions", "select") if self._has_foreign_keys else TABLES
+        names = [name for name in allowed if name in self._tables] or ["none"]
         first, second = self._spelled(self._one(*names)), self._spelled(self._one(*names))
         swap = f"RENAME TABLE {first} TO old, {second} TO {first}, old TO {second}"
         insert = f"INSERT IGNORE INTO {first} (id, n) VALUES (33, 3)"
@@ -346,12 +348,13 @@ class MariaDbWorkload:
             [
                 [swap],
                 [swap, insert, swap],
-                [f"RENAME TABLE {first} TO {quote(self._one(*(name for name in TABLES if name != 'con')))}"],
+                [f"RENAME TABLE {first} TO {quote(self._one(*allowed))}"],
                 [f"DROP TABLE {self._spelled(self._table())}"],
             ]
         )
 
     def _foreign_key(self) -> list[str]:
+        self._has_foreign_keys = True
         """A parent has a primary key, because InnoDB's choice among equal parents depends on their order."""
         parent, child = self._source.sample(TABLES, 2)
         actions = [self._one("CASCADE", "CASCADE", "SET NULL", "RESTRICT") for _ in range(2)]
