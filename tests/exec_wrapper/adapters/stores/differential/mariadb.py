@@ -125,7 +125,7 @@ class MariaDbWorkload:
             else:
                 for _ in range(self._source.randint(1, 8)):
                     statements += self._schema_change() if self._chance(0.05) else self._row_changes()
-            if "foreign_key_checks = 0" in statements[2]:
+            if "foreign_key_checks = 0" in statements[2] or self._lacks_a_parent:
                 self._refusals.add(_MISFIT)
             yield Request(statements, self._refusals)
 
@@ -159,7 +159,10 @@ class MariaDbWorkload:
         self._tables = {}
         indexes = f"SELECT 1 FROM information_schema.statistics {_HERE} AND index_type = 'FULLTEXT'"
         self._has_full_text = bool(self._alone.run(indexes))
-        self._has_foreign_keys = bool(self._alone.run("SELECT 1 FROM information_schema.referential_constraints"))
+        parent_indexes = self._alone.run(
+            "SELECT unique_constraint_name FROM information_schema.referential_constraints"
+        )
+        self._has_foreign_keys, self._lacks_a_parent = bool(parent_indexes), (None,) in parent_indexes
         for table, column in self._alone.run(
             f"SELECT table_name, column_name FROM information_schema.columns {_HERE}"
             " AND table_name NOT IN ('v0', 'v1', 'v2') ORDER BY BINARY table_name, ordinal_position"
