@@ -83,7 +83,8 @@ class IntakeGate:
 
     def retry(self, output: CoreOutput) -> None:
         """Propose the refused entries again, and the next large request if its turn has come."""
-        self.release_deferred(output)
+        if self.deferred:
+            self.release_deferred(output)
         if self._large is not None and self._large.turns and not self.is_full:
             self._large.maybe_order(output)
 
