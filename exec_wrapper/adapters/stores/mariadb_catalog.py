@@ -82,7 +82,7 @@ class Table(NamedTuple):
     """Whether the primary key, or a unique key that takes its place, identifies each row."""
     has_hash_key: bool
     """Whether a unique key is too long for an index. The server then adds a hidden virtual column."""
-    counted: bytes
+    counter_column: bytes
     """The name of the `AUTO_INCREMENT` column, if there is one."""
 
     @property
@@ -277,8 +277,8 @@ class Catalog:
         primary_key = [row[4] for row in indexes if row[2] == b"PRIMARY"]
         has_key = any(row[7] == b"PRI" for row in described)
         has_hash_key = engine != b"MEMORY" and any(row[10] == b"HASH" for row in indexes)
-        counted = b"".join(row[0] for row in described if b"auto_increment" in row[5])
-        return Table(name, definition, engine, file, columns, primary_key, has_key, has_hash_key, counted)
+        counter_column = b"".join(row[0] for row in described if b"auto_increment" in row[5])
+        return Table(name, definition, engine, file, columns, primary_key, has_key, has_hash_key, counter_column)
 
     def _restore_members(self, table: bytes, described: List[Row], column: bytes, definition: bytes, at: int) -> bytes:
         """`SHOW CREATE TABLE` prints `?` for a character beyond U+FFFF in a member of an `ENUM` or a `SET`."""

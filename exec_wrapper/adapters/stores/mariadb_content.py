@@ -101,7 +101,8 @@ class Content:
 
         InnoDB keeps values that an `INSERT` has reserved but not used only in memory, and `ALTER TABLE` can lose them.
         """
-        query = b"SELECT IFNULL(MAX(%s), 0) + 1 < %d FROM %s" % (quote(table.counted), int(counter), quote(table.name))
+        column, name = quote(table.counter_column), quote(table.name)
+        query = b"SELECT IFNULL(MAX(%s), 0) + 1 < %d FROM %s" % (column, int(counter), name)
         is_ahead = table.engine == INNODB and self._connection.query(query)[0][0] == b"1"
         if is_ahead:
             self._alter(table, b"AUTO_INCREMENT = %d" % int(counter))

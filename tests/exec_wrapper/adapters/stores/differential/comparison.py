@@ -247,10 +247,9 @@ def _outcome(subject: SqlSubject, statement: str) -> str | list[str]:
         # Which of two violated indexes is reported depends on their OIDs, which change when a schema is loaded.
         return f"error {UNIQUE_VIOLATION if error.pgcode == EXCLUSION_VIOLATION else error.pgcode}"
     except pymysql.MySQLError as error:
+        # If two rows fail for different reasons, the error depends on which of them is stored first.
         if " MODIFY " in statement and error.args[0] == ER.CONSTRAINT_FAILED:
-            return (
-                f"error {ER.DATA_TOO_LONG}"  # Of two rows that fail differently, the one that is stored first counts.
-            )
+            return f"error {ER.DATA_TOO_LONG}"
         # A partitioned table reports a duplicate key with either code, depending on the statements before.
         return f"error {ER.DUP_ENTRY if error.args[0] == ER.DUP_KEY else error.args[0]}"
 
