@@ -115,7 +115,7 @@ def test_servers_and_keys_are_replaced_under_load_and_no_request_fails(
     asyncio.run(both())
     cell.wait("a whole cell", lambda: cell.spare("status")[0] == 0)
     confirmed = run(cell, "status")["confirmed"]
-    assert (confirmed["epoch"], list(confirmed["weights"])) == (5, ["0", "1", "2", "4"])
+    assert (confirmed["epoch"], list(confirmed["weights"])) == (6, ["0", "1", "2", "4"])
     assert len(run(cell, "checkpoint")["digests"]) == 4
 
 
@@ -136,7 +136,8 @@ def test_the_mode_and_f_change_and_a_backup_restores_the_cell(make_cell: Callabl
     cell.ok("cell", "up")
     cell.put_and_get(b"kept", b"value")
     cell.file.write_text(cell.file.read_text().replace('mode = "pbft"', 'mode = "rebft"\nf = 2'))
-    assert len(run(cell, "cell", "reconfigure", "--yes")["steps"]) == 1
+    change, renewal = run(cell, "cell", "reconfigure", "--yes")["steps"]
+    assert (change.startswith("use rebft, f = 2"), renewal) == (True, "renew the keys of the servers")
     cell.ok("cell", "down")
     cell.ok("cell", "up")
     cell.put_and_get()
