@@ -170,13 +170,16 @@ class SnapshotReceiver:
         Raises:
             MalformedMessage: part 0 cannot be decoded.
         """
-        if part.part == 0:
+        is_first = part.part == 0 and self._incoming is None
+        if is_first:
             self._begin(sender, part)
         incoming = self._incoming
         if incoming is None or (incoming.sender, incoming.snapshot) != (sender, part.snapshot):
             return
-        if 0 < part.part < incoming.parts:
+        if 0 < part.part < incoming.parts and part.part not in incoming.data:
             incoming.data[part.part] = part.data
+        elif not is_first:
+            return  # If a repeated part restarted the timeout, a lost part might never be requested again.
         incoming.moved_ms = self._context.now_ms
         incoming.pulls = 0
         self._postpone()
@@ -187,7 +190,7 @@ class SnapshotReceiver:
 
     def _begin(self, sender: MemberId, part: SnapshotPart) -> None:
         context = self._context
-        if self._incoming is not None or part.sequence < context.log.delivered or not self._is_needed():
+        if part.sequence < context.log.delivered or not self._is_needed():
             return
         try:
             state = LogState.of_record(_decoder.decode(part.data))

@@ -74,6 +74,22 @@ def test_a_lagging_server_gets_a_snapshot_in_pieces_and_goes_on() -> None:
     assert cell.payloads(S0)[-1] == b"on top"
 
 
+@pytest.mark.parametrize("repeated", [0, 1])
+def test_a_lost_part_is_requested_again_while_another_part_keeps_arriving(repeated: int) -> None:
+    cell = cell_with_lagging_server()
+    cell.loses = lambda message: isinstance(message, SnapshotPart) and message.part == 2
+    provide(cell)
+    cell.advance_until(lambda: any(part.part == 2 for _, _, part in cell.messages(SnapshotPart)))
+    sender, _, part = next(flight for flight in cell.messages(SnapshotPart) if flight[2].part == repeated)
+    cell.advance(10)
+    cell.loses = lambda message: False
+    for _ in range(4):
+        cell.node(S1).receive(sender, part, cell.now_ms)
+        cell.pump(S1)
+        cell.advance(SETTINGS.resend_ms // 2)
+    assert installed(cell) == [SnapshotInstalled(40, STATE)]
+
+
 def test_a_server_that_was_away_for_a_moment_gets_the_log() -> None:
     """An endless replay is never needed, and a snapshot rarely."""
     cell = cell_with_lagging_server(dataclasses.replace(SETTINGS, history_bytes_max=1_000_000))
