@@ -51,6 +51,8 @@ class Skipping:
         """Each peer's last messages, and when they came."""
         self.held_ms: int | None = None
         """Since when the operation is held."""
+        self._down_ms = 0
+        """How long the domain has taken to start again since then."""
         self._allowed = self._skipping = 0
 
     def on_stuck(self, sender: int, stuck: Stuck) -> None:
@@ -87,8 +89,10 @@ class Skipping:
             self._second(feed, executed)
             return
         if self.held_ms is None:
-            self.held_ms = context.now_ms
+            self.held_ms, self._down_ms = context.now_ms, 0
             context.report("request_held", sequence=sequence, domains=[feed.domain])
+        if not feed.is_linked:
+            self._down_ms = context.now_ms - self.held_ms
         if sequence == self._skipping:
             return
         if journal.entry_of(sequence).updates is None:
@@ -108,11 +112,17 @@ class Skipping:
         self._promised &= self._barred
 
     def _pause_ms(self, feed: Feed) -> int:
-        """Return how long the operation stays held. A retry that hangs would miss a server that began later."""
+        """Return how long the operation stays held.
+
+        From a retry until its domain runs again, a server cannot claim that it has no result, and a skip needs that
+        claim from all servers at once. If a quorum is stuck, the pause therefore outlasts a retry of each server.
+        """
         context = self._context
         pause_ms = RETRY_FACTOR * context.election_ms << min(feed.deaths - DEATHS_MAX, RETRY_DOUBLINGS_MAX)
-        if feed.has_hung and context.agreement.membership.is_quorum(self._speakers(feed.deadly) | {context.own}):
-            pause_ms += DEATHS_MAX * context.settings.execution_limit_ms
+        if context.agreement.membership.is_quorum(self._speakers(feed.deadly) | {context.own}):
+            pause_ms += (len(context.agreement.peers) + 1) * self._down_ms
+            if feed.has_hung:
+                pause_ms += DEATHS_MAX * context.settings.execution_limit_ms
         return pause_ms
 
     # -- claims and promises ---------------------------------------------------------------------------------------

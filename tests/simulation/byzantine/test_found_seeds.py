@@ -14,6 +14,8 @@ FOUND = {
     "a sync is lost with the domain": 600757,
     "a snapshot expires before the last request is answered": 600939,
     "a server loses power between storing a skip and reporting it": 617221,
+    "a domain restarts so late that its server retries a lethal operation at once": 620127,
+    "servers take turns in retrying a lethal operation": 622072,
 }
 
 
