@@ -182,6 +182,8 @@ class Comparison:
             self._compare("after a refusal", subject)
             return
         updates = [SequencedUpdate(sequence, update)] if update else []
+        if updates:
+            subject.store.flush()  # A domain does so before it votes. MariaDB closes tables for it.
         if is_undone:
             state.rewind(sequence)
             self._compare("after an undo", subject)
@@ -193,6 +195,8 @@ class Comparison:
                 raise Difference(f"{statement[:500]} gives {outcome!r:.500}, but alone {expected!r:.500}")
             self.counts["statements that the database rejects"] += isinstance(outcome, str)
         self._passive.state.apply_updates(updates, sequence)
+        if updates:
+            self._passive.subject.store.flush()
         self.counts["updates"] += len(updates)
 
     def _exchange_roles(self) -> None:

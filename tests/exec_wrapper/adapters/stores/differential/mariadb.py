@@ -139,6 +139,10 @@ class MariaDbWorkload:
                 continue
             definition = _definition(subject, name)
             seen[f"definition of {name}"] = definition.split("\n")
+            if subject is self._alone and "\n) ENGINE=CSV" in definition:
+                # MariaDB can hide the last row of a CSV table until it opens the table again.
+                with subject.connect("root") as connection, connection.cursor() as cursor:
+                    cursor.execute(f"FLUSH TABLES {quote(name)}")
             columns = re.findall(r"\n  `([^`]+)`", definition)
             values = ", ".join(_bytes_of(column) for column in columns if column != "volatile")
             seen[f"rows of {name}"] = _attempt(subject, f"SELECT {values} FROM {quote(name)}")
@@ -157,8 +161,9 @@ class MariaDbWorkload:
 
     def _read_tables(self) -> None:
         self._tables = {}
-        indexes = f"SELECT 1 FROM information_schema.statistics {_HERE} AND index_type = 'FULLTEXT'"
-        self._has_full_text = bool(self._alone.run(indexes))
+        indexes = self._alone.run(f"SELECT index_type, collation FROM information_schema.statistics {_HERE}")
+        self._has_full_text = any(kind == "FULLTEXT" for kind, _ in indexes)
+        self._has_descending_key = any(direction == "D" for _, direction in indexes)
         parent_indexes = self._alone.run(
             "SELECT unique_constraint_name FROM information_schema.referential_constraints"
         )
@@ -276,6 +281,9 @@ class MariaDbWorkload:
         key = self._one(
             "", "", "PRIMARY KEY (id)", "PRIMARY KEY (id)", "PRIMARY KEY (id DESC, n)", "UNIQUE (id)", "KEY (id)"
         )
+        if engine == "MEMORY":  # It hides the direction of a key; see docs/database-limits.md.
+            key = key.replace(" DESC", "")
+        self._has_descending_key |= "DESC" in key
         counter = self._one("", " AUTO_INCREMENT") if key else ""
         parts = [f"id int{self._one('', ' NOT NULL')}{counter}", "n int", *map(_column, columns), *filter(None, [key])]
         is_partitioned = self._chance(0.12)
@@ -299,12 +307,13 @@ class MariaDbWorkload:
         table = self._table()
         added = self._one(*COLUMNS, *GENERATED)
         other = self._one(*self._tables[table][2:] or ["none"])
+        engines = [each for each in _ENGINES if each != "MEMORY" or not self._has_descending_key]
         change = self._one(
             f"ADD {_column(added)}{self._one('', ' AFTER n')}",
             f"ADD {_column(added)}",
             f"DROP {quote(other)}",
             f"ADD KEY ({quote(other if other in _INDEXABLE else 'n')})",
-            f"ENGINE={self._one(*_ENGINES)}",
+            f"ENGINE={self._one(*engines)}",
             self._one("FORCE", "DROP PRIMARY KEY", "ADD PRIMARY KEY (id)", "ADD CHECK (n < 9)", "COMMENT 'x'"),
             self._one("REMOVE PARTITIONING", "COALESCE PARTITION 1", "DROP PARTITION p0", *_PARTITIONS),
         )
