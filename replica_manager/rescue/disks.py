@@ -167,10 +167,16 @@ class Rescue:
         if not all(directories):
             both = self._copy(copy.disk, [*kept, *live.values()], scratch / "both")
             directories = [first or second for first, second in zip(both, both[len(kept) :], strict=False)]
+        file_stores = {store.name for store in self._mover.description.stores if "path" in store.options}
         for name, directory in zip(live, directories, strict=True):
-            if directory is None:
+            if directory is not None:
+                directory.rename(found / STORES / name)
+            elif name in file_stores:
+                # A start writes every file of a store again, so a container's disk lacks only an empty store.
+                self._tell(f"{copy.disk.name} has no file in {live[name]}")
+                (found / STORES / name).mkdir()
+            else:
                 raise ServiceError(f"The disk lacks {live[name]}.")
-            directory.rename(found / STORES / name)
 
     def _copy(self, disk: Path, paths: Sequence[Path], target: Path) -> list[Path | None]:
         try:

@@ -38,7 +38,7 @@ def require_dumped(cell: ProbeCell, directory: Path, tokens: dict[str, list[str]
 
 def await_alarm(cell: ProbeCell, store: str, count: int = 0) -> None:
     events = until(lambda: cell.events("update_not_applied")[count:], "the alarm comes", BOOT_S)
-    assert store in events[0]["data"]["reason"]
+    assert f"the store {'var-lib-site' if store == 'files' else store} " in events[0]["data"]["reason"]
     assert "planted defect" in events[0]["data"]["reason"]
 
     def is_shown() -> bool:
@@ -63,8 +63,10 @@ def test_a_power_cut_before_anything_has_noticed_the_defect_loses_nothing(direct
         cell.cut_power(random.Random(0))
 
         with cell.start_up(directory / "up.log") as starting:
-            await_alarm(cell, store)
-            starting.terminate()
+            try:
+                await_alarm(cell, store)
+            finally:
+                starting.terminate()
         cell.cut_power(random.Random(1))
 
         assert "The same data is on" in require_dumped(cell, cell.file.with_name("dump"), tokens)
