@@ -42,7 +42,9 @@ def test_a_cell_is_deployed_and_a_live_host_is_replaced_without_sharing_a_secret
 
     # A server that misses the bootstrap joins with a new key.
     repair = sabotage(site.hosts[2], "spare-server@2")
-    assert "server 2 did not start" in site.run("deploy", code=1)
+    output = site.run("deploy", "--wait", "90")
+    assert "server 2 did not start" in output
+    assert "warning: the cell serves, but server 2 is silent" in output
     site.hosts[2].run(f"systemctl stop 'spare-*@*'; {repair}")
     assert "replace the key of s2" in site.run("deploy")
     site.run("deploy")
