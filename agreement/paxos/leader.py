@@ -84,6 +84,12 @@ class Leading:
         assert proposer is not None, "only a leader proposes"
         self._send_accept(proposer.propose_change(change))
 
+    def probe_witnesses(self) -> None:
+        """Propose an empty batch if witnesses are in use and nothing is in flight. They answer only proposals."""
+        proposer = self._context.proposer
+        if proposer is not None and self._witness_first is not None and not proposer.in_flight:
+            self._send_accept(proposer.propose_nothing())
+
     def _send_accept(self, proposal: Proposal) -> None:
         """Phase 2a: send `Accept` while the leader's own vote is being written to storage."""
         context = self._context
@@ -141,8 +147,8 @@ class Leading:
         limit_ms = self._context.now_ms - for_ms
         return [peer for peer in self._context.peers if self._contact_ms[peer] <= limit_ms]
 
-    def answering_servers(self) -> set[MemberId]:
-        """Return the servers that have answered within `witness_timeout_ms` and since this server became leader."""
+    def answering_members(self) -> set[MemberId]:
+        """Return the members that have answered within `witness_timeout_ms` and since this server became leader."""
         limit_ms = self._context.now_ms - self._context.settings.witness_timeout_ms
         return {peer for peer in self._answered if self._contact_ms[peer] > limit_ms}
 

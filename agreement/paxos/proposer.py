@@ -177,6 +177,11 @@ class Proposer:
         self.change = change
         return self._propose(Batch((), change))
 
+    def propose_nothing(self) -> Proposal:
+        """Return a proposal with an empty batch, in the next free slot."""
+        assert self.change is None, "no slot follows a change"
+        return self._propose(EMPTY_BATCH)
+
     def next_proposal(self) -> Proposal | None:
         """Return a proposal with the next batch of waiting entries, or None if nothing can be proposed now."""
         if not self._waiting or self.change is not None or len(self.in_flight) >= self._settings.slots_in_flight_max:

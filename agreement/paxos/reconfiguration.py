@@ -16,6 +16,7 @@ from agreement.paxos.configuration import LAST_SERVER
 from agreement.paxos.context import Context, Role
 from agreement.paxos.leader import Leading
 from agreement.paxos.messages import ForwardChange
+from agreement.paxos.quorum import QuorumOutcome
 
 
 class _Wanted(NamedTuple):
@@ -180,9 +181,16 @@ class Changing:
         if proposer is None or proposer.change is not None or not (self._wanted or self._is_silence_known):
             return
         change = self._justified_change()
-        self._is_silence_known = False
         if change is not None:
             self._leading.propose_change(change)
+        elif self._is_silence_known and self._is_removal_waiting():
+            self._leading.probe_witnesses()
+        self._is_silence_known = False
+
+    def _is_removal_waiting(self) -> bool:
+        """Return whether a server that has timed out is to be removed."""
+        silent = self._leading.silent_servers(self._context.settings.crash_timeout_ms)
+        return self._leading.crashed_server() is not None or any((ServerLeft, one) in self._wanted for one in silent)
 
     def _justified_change(self) -> Change | None:
         for wanted in self._wanted.values():
@@ -190,7 +198,9 @@ class Changing:
                 return wanted.change
         # This removal is not stored as a request, so a server that answers again in time stays a member.
         crashed = self._leading.crashed_server() if self._is_silence_known else None
-        return None if crashed is None else ServerLeft(crashed.number, fenced=False)
+        if crashed is None or not self._is_dispensable(crashed):
+            return None
+        return ServerLeft(crashed.number, fenced=False)
 
     def _is_justified(self, change: Change) -> bool:
         """Return whether the configuration that results from `change` could make progress immediately."""
@@ -206,11 +216,15 @@ class Changing:
         """Return whether a server that is not fenced may leave: it has timed out, or all other servers are answering.
 
         If a healthy server left while another one is down, the next configuration could start with a fault that it does
-        not tolerate.
+        not tolerate. A server that has timed out may only be slow, and cast the deciding vote for its own removal. It
+        therefore leaves only if a quorum of the next configuration is answering.
         """
-        if self._is_silence_known and server in self._leading.silent_servers(self._context.settings.crash_timeout_ms):
-            return True
-        return set(self._context.peers) <= self._leading.answering_servers() | {server}
+        context = self._context
+        answering = self._leading.answering_members() | {context.own}
+        if self._is_silence_known and server in self._leading.silent_servers(context.settings.crash_timeout_ms):
+            following = context.configuration.after(ServerLeft(server.number, fenced=False))
+            return not following.witnesses or following.rule.outcome(answering) is QuorumOutcome.REACHED
+        return set(context.peers) <= answering | {server}
 
     def _is_near(self, joined: ServerJoined) -> bool:
         """Return whether the joining server is alive and has almost caught up, so that the cell need not wait

@@ -61,6 +61,35 @@ def test_a_crashed_server_leaves_after_the_crash_timeout() -> None:
     assert cell.payloads(S0)[-1] == b"alone"
 
 
+def test_two_crashed_servers_leave_an_idle_cell() -> None:
+    cell = LocalCell(tolerated_faults=2)
+    cell.elect()
+    cell.advance(1_000)
+    cell.crash(S1)
+    cell.crash(S2)
+    cell.advance_until(lambda: len(changes(cell)) == 2)
+    assert changes(cell) == [ServerLeft(1, fenced=False), ServerLeft(2, fenced=False)]
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_s10_a_slow_server_stays_if_the_next_configuration_would_have_no_quorum(is_requested: bool) -> None:
+    cell = LocalCell(tolerated_faults=2, settings=AgreementSettings(declares_crashes=not is_requested))
+    cell.elect()
+    cell.advance(1_000)
+    cell.crash(S2)
+    cell.crash(W0)
+    cell.cut.add(S1)
+    for server in (1, 2) if is_requested else ():
+        cell.advance(cell.settings.crash_timeout_ms)
+        cell.propose_change(S0, ServerLeft(server, fenced=False))
+    cell.advance(2 * cell.settings.crash_timeout_ms)
+    cell.cut.clear()
+    cell.advance_until(lambda: changes(cell) != [])
+    assert changes(cell) == [ServerLeft(2, fenced=False)]
+    cell.propose(S0, b"goes on")
+    cell.advance_until(lambda: b"goes on" in cell.payloads(S1))
+
+
 def test_a_short_silence_is_no_crash() -> None:
     """A departure costs much more than the wait."""
     cell = LocalCell()
