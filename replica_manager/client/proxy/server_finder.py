@@ -24,7 +24,7 @@ from replica_manager.protocol.framed_messages import LENGTH_BYTES, ListServers, 
 from replica_manager.system.durable_files import replace_file
 
 LOOK_S = 1.0
-"""The interval between two looks at the file, and between two questions while a server is not connected."""
+"""The interval between two looks at the file, and between two questions while a server is missing."""
 ASK_S = 10.0
 """The interval between two questions otherwise. A replaced host may still accept connections."""
 OLD_RELEASE_PAUSE_S = 300.0
@@ -49,6 +49,8 @@ class ServerFinder:
         self._path, self._watch, self._memory, self._tell = config.path, FileWatch(config), memory, tell
         self._configured = _framed_addresses(config)
         self._paused_until_s: dict[int, float] = {}
+        self._silent: set[int] = set()
+        """The servers that have not answered the last question. The connection to a lost host stays open."""
         self._moved: dict[int, _Moved] = {}
         with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
             self._moved = msgspec.json.decode(memory.read_bytes(), type=dict[int, _Moved])
@@ -71,8 +73,8 @@ class ServerFinder:
                 self._take_file(_framed_addresses(config), client)
             connected = [server for index, server in enumerate(self._configured) if client.is_connected(index)]
             self._paused_until_s = {one: at_s for one, at_s in self._paused_until_s.items() if one in connected}
-            if len(connected) < len(self._configured) or time.monotonic() - asked_s >= ASK_S:
-                asked_s = time.monotonic()
+            if self._silent or len(connected) < len(self._configured) or time.monotonic() - asked_s >= ASK_S:
+                asked_s, self._silent = time.monotonic(), set()
                 for server in connected:
                     self._take_report(server, await self._ask(server), client)
             if self._moved != self._saved:
@@ -101,7 +103,7 @@ class ServerFinder:
         except (ConnectionResetError, EOFError, ValueError):
             self._paused_until_s[server] = time.monotonic() + OLD_RELEASE_PAUSE_S
         except OSError:
-            pass  # the failover client reports an unreachable server
+            self._silent.add(server)  # not logged: the failover client reports an unreachable server
         return {}
 
     def _take_report(self, sender: int, report: dict[int, Address], client: FailoverClient) -> None:

@@ -81,6 +81,24 @@ def test_a_proxy_leaves_a_replaced_host_that_still_runs_and_remembers_the_new_on
     site.run(scenario)
 
 
+def test_a_proxy_keeps_asking_while_a_connected_server_is_silent(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(stays: Address, old: Address, new: Address) -> None:
+        async def list_servers(address: Address) -> dict[int, Address]:
+            if address == old:
+                monkeypatch.setattr(server_finder, "ASK_S", 3600)
+                raise TimeoutError
+            return await ask(address)
+
+        ask, site.stays.listed = server_finder.list_servers, {0: stays}
+        async with site.proxy():
+            monkeypatch.setattr(server_finder, "list_servers", list_servers)
+            await until(lambda: server_finder.ASK_S == 3600)
+            site.stays.listed = {0: stays, 1: new}
+            await until(lambda: site.new.connections > 0)
+
+    site.run(scenario)
+
+
 def test_a_proxy_reads_its_file_again_and_does_not_keep_asking_an_old_release(site: Site) -> None:
     async def scenario(stays: Address, _old: Address, new: Address) -> None:
         async with site.proxy():
