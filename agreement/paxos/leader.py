@@ -147,7 +147,7 @@ class Leading:
         limit_ms = self._context.now_ms - for_ms
         return [peer for peer in self._context.peers if self._contact_ms[peer] <= limit_ms]
 
-    def answering_members(self) -> set[MemberId]:
+    def answering_servers(self) -> set[MemberId]:
         """Return the members that have answered within `witness_timeout_ms` and since this server became leader."""
         limit_ms = self._context.now_ms - self._context.settings.witness_timeout_ms
         return {peer for peer in self._answered if self._contact_ms[peer] > limit_ms}

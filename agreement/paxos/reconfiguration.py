@@ -220,7 +220,7 @@ class Changing:
         therefore leaves only if a quorum of the next configuration is answering.
         """
         context = self._context
-        answering = self._leading.answering_members() | {context.own}
+        answering = self._leading.answering_servers() | {context.own}
         if self._is_silence_known and server in self._leading.silent_servers(context.settings.crash_timeout_ms):
             following = context.configuration.after(ServerLeft(server.number, fenced=False))
             return not following.witnesses or following.rule.outcome(answering) is QuorumOutcome.REACHED
