@@ -550,6 +550,17 @@ def test_r5_a_domain_that_omits_a_read_is_stopped_although_it_answers_all_later_
     assert [(data["domain"], data["reason"]) for data in cell.told("domain_gone")] == [(ACTIVE_1, READ_OVERDUE)]
 
 
+def test_r5_a_domain_that_hangs_in_a_read_is_suspected_although_no_vote_stalls():
+    cell = ReadingCell(watch=WatchSettings(2_000, 120_000, 120_000))
+    cell.pause(ACTIVE_1)
+    cell.reader.send(b"get a")
+    cell.cores[0].order_activation(PASSIVE_0)
+    cell.writer.send(b"set a new")
+    cell.pass_time(10_000, tick_ms=100)
+    assert cell.writer.result.endswith(b":new")
+    assert {data["domain"] for data in cell.told("domain_suspected")} == {ACTIVE_1}
+
+
 def test_r5_a_domain_that_omits_a_read_holds_up_a_write_only_until_the_vote_stalls():
     cell = ReadingCell()
     cell.domains[ACTIVE_1].omits = (ReadDone,)

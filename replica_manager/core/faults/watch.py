@@ -28,6 +28,7 @@ EXTRA_FACTOR = 4
 """An active domain whose vote is not needed may be late by this multiple of the stall timeout."""
 OVERDUE = "exceeded the execution limit"
 READ_OVERDUE = f"a read {OVERDUE}"
+_NO_VOTE = "no vote on {} in time, although the other domains have agreed"
 _NO_SYNC = "it did not sync its state to disk in time"
 _NO_SNAPSHOT = "it did not send its snapshot at {} in time"
 
@@ -56,6 +57,9 @@ class _Waiting:
     answered_read_count: int = 0
     answered_ms: int = 0
     """When `read` became the oldest, or the domain last answered a later read."""
+    behind: tuple[int, int] = (0, 0)
+    """The agreed request that waits behind its reads, or 0, and the number of reads that it has answered."""
+    behind_since_ms: int = 0
     withheld: dict[str, tuple[object, set[int], int]] = field(default_factory=dict)
     """For a sync and a snapshot part: which is awaited, the unanswered work before it, and when that last existed."""
 
@@ -94,7 +98,7 @@ class DomainWatch:
                     stopped.append((feed.domain, "it stopped responding after it had loaded its snapshot"))
                 continue
             reason = self._complaint(feed, waited_ms, stall_limit_ms) or self._withheld(feed, now_ms, is_late)
-            if reason:
+            if reason := self._left_behind(feed, now_ms, is_late, stall_limit_ms) or reason:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms * self._attempts(feed):
                 stopped.append((feed.domain, f"request {feed.executing[0]} {OVERDUE}"))
@@ -150,6 +154,20 @@ class DomainWatch:
         is_silent = self._scaled_ms(feed, waiting.answered_ms, now_ms) >= limit_ms
         return is_silent or self._scaled_ms(feed, waiting.read_since_ms, now_ms) >= feed.lanes * limit_ms
 
+    def _left_behind(self, feed: Feed, now_ms: int, is_late: bool, stall_limit_ms: int) -> str:
+        """Return a complaint if an active domain answers no read, while others have agreed on the next request.
+
+        That request is sent only after the reads, so no timeout for a vote is running.
+        """
+        waiting = self._waiting[feed.domain]
+        is_waiting = bool(feed.reading) and feed.role is Role.ACTIVE and feed.cursor <= self._requests.last
+        behind = feed.cursor if is_waiting and self._is_agreed(feed.cursor) else 0, feed.answered_read_count
+        if is_late or not behind[0] or behind != waiting.behind:
+            waiting.behind, waiting.behind_since_ms = behind, now_ms
+        limit_ms = max(EXTRA_FACTOR * stall_limit_ms, self._settings.applied_timeout_ms)
+        is_overdue = self._scaled_ms(feed, waiting.behind_since_ms, now_ms) >= limit_ms
+        return _NO_VOTE.format(feed.cursor) if is_overdue else ""
+
     def _is_agreed(self, sequence: int) -> bool:
         record = self._requests.get(sequence)
         return record is None or record.stable_digest is not None
@@ -160,7 +178,7 @@ class DomainWatch:
             if self._cell.mode.is_best_effort:  # it may have to restart its service, which any client can cause
                 limit_ms = max(limit_ms, self._settings.applied_timeout_ms)
             is_late = self._is_agreed(feed.executing[0]) and waited_ms >= limit_ms
-            return f"no vote on {feed.executing[0]} in time, although the other domains have agreed" if is_late else ""
+            return _NO_VOTE.format(feed.executing[0]) if is_late else ""
         if feed.state_point and waited_ms >= self._settings.state_timeout_ms:
             return _NO_SNAPSHOT.format(feed.state_point)
         if feed.is_held_up or waited_ms < self._settings.applied_timeout_ms:
