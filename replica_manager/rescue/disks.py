@@ -171,8 +171,9 @@ class Rescue:
         for name, directory in zip(live, directories, strict=True):
             if directory is not None:
                 directory.rename(found / STORES / name)
-            elif name in file_stores:
-                # A start writes every file of a store again, so a container's disk lacks only an empty store.
+            elif name in file_stores and copy.disk.is_dir():
+                # A container's disk shows only what the domain has written, and a start writes every file of a store
+                # again. The store is therefore empty. A virtual machine's disk shows the image too, so it is damaged.
                 self._tell(f"{copy.disk.name} has no file in {live[name]}")
                 (found / STORES / name).mkdir()
             else:
