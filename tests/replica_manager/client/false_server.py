@@ -48,6 +48,8 @@ class FalseServer:
         self.questions = 0
         self.listed: dict[int, Address] | None = None
         """The reply to `ListServers`. With None the connection is closed, as release 0.1.0 does."""
+        self.ignores_questions = False
+        """Whether `ListServers` gets no reply and the connection stays open, as with a lost host."""
         self.taken: list[ToServer] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -75,6 +77,8 @@ class FalseServer:
                     message = decode_to_server(body)
                     if isinstance(message, ListServers):
                         self.questions += 1
+                        if self.ignores_questions:
+                            continue
                         if self.listed is None:
                             return
                         peer.send(encode(ServerList(self.listed)))

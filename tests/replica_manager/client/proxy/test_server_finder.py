@@ -83,16 +83,10 @@ def test_a_proxy_leaves_a_replaced_host_that_still_runs_and_remembers_the_new_on
 
 def test_a_proxy_keeps_asking_while_a_connected_server_is_silent(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(stays: Address, old: Address, new: Address) -> None:
-        async def list_servers(address: Address) -> dict[int, Address]:
-            if address == old:
-                monkeypatch.setattr(server_finder, "ASK_S", 3600)
-                raise TimeoutError
-            return await ask(address)
-
-        ask, site.stays.listed = server_finder.list_servers, {0: stays}
+        site.stays.listed, site.old.ignores_questions = {0: stays, 1: old}, True
         async with site.proxy():
-            monkeypatch.setattr(server_finder, "list_servers", list_servers)
-            await until(lambda: server_finder.ASK_S == 3600)
+            await until(lambda: site.old.questions > 0)
+            monkeypatch.setattr(server_finder, "ASK_S", 3600)
             site.stays.listed = {0: stays, 1: new}
             await until(lambda: site.new.connections > 0)
 
