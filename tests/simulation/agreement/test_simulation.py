@@ -75,6 +75,11 @@ def test_no_older_copy_and_no_lost_majority_breaks_a_promise(seeds: range) -> No
     assert noticed
 
 
+@pytest.mark.parametrize("seed", [628699, 640959], ids=["lost snapshot part", "removal of a slow server"])
+def test_a_schedule_that_has_stalled_a_cell_passes(seed: int) -> None:
+    assert run_seed(seed).delivered > 0
+
+
 def test_a_seed_gives_the_same_schedule_again() -> None:
     """A failure can be looked at: everything is drawn from the seed."""
     assert run_seed(5) == run_seed(5)
