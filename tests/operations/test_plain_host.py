@@ -53,7 +53,11 @@ def test_an_ordinary_user_with_a_portable_python_runs_a_cell(make_cell: Callable
     cell.ok("retire", "s0.g2", "--yes")  # its replacement boots in the background
     cell.wait("the warning in the status", lambda: no_effect in cell.spare("status")[1])
     cell.wait_whole()
-    warned = sorted(event["server"] for event in cell.events("host_warning") if no_effect in str(event))
-    assert warned in ([0], [0, 1]), "once for each server; the other one lowers a domain that gives its state"
+
+    def warned() -> list[int]:
+        return sorted(event["server"] for event in cell.events("host_warning") if no_effect in str(event))
+
+    cell.wait("the warning of server 0", lambda: 0 in warned())  # Each server polls its domains once a second.
+    assert warned() in ([0], [0, 1]), "once for each server; the other one lowers a domain that gives its state"
     cell.ok("cell", "down", "--yes")
     assert not cell.paths.runtime_dir.exists()
