@@ -84,7 +84,7 @@ class HostLink:
                 self._session.feed(data)
                 self._handle_input()
                 if not self._session.reads.is_open:
-                    self._on_idle()
+                    self._use_idle_time()
                 elif self._pool is not None:
                     self._serve_lanes(self._pool, channel)
         except ProtocolError as error:
@@ -103,7 +103,13 @@ class HostLink:
             if not self._session.has_input:
                 return  # The connection has ended.
             self._handle_input()
+        self._use_idle_time()
+
+    def _use_idle_time(self) -> None:
         self._on_idle()
+        self._session.emit_notices()
+        if self._session.has_output:
+            self._write(self._session.take_output())
 
     def _handle_input(self) -> None:
         session = self._session

@@ -16,6 +16,7 @@ from exec_wrapper.lanes import Job, Request
 from exec_wrapper.protocol.encoding import encode_executed, encode_frame
 from exec_wrapper.protocol.layout import EXECUTED_OVERHEAD_BYTES
 from exec_wrapper.protocol.wire import (
+    NOTICES_TOKEN,
     PROTOCOL_VERSION,
     READS_TOKEN,
     Applied,
@@ -108,6 +109,7 @@ class Session:
         self._frame_bytes_max = 0
         self._part_bytes_max = 0
         self._wants_updates = True
+        self._wants_notices = False
         self._handlers: Dict[type, Callable[..., None]] = {
             Execute: self._execute,
             Read: self._read,
@@ -181,6 +183,7 @@ class Session:
         """Discard all connection state: buffered input, pending output, and any snapshot stream."""
         self._drop_stream()
         self._inbox.disconnected()
+        self._wants_notices = False
         self._held.clear()
         self._output.clear()
 
@@ -194,7 +197,7 @@ class Session:
         self.reads.reply_bytes_max = message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES
         self._frame_bytes_max = message.frame_bytes_max
         self._part_bytes_max = message.state_part_bytes_max
-        self._wants_updates = True
+        self._wants_updates, self._wants_notices = True, False
         adapter = self._adapter
         if isinstance(adapter, Rewindable):
             adapter.limit_results(message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES)
@@ -212,6 +215,14 @@ class Session:
     def _ping(self, message: Ping) -> None:
         is_offer = message.token == READS_TOKEN and self.reads.prefixes
         self.emit(encode_frame(Readable(self.reads.lanes, self.reads.prefixes) if is_offer else Pong(message.token)))
+        if message.token == NOTICES_TOKEN:
+            self._wants_notices = hasattr(self._adapter, "take_notices")
+            self.emit_notices()
+
+    def emit_notices(self) -> None:
+        """Append the adapter's notices to the output, if the manager has asked for them."""
+        if self._wants_notices:
+            self._output.extend(map(encode_frame, self._adapter.take_notices()))  # type: ignore[attr-defined]
 
     # ── reads ──
 
@@ -415,6 +426,7 @@ class Session:
             raise StateInterrupted(str(error)) from error
         self._covered = message.point - 1
         self._check_cursor("set_state")
+        self.emit_notices()  # The manager learns of a failed warm-up before it relies on the domain.
         self.emit(encode_frame(StateSet(message.point)))
 
     def _received_parts(self) -> Iterator[bytes]:

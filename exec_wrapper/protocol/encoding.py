@@ -17,6 +17,7 @@ from exec_wrapper.protocol.layout import (
     KIND_FAILED,
     KIND_HELLO,
     KIND_NEXT_PART,
+    KIND_NOTICE,
     KIND_OMIT_UPDATES,
     KIND_PING,
     KIND_PONG,
@@ -60,6 +61,7 @@ from exec_wrapper.protocol.wire import (
     FromWrapper,
     Hello,
     NextPart,
+    Notice,
     OmitUpdates,
     Ping,
     Pong,
@@ -161,6 +163,11 @@ def _encode_failed(message: Failed) -> bytes:
     return HEADER_LAYOUT.pack(1 + len(text), KIND_FAILED) + text
 
 
+def _encode_notice(message: Notice) -> bytes:
+    texts = _encode_text(message.kind) + _encode_text(bounded_text(message.text))
+    return HEADER_LAYOUT.pack(1 + len(texts), KIND_NOTICE) + texts
+
+
 def _encode_text(text: str) -> bytes:
     data = text.encode()
     if len(data) > TEXT_BYTES_MAX:
@@ -203,6 +210,7 @@ _ENCODERS: Dict[type, Callable[[Any], bytes]] = {
     StatePart: _encode_state_part,
     StateSet: lambda m: NUMBER_LAYOUT.pack(9, KIND_STATE_SET, m.point),
     Failed: _encode_failed,
+    Notice: _encode_notice,
     Read: _encode_read,
     Readable: _encode_readable,
     ReadDone: lambda m: encode_read_done(*m),

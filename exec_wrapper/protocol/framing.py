@@ -26,6 +26,7 @@ from exec_wrapper.protocol.layout import (
     KIND_FAILED,
     KIND_HELLO,
     KIND_NEXT_PART,
+    KIND_NOTICE,
     KIND_OMIT_UPDATES,
     KIND_PING,
     KIND_PONG,
@@ -68,6 +69,7 @@ from exec_wrapper.protocol.wire import (
     FromWrapper,
     Hello,
     NextPart,
+    Notice,
     OmitUpdates,
     Ping,
     Pong,
@@ -263,6 +265,14 @@ def _decode_failed(data: bytes, start: int, stop: int) -> Failed:
     return Failed(_utf8(data[start:stop]))
 
 
+def _decode_notice(data: bytes, start: int, stop: int) -> Notice:
+    kind, position = _decode_text(data, start, stop)
+    text, position = _decode_text(data, position, stop)
+    if position != stop:
+        raise WireError("a Notice frame has extra bytes after its last text field")
+    return Notice(kind, text)
+
+
 _TO_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_HELLO: _decode_hello,
     KIND_PING: _fixed(NUMBER_LAYOUT, Ping, "Ping"),
@@ -292,6 +302,7 @@ _FROM_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_REWOUND: _fixed(NUMBER_LAYOUT, Rewound, "Rewound"),
     KIND_READABLE: _decode_readable,
     KIND_READ_DONE: _decode_read_done,
+    KIND_NOTICE: _decode_notice,
 }
 
 Message = TypeVar("Message")

@@ -21,6 +21,10 @@ TEXT_BYTES_MAX = 1024
 READS_TOKEN = 2**64 - 1
 """A wrapper that supports `Read` answers a `Ping` with this token by `Readable`. Any other wrapper answers `Pong`."""
 READ_PREFIXES_MAX = 64
+NOTICES_TOKEN = 2**64 - 2
+"""After its `Pong` for a `Ping` with this token, a wrapper may send `Notice` frames on this connection."""
+STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
+"""The kinds of `Notice`."""
 new_tuple = tuple.__new__
 """`new_tuple(Class, fields)` builds a `NamedTuple` in half the time of `Class(*fields)`; for hot paths."""
 
@@ -237,6 +241,17 @@ class ReadDone(NamedTuple):
     reply: bytes
 
 
+class Notice(NamedTuple):
+    """Tells the operator about the service. It is only the domain's claim, and is not voted on.
+
+    `STRAY_CHANGE` reports one change that was undone. `WARM_UP_FAILED` and `REQUESTS_FAILING` report a condition, which
+    an empty text ends. Other kinds are ignored.
+    """
+
+    kind: str
+    text: str
+
+
 class Failed(NamedTuple):
     """Reports a service failure or a protocol error. It is the last frame of the connection."""
 
@@ -260,5 +275,5 @@ ToWrapper = Union[
     Read,
 ]
 FromWrapper = Union[
-    WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Rewound, Failed, Readable, ReadDone
+    WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Rewound, Failed, Readable, ReadDone, Notice
 ]

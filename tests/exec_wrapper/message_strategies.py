@@ -14,6 +14,7 @@ from exec_wrapper.protocol.wire import (
     FromWrapper,
     Hello,
     NextPart,
+    Notice,
     OmitUpdates,
     Ping,
     Pong,
@@ -70,6 +71,7 @@ from_wrapper: st.SearchStrategy[FromWrapper] = st.one_of(
     st.builds(StatePart, u64, u32, st.booleans(), payloads),
     st.builds(StateSet, u64),
     st.builds(Failed, texts),
+    st.builds(Notice, texts, texts),
     st.builds(Readable, u16, st.lists(payloads, max_size=5).map(tuple)),
     st.builds(ReadDone, u64, st.booleans(), payloads),
 )
