@@ -5,11 +5,11 @@ Out:    replies, updates and snapshots in canonical form.
 Owns:   the service's processes, the shim that they preload, and the stores that hold their state.
 Never:  imports host code. Unlike the rest of `exec_wrapper`, it may use the image's database drivers.
 
-Requests. A request ends when the single worker answers a probe, since services write after replying; the client waits
-for that work too. A failed request is undone and gets a fixed reply, because any client could crash a worker on every
-replica. After a timeout, the databases are rebuilt too, since a statement outlives its client. Workers must not be
-recycled, since a vanished worker counts as a crash. A change between requests stops the domain, because no vote
-covers it.
+Requests. A request ends when the single worker answers a probe and the work that it started has ended (`late_work`),
+since services write after replying; the client waits for that work too. A failed request is undone and gets a fixed
+reply, because any client could crash a worker on every replica. The service's database connections are closed first,
+since a statement outlives its client. Workers must not be recycled, since a vanished worker counts as a crash. A change
+between requests is undone, because no vote covers it (`strays`).
 
 Reads. Requests with a prefix from the description are first tried with writes prevented; see `lanes`.
 

@@ -2,17 +2,17 @@
 
 If the service cannot complete a request, or the request's changes cannot be replicated, the adapter undoes the request
 and returns a fixed error reply with an empty update. Any client can send such a request, and it fails on every correct
-replica, so it must not stop the domain. A change between requests does stop the domain, because no request explains it
-and no vote covers it.
+replica, so it must not stop the domain. A change that no request has caused is undone too, because no vote covers it.
 """
 
 import json
 import logging
 import os
 import time
-from contextlib import closing
+from collections import deque
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple, Union
+from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import (
@@ -22,19 +22,34 @@ from exec_wrapper.adapters.description import (
     live_directories,
     read_description,
 )
-from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout, WorkerCrashed
+from exec_wrapper.adapters.errors import DiskFull, RequestFailed, RequestTimeout, WorkerCrashed, WorkNotFinished
+from exec_wrapper.adapters.failures import RecentFailures
 from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.shim import LANES_MAX
-from exec_wrapper.adapters.stores.service_state import RestartNeeded, ServiceState, make_store
-from exec_wrapper.adapters.stores.store import UnsupportedChange
+from exec_wrapper.adapters.stores.service_state import RestartNeeded, ServiceState, changed_places, make_store
+from exec_wrapper.adapters.stores.store import DatabaseStore, StoreError, StrayChange, UnsupportedChange
+from exec_wrapper.adapters.strays import Strays
 from exec_wrapper.errors import AdapterError
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 
 _logger = logging.getLogger(__name__)
 
 Work = Callable[[RequestContext], http.HttpReply]
+Result = TypeVar("Result")
+_NOTICES_MAX = 64
+"""A manager of an earlier release never asks for them."""
+_ATTEMPTS_MAX = 3
+"""How often a request is executed while timers keep writing during it."""
+_ERROR_REPLIES = {
+    UnsupportedChange: http.UNSUPPORTED,
+    DiskFull: http.DISK_FULL,
+    WorkNotFinished: http.WORK_NOT_FINISHED,
+    RequestTimeout: http.TIMED_OUT,
+    RequestFailed: http.CRASHED,
+}
 
 
 class GenericAdapter:
@@ -53,6 +68,9 @@ class GenericAdapter:
         self._last_write: Optional[RequestContext] = None
         self._state = make_state(description, live_directories(description))
         self._service = Service(description)
+        self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
+        self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
+        self._strays = Strays(self._service.shim, self._notices.append)
         prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
         self.lanes = min(configured_lanes(), LANES_MAX)
@@ -60,7 +78,7 @@ class GenericAdapter:
         try:
             self._state.start_databases(self._service.start_databases)
             self._state.open()
-            self._service.start_application()
+            self._start_application()
             self._warm_up()
         except BaseException:
             self.close()
@@ -72,6 +90,10 @@ class GenericAdapter:
             self._lanes.close()
             self._service.stop_application()
 
+    def take_notices(self) -> List[Notice]:
+        """Return what the operator should learn about the service, once."""
+        return [self._notices.popleft() for _ in range(len(self._notices))]
+
     # ── requests ──
 
     def limit_results(self, bytes_max: int) -> None:
@@ -79,11 +101,7 @@ class GenericAdapter:
         self._result_bytes_max = bytes_max
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
-        """See `ServiceAdapter`.
-
-        Raises:
-            StrayChange: a store has changed since the last request.
-        """
+        """See `ServiceAdapter`."""
         method, work = self._plan(request)
         reply, update = (work, b"") if isinstance(work, http.HttpReply) else self._perform(work, context)
         if self._state.cursor() <= context.sequence:
@@ -93,15 +111,18 @@ class GenericAdapter:
         return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
 
     def prepare_next_request(self) -> None:
-        """Use idle time after a write to do the preparation that would otherwise delay the next request.
+        """Use idle time to undo stray changes, and for the preparation that would delay the request after a write.
 
         Calling this is optional.
         """
         context, self._last_write = self._last_write, None
-        if context is not None and self._service.are_databases_running():
-            self._state.check_unchanged()
+        if self._service.is_paused or self._lanes.is_read_only or not self._service.are_databases_running():
+            return
+        if context is not None:
+            self._undo_strays()
             self._begin_request(context)
-            self._state.check_unchanged()  # Makes the stores skip the statements that they just ran themselves.
+        if context is not None or self._strays.is_check_due():
+            self._undo_strays()  # Also makes the stores skip the statements that they just ran themselves.
 
     def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.HttpReply]]:
         """Return the request's method, and either the work to run or, if the service is not needed, the reply."""
@@ -140,8 +161,28 @@ class GenericAdapter:
         return lambda context: self._service.request(request, context, self._result_bytes_max)
 
     def _perform(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
-        self._prepare_service()
-        self._state.check_unchanged()
+        disturbed = b""
+        for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+            with self._strays.held():
+                self._prepare_service()
+                reply, update = self._attempt(work, context)
+                if not (self._strays.remember_writer() and update and attempts_left):
+                    break
+                # The update may include a timer's write, which other replicas make at another time.
+                _logger.info("repeating request %d, because a timer has written during it", context.sequence)
+                disturbed = update
+                self._strays.expect()
+                self.rewind(context.sequence)
+        self._failures.count(reply)
+        if disturbed and disturbed != update:
+            own, places = set(self._places(update)), self._places(disturbed)
+            self._strays.report(changed_places([one for one in places if one not in own] or places))
+        return reply, update
+
+    def _places(self, update: bytes) -> List[str]:
+        return [label for label, _ in self._state.describe_update(update)] if update else []
+
+    def _attempt(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
         self._begin_request(context)
         try:
             reply = work(context)
@@ -167,36 +208,103 @@ class GenericAdapter:
                 begin_request(context.seed)
 
     def _prepare_service(self) -> None:
+        """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
         self._prepare_stores()
+        self._undo_strays()
         if not self._service.is_application_running():
             _logger.warning("a process of the service is not running; restarting the application")
             self._service.kill_application()
-            self._service.start_application()
-        elif self._are_caches_stale:
-            self._service.drop_caches()
+            self._start_application()
+        elif self._are_caches_stale and self._service.drop_caches():
+            self._undo_start()
         self._are_caches_stale = False
+
+    def _start_application(self) -> None:
+        if self._service.start_application():
+            self._undo_start()
+
+    def _undo_start(self) -> None:
+        """What an application writes while it starts belongs to no request either."""
+        try:
+            self._state.check_unchanged()
+        except StrayChange as error:
+            _logger.warning("undoing what the service wrote while it started: %s", error.places)
+            with self._paused():
+                self._discard()
+            self._service.start_application()  # A rebuild of a database stops it.
+        self._service.shim.take_stray_writer()
+
+    def _undo_strays(self) -> None:
+        self._despite_strays(self._state.check_unchanged)
+
+    def _despite_strays(self, operation: Callable[[], Result]) -> Result:
+        """Run an operation of the state. If it finds a stray change, undo that and run it again."""
+        self._strays.remember_writer()
+        try:
+            return operation()
+        except StrayChange as error:
+            places = error.places
+        self._are_caches_stale = True
+        with self._paused():
+            self._strays.report(places)
+            try:
+                self._discard()
+                return operation()
+            except StrayChange:  # A statement was already on its way to a database.
+                self._service.kill_application()
+                self._end_statements()
+                if not self._revive_databases():
+                    self._discard()
+                return operation()
+
+    @contextmanager
+    def _paused(self, is_needed: bool = True) -> Iterator[None]:
+        """Keep the application from writing while the stores are read or changed."""
+        is_outermost = is_needed and not self._service.is_paused
+        if is_outermost:
+            self._service.pause_application()
+        try:
+            yield
+        finally:
+            if is_outermost:
+                self._service.resume_application()
 
     def _undo(self, error: Exception) -> http.HttpReply:
         """Stop whatever may still be working on a failed request, and undo its changes."""
         self._are_caches_stale = True
-        is_idle = isinstance(error, (WorkerCrashed, UnsupportedChange))
-        if not is_idle:
+        if not isinstance(error, (WorkerCrashed, UnsupportedChange)):
             self._service.kill_application()
-        if isinstance(error, RequestTimeout):
-            self._service.kill_databases()  # A statement keeps running after its client dies, and could commit later.
+            self._end_statements()
         if not self._revive_databases():
+            if isinstance(error, DiskFull):
+                self._state.revert_files()
             self._discard()
-        self._service.start_application()
-        if isinstance(error, UnsupportedChange):
-            return http.UNSUPPORTED
-        return http.TIMED_OUT if isinstance(error, RequestTimeout) else http.CRASHED
+        self._start_application()
+        return next(reply for kind, reply in _ERROR_REPLIES.items() if isinstance(error, kind))
+
+    def _end_statements(self) -> None:
+        """A statement keeps running after its client dies, and could commit later."""
+        try:
+            for store in self._state.stores.values():
+                if isinstance(store, DatabaseStore):
+                    store.allow_writes(disconnect=True)
+        except StoreError as error:
+            _logger.warning("%s", error)
+            self._service.kill_databases()
 
     def _prepare_stores(self) -> None:
+        self._service.resume_application()  # In case a snapshot was abandoned.
         self._lanes.allow_writes()
         self._revive_databases()
 
+    @contextmanager
+    def _working_on_stores(self) -> Iterator[None]:
+        self._prepare_stores()
+        with self._paused(self._strays.are_expected):
+            yield
+
     def _revive_databases(self) -> bool:
-        """If a database has exited, restart the service and rebuild its state; return whether that was necessary."""
+        """If a database has exited, stop the application and rebuild the state; return whether that was necessary."""
         if self._service.are_databases_running():
             return False
         self._restart_databases()
@@ -215,23 +323,28 @@ class GenericAdapter:
         self._service.kill_databases()
         self._state.start_databases(self._service.start_databases)
         self._state.reopen()
-        self._service.start_application()
 
     def _warm_up(self) -> None:
         """Execute the warm-up requests and undo them. Compiled code and the page cache stay warm."""
+        failure = ""
         for request in self._description.warm_up:
             context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
+            self._start_application()
             self._begin_request(context)
             try:
                 status = self._service.request(own_request(request, self._description), context, 0).status
             except RequestFailed as error:
-                _logger.warning("the warm-up request for %s failed: %s", request.path, error)
+                failure = "the warm-up request for %s failed: %s" % (request.path, error)
+                _logger.warning("%s", failure)
                 self._undo(error)
                 continue
             if status >= 500:
-                _logger.warning("the warm-up request for %s returned status %d", request.path, status)
+                failure = "the warm-up request for %s returned status %d" % (request.path, status)
+                _logger.warning("%s", failure)
             self._discard()
             self._are_caches_stale = True
+        # The domain still serves: the cause may be in the state, which only a running cell can repair.
+        self._notices.append(Notice(WARM_UP_FAILED, failure))
 
     # ── reads ──
 
@@ -239,10 +352,10 @@ class GenericAdapter:
         """See `ConcurrentReader`. The stores stay read-only until another method needs them."""
         self._last_write = None
         if not self._lanes.is_read_only and self._lanes.is_usable:
-            self._prepare_service()
-            self._state.check_unchanged()
-            self._begin_request(RequestContext(self.cursor(), 0, bytes(32)))
-            self._lanes.prevent_writes()
+            with self._strays.held():
+                self._prepare_service()
+                self._begin_request(RequestContext(self.cursor(), 0, bytes(32)))
+                self._lanes.prevent_writes()
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
         """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""
@@ -251,7 +364,10 @@ class GenericAdapter:
             return None
         bytes_max = self._result_bytes_max
         reply = http.find_refusal(self._description.refusals, parsed) or self._lanes.read(parsed, context, bytes_max)
-        return None if reply is None else http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
+        if reply is None:
+            return None
+        self._failures.count(reply)
+        return http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
 
     def ready_lanes(self, wanted: int) -> int:
         """See `ConcurrentReader`."""
@@ -268,26 +384,33 @@ class GenericAdapter:
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
         """See `ServiceAdapter`."""
-        self._prepare_stores()
-        self._state.apply_updates(updates, up_to)
+        with self._working_on_stores():
+            self._despite_strays(lambda: self._state.apply_updates(updates, up_to))
         self._are_caches_stale |= bool(updates)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
-        """See `ServiceAdapter`."""
+        """See `ServiceAdapter`. The application is paused until the last part has been read."""
         self._require_format(state_format)
         self._prepare_stores()
-        self._last_write = None  # Disables `prepare_next_request`: the stores must not change while parts are read.
-        return self._state.take_state(part_bytes_max)
+        self._service.pause_application()
+        self._undo_strays()
+        return self._then_resume(self._state.take_state(part_bytes_max))
+
+    def _then_resume(self, parts: Iterator[bytes]) -> Iterator[bytes]:
+        yield from parts
+        self._service.resume_application()
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """See `ServiceAdapter`."""
         self._require_format(state_format)
         self._prepare_stores()
         self._lanes.stop_additional()
-        self._state.set_state(point, parts)
+        with self._paused():
+            self._state.set_state(point, parts)
         # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
         # new state.
-        self._service.drop_caches(everywhere=True)
+        if self._service.drop_caches(everywhere=True):
+            self._undo_start()
         self._warm_up()
 
     def cursor(self) -> int:
@@ -300,14 +423,14 @@ class GenericAdapter:
 
     def sync_before(self, cursor: int) -> int:
         """See `Rewindable`."""
-        self._prepare_stores()
-        return self._state.sync_before(cursor)
+        with self._working_on_stores():
+            return self._despite_strays(lambda: self._state.sync_before(cursor))
 
     def rewind(self, cursor: int) -> None:
         """See `Rewindable`."""
-        self._prepare_stores()
         try:
-            self._state.rewind(cursor)
+            with self._working_on_stores():
+                self._state.rewind(cursor)
         except RestartNeeded:
             self._restart_databases()
         self._are_caches_stale = True

@@ -166,6 +166,14 @@ class Description:
     """A request that starts with one of these, such as `GET /`, is first tried in a lane, where it cannot write."""
     lane_directories: List[str] = field(default_factory=list)
     """Each additional lane has its own, empty copy of these. They must contain the application's sockets."""
+    scratch_directories: List[str] = field(default_factory=list)
+    """When a request fills a disk, the files that it has changed here are deleted. No store is one of these."""
+    disk_mib: int = 2048
+    """No request may write more, even in a container, whose disk has no size."""
+    dropped_headers: List[str] = field(default_factory=list)
+    """Names of headers that are removed from the service's replies."""
+    framings: List[str] = field(default_factory=list)
+    """Keys of `framings.FRAMINGS`, which are applied to the service's replies."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

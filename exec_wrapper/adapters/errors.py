@@ -21,3 +21,11 @@ class BarrierRejected(RequestFailed):
 
 class RequestTimeout(RequestFailed):
     """Raised when a request times out. Any process, including a database, may still be working on it."""
+
+
+class WorkNotFinished(RequestTimeout):
+    """Raised when the service has replied, but a process or a thread does not finish the request's work in time."""
+
+
+class DiskFull(RequestFailed):
+    """Raised when a request takes too much space. The application has been killed."""

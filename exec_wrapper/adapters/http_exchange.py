@@ -5,17 +5,22 @@ import select
 import socket
 import time
 from contextlib import closing
-from typing import Iterator, List, Optional, Sequence, Tuple, Union
+from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
 from exec_wrapper.adapters.http_messages import HEAD_BYTES_MAX, HttpReply, HttpRequest, has_body, header_value
 
+OnWait = Callable[[], None]
+"""Called every `WAIT_STEP_S` while the service is silent. It may raise `RequestFailed`."""
+WAIT_STEP_S = 0.1
 _READ_BYTES = 128 * 1024
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-9][0-9]{2}) ?([^\r\n]*)")
 _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
 
 
-def exchange(address: str, request: HttpRequest, deadline_s: float, body_bytes_max: int) -> HttpReply:
+def exchange(
+    address: str, request: HttpRequest, deadline_s: float, body_bytes_max: int, on_wait: OnWait = lambda: None
+) -> HttpReply:
     """Send the request and read the whole reply.
 
     A body larger than `body_bytes_max` is read to its end and dropped. Closing early would interrupt the service at a
@@ -25,7 +30,7 @@ def exchange(address: str, request: HttpRequest, deadline_s: float, body_bytes_m
         RequestFailed: the connection failed, or the reply is malformed.
         RequestTimeout: the deadline has passed.
     """
-    with closing(_Connection(address, [request.head(), request.body], deadline_s)) as connection:
+    with closing(_Connection(address, [request.head(), request.body], deadline_s, on_wait)) as connection:
         status, reason, lines = _read_head(connection)
         body: Optional[List[bytes]] = []
         size = 0
@@ -38,9 +43,9 @@ def exchange(address: str, request: HttpRequest, deadline_s: float, body_bytes_m
         return HttpReply(status, reason, lines, body)
 
 
-def await_close(address: str, deadline_s: float) -> None:
+def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
     """Connect, send nothing, and return when the server has closed the connection. Raises as `exchange` does."""
-    with closing(_Connection(address, [], deadline_s)) as connection:
+    with closing(_Connection(address, [], deadline_s, on_wait)) as connection:
         connection.end_output()
         while connection.read(_READ_BYTES):
             pass
@@ -58,7 +63,9 @@ def accepts_connections(address: str) -> bool:
 class _Connection:
     """A connection that sends and reads at once, because a server may reply without reading the whole request."""
 
-    def __init__(self, address: str, output: Sequence[Union[bytes, memoryview]], deadline_s: float) -> None:
+    def __init__(
+        self, address: str, output: Sequence[Union[bytes, memoryview]], deadline_s: float, on_wait: OnWait
+    ) -> None:
         try:
             self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
         except OSError as error:
@@ -66,6 +73,7 @@ class _Connection:
         self._socket.setblocking(False)
         self._output = [memoryview(part) for part in output if len(part)]
         self._deadline_s = deadline_s
+        self._on_wait = on_wait
         self._buffer = b""
         self._poll = select.poll()
 
@@ -106,8 +114,11 @@ class _Connection:
             self._send()
             self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
             left_s = self._deadline_s - time.monotonic()
-            if left_s <= 0 or not self._poll.poll(left_s * 1000):
+            if left_s <= 0:
                 raise RequestTimeout("timed out waiting for a complete reply")
+            if not self._poll.poll(min(left_s, WAIT_STEP_S) * 1000):
+                self._on_wait()
+                continue
             try:
                 return self._socket.recv(_READ_BYTES)
             except BlockingIOError:

@@ -61,6 +61,10 @@ def error_reply(status: int, name: str, text: str) -> HttpReply:
 MALFORMED = error_reply(400, "bad-request", "The request is malformed and was not executed.")
 CRASHED = error_reply(502, "service-crashed", "The service crashed on this request. Nothing was changed.")
 TIMED_OUT = error_reply(504, "service-timeout", "The service exceeded its time for this request. Nothing was changed.")
+WORK_NOT_FINISHED = error_reply(
+    504, "work-not-finished", "The service left work running after this request. Nothing was changed."
+)
+DISK_FULL = error_reply(507, "disk-full", "The request needs more disk space than there is. Nothing was changed.")
 UNSUPPORTED = error_reply(
     500, "unsupported-change", "The request made a change that cannot be replicated. Nothing was changed."
 )

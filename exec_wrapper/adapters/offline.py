@@ -31,10 +31,12 @@ _logger = logging.getLogger(__name__)
 def set_up(description: Description) -> None:
     """Run the setup steps, and save the resulting content of the stores as the initial state."""
     with closing(Service(description)) as service, closing(make_state(description)) as state:
+        service.require_supported_server(is_running=False)
         for step in description.steps_before_start:
             service.run_step(step)
         service.start_databases()
         service.start_application()
+        service.require_supported_server(is_running=True)
         for step in description.steps_after_start:
             service.run_step(step)
         service.stop_application()

@@ -7,6 +7,7 @@ Their output goes to the wrapper's standard error.
 import ctypes
 import os
 import pwd
+import shutil
 import signal
 import subprocess
 import time
@@ -17,6 +18,7 @@ from typing import Any, Callable, Dict, List, Optional, Sequence
 from exec_wrapper.adapters.description import Directory, Process
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http_exchange import accepts_connections
+from exec_wrapper.adapters.process_table import descendants, inspect, kill_all, set_tag
 
 STOP_TIMEOUT_S = 30.0
 _POLL_S = 0.02
@@ -31,9 +33,12 @@ _BASE_ENVIRONMENT = {
 class ServiceProcess:
     """One long-running process with its descendants."""
 
-    def __init__(self, spec: Process, environment: Dict[str, str], plain_environment: Dict[str, str]) -> None:
+    def __init__(
+        self, spec: Process, environment: Dict[str, str], plain_environment: Dict[str, str], tag: int = 0
+    ) -> None:
         """`plain_environment` lacks the shim; it is for the commands that prepare and probe the process."""
         self.spec = spec
+        self._tag = tag
         self._environment = environment
         self._plain_environment = plain_environment
         self._child: Optional["subprocess.Popen[bytes]"] = None
@@ -54,7 +59,9 @@ class ServiceProcess:
         if spec.prepare_command and self._run(spec.prepare_command) != 0:
             raise StartFailed("the command that prepares process %r failed; see its output above" % spec.name)
         _remove_stale_socket(spec.ready_address)
-        self._child = spawn(spec.command, spec.user, self._environment, spec.working_directory, self._stop_signal)
+        self._child = spawn(
+            spec.command, spec.user, self._environment, spec.working_directory, self._stop_signal, self._tag
+        )
         deadline_s = time.monotonic() + spec.ready_timeout_ms / 1000
         while not self._is_ready():
             if not self.is_running():
@@ -81,12 +88,24 @@ class ServiceProcess:
     def kill_workers(self) -> None:
         """Kill the descendants of the process, which is expected to respawn them."""
         if self._child is not None and self.is_running():
-            _kill_all(_descendants(self._child.pid))
+            kill_all(descendants(self._child.pid))
+
+    def program(self, is_running: bool) -> str:
+        """Return the path of the program that the process runs, or that its command names."""
+        if is_running and self._child is not None:
+            return os.path.realpath("/proc/%d/exe" % self._child.pid)
+        name = self.spec.command[0]
+        found = None if "/" in name else shutil.which(name, path={**_BASE_ENVIRONMENT, **self._environment}["PATH"])
+        return found or os.path.join(self.spec.working_directory, name)
+
+    def process_ids(self) -> List[int]:
+        """Return the ids of the process and its descendants."""
+        return [] if self._child is None else [self._child.pid, *descendants(self._child.pid)]
 
     def open_paths(self) -> List[str]:
         """Return the working directories and open files of the process and its descendants."""
         paths = []
-        for process_id in [self._child.pid, *_descendants(self._child.pid)] if self._child is not None else []:
+        for process_id in self.process_ids():
             with suppress(FileNotFoundError, ProcessLookupError):
                 for name in ["cwd", *("fd/" + number for number in os.listdir("/proc/%d/fd" % process_id))]:
                     with suppress(FileNotFoundError, ProcessLookupError):
@@ -112,11 +131,13 @@ def spawn(
     environment: Dict[str, str],
     working_directory: str,
     orphan_signal: int = signal.SIGKILL,
+    tag: int = 0,
     **streams: Any,
 ) -> "subprocess.Popen[bytes]":
     """Start `command` as `user`. It receives `orphan_signal` when the calling thread ends.
 
     Args:
+        tag: if not 0, marks the process and its descendants; see `process_table`.
         streams: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.
 
     Raises:
@@ -129,7 +150,12 @@ def spawn(
     environment = {**_BASE_ENVIRONMENT, "HOME": account.pw_dir, "USER": user, **environment}
     try:
         return subprocess.Popen(
-            command, env=environment, cwd=working_directory, umask=0o022, preexec_fn=_bind(orphan_signal), **options
+            command,
+            env=environment,
+            cwd=working_directory,
+            umask=0o022,
+            preexec_fn=_prepare_child(orphan_signal, tag),
+            **options,
         )
     except OSError as error:
         raise StartFailed("cannot start %s as %s: %s" % (command[0], user, error)) from error
@@ -140,43 +166,24 @@ def kill_tree(child: "subprocess.Popen[bytes]") -> None:
     if child.poll() is None:
         # Stop it first, or it could spawn a new worker after its descendants have been listed.
         child.send_signal(signal.SIGSTOP)
-        _kill_all([*_descendants(child.pid), child.pid])
+        kill_all([*descendants(child.pid), child.pid])
         child.wait()
 
 
 def is_alive(process_id: int) -> bool:
     """Return whether a process exists and is not a zombie."""
-    try:
-        with open("/proc/%d/stat" % process_id, "rb", buffering=0) as file:
-            return file.read(1024).rpartition(b") ")[2][:1] not in (b"Z", b"X", b"")
-    except (FileNotFoundError, ProcessLookupError):
-        return False
+    return inspect(process_id) is not None
 
 
-def _kill_all(process_ids: List[int]) -> None:
-    for process_id in process_ids:
-        with suppress(ProcessLookupError):
-            os.kill(process_id, signal.SIGKILL)
-    deadline_s = time.monotonic() + STOP_TIMEOUT_S
-    while any(map(is_alive, process_ids)) and time.monotonic() < deadline_s:
-        time.sleep(0.001)
-
-
-def _descendants(ancestor: int) -> List[int]:
-    children: Dict[int, List[int]] = {}
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(FileNotFoundError, ProcessLookupError, IndexError):
-            parent = Path("/proc", name, "stat").read_bytes().rpartition(b") ")[2].split()[1]
-            children.setdefault(int(parent), []).append(int(name))
-    found = [ancestor]
-    for process_id in found:
-        found.extend(children.pop(process_id, []))
-    return found[1:]
-
-
-def _bind(orphan_signal: int) -> Callable[[], object]:
+def _prepare_child(orphan_signal: int, tag: int) -> Callable[[], object]:
     prctl = ctypes.CDLL(None).prctl
-    return lambda: prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
+
+    def prepare() -> None:
+        prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
+        if tag:
+            set_tag(tag)
+
+    return prepare
 
 
 def _account(user: str) -> pwd.struct_passwd:

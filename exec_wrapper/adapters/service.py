@@ -3,19 +3,32 @@
 import logging
 import os
 import select
+import signal
 import subprocess
 import tempfile
 import time
+from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, Dict, List, Optional, Sequence
+from typing import IO, Any, Dict, Iterator, List, Optional, Sequence
 
+from exec_wrapper.adapters import process_table, programs
 from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
-from exec_wrapper.adapters.errors import BarrierRejected, RequestFailed, RequestTimeout, StartFailed, WorkerCrashed
-from exec_wrapper.adapters.http_exchange import await_close, exchange
+from exec_wrapper.adapters.disk_guard import DiskGuard
+from exec_wrapper.adapters.errors import (
+    BarrierRejected,
+    DiskFull,
+    RequestFailed,
+    RequestTimeout,
+    StartFailed,
+    WorkerCrashed,
+)
+from exec_wrapper.adapters.framings import rewrite_reply
+from exec_wrapper.adapters.http_exchange import WAIT_STEP_S, OnWait, await_close, exchange
 from exec_wrapper.adapters.http_messages import HttpReply, HttpRequest, encode_request, parse_request
+from exec_wrapper.adapters.late_work import LateWork
 from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
 from exec_wrapper.adapters.processes import ServiceProcess, is_alive, kill_tree, spawn
-from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.adapters.shim import READ_WRITE, Shim
 from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
@@ -31,7 +44,10 @@ class Service:
     def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
         """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
         self._description = description
-        self.shim = Shim(description.shim_path, Path(description.run_directory), lane)
+        store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, store_paths)
+        self._tag = process_table.new_tag()
+        self._paused: List[int] = []
         processes = [self._make_process(spec) for spec in description.processes]
         databases = [process for process in processes if process.spec.is_database]
         self._databases: List[ServiceProcess] = databases if first is None else first._databases
@@ -44,7 +60,8 @@ class Service:
         # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
         if spec.preload and not os.path.exists(self._description.shim_path):
             raise StartFailed("the shim %s is missing; rebuild the image" % self._description.shim_path)
-        return ServiceProcess(spec, self.shim.preloaded(plain, spec.is_database) if spec.preload else plain, plain)
+        environment = self.shim.preloaded(plain, spec.is_database) if spec.preload else plain
+        return ServiceProcess(spec, environment, plain, 0 if spec.is_database else self._tag)
 
     # ── processes ──
 
@@ -52,10 +69,12 @@ class Service:
         """Start the databases that are not running. They start empty."""
         _start_missing(self._databases)
 
-    def start_application(self) -> None:
-        """Start the other processes that are not running, and wait until the worker answers."""
-        if _start_missing(self._application):
+    def start_application(self) -> bool:
+        """Start the other processes that are not running, and wait until the worker answers; return whether any was."""
+        has_started = _start_missing(self._application)
+        if has_started:
             self._await_worker()
+        return has_started
 
     def _await_worker(self) -> None:
         """Repeat the barrier probe until it is answered.
@@ -84,26 +103,44 @@ class Service:
         return all(process.is_running() for process in self._application)
 
     def kill_application(self) -> None:
-        """Kill the application's processes."""
+        """Kill the application's processes, including those that have detached themselves."""
+        process_table.kill_all(process_table.pause_tagged(self._tag))
+        self._paused = []
         for process in reversed(self._application):
             process.kill()
+
+    def pause_application(self) -> None:
+        """Keep the application from running until `resume_application`."""
+        self._paused = self._paused or process_table.pause_tagged(self._tag)
+
+    def resume_application(self) -> None:
+        """Undo `pause_application`."""
+        process_table.send_signal(self._paused, signal.SIGCONT)
+        self._paused = []
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the application is paused."""
+        return bool(self._paused)
 
     def kill_databases(self) -> None:
         """Kill the databases."""
         for process in self._databases:
             process.kill()
 
-    def drop_caches(self, everywhere: bool = False) -> None:
+    def drop_caches(self, everywhere: bool = False) -> bool:
         """Restart the processes that cache state according to the description; with `everywhere`, the whole
-        application.
+        application. Return whether there were any.
         """
         for process in self._application:
             if process.spec.replace_workers and not process.spec.restart_on_rewind:
                 process.kill_workers()
             elif process.spec.restart_on_rewind or everywhere:
                 process.kill()
-        if _start_missing(self._application) or any(process.spec.replace_workers for process in self._application):
+        has_started = _start_missing(self._application) or any(one.spec.replace_workers for one in self._application)
+        if has_started:
             self._await_worker()
+        return has_started
 
     def replace_workers(self) -> None:
         """Like `drop_caches`, but start no process, so that any thread may call it."""
@@ -119,8 +156,10 @@ class Service:
 
     def stop_application(self) -> None:
         """Stop the application gracefully."""
+        self.resume_application()
         for process in reversed(self._application):
             process.stop()
+        self.kill_application()
 
     def close(self) -> None:
         """Stop all processes."""
@@ -128,6 +167,19 @@ class Service:
         for process in self._databases:
             process.stop()
         self.shim.close()
+
+    def require_supported_server(self, is_running: bool) -> None:
+        """Raise `StartFailed` if the process that answers requests bypasses the shim.
+
+        Once it is running, the program that a script has executed is examined.
+        """
+        for process in self._application:
+            spec = process.spec
+            if spec.preload and spec.ready_address == self._description.http_address:
+                path = process.program(is_running)
+                if programs.is_unsupported(path):
+                    cause = "process %r runs %s, which %s" % (spec.name, path, programs.UNSUPPORTED)
+                    raise StartFailed("%s; %s" % (cause, programs.REMEDY))
 
     def run_step(self, step: Step) -> None:
         """Run a setup step with the real clock and real randomness.
@@ -149,19 +201,18 @@ class Service:
         Raises:
             RequestFailed: the request did not complete. The subclass indicates which processes may still be busy.
         """
-        deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-        with self.shim.request(context.timestamp_us, context.seed):
+        description = self._description
+        deadline_s = time.monotonic() + description.request_timeout_ms / 1000
+        with self._working(context, deadline_s) as check_disk:
             try:
-                reply = exchange(self._description.http_address, request, deadline_s, body_bytes_max)
-            except RequestTimeout:
+                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check_disk)
+            except (RequestTimeout, DiskFull):
                 raise
             except RequestFailed as error:
-                if self._description.barrier is None or not self.is_application_running():
+                if description.barrier is None or not self.is_application_running():
                     raise
-                self._await_idle(deadline_s)
                 raise WorkerCrashed(str(error)) from error
-            self._await_idle(deadline_s)
-        return reply
+        return rewrite_reply(reply, description.dropped_headers, description.framings)
 
     def run_command(
         self, command: Command, arguments: Sequence[str], text: str, context: RequestContext, output_bytes_max: int
@@ -173,25 +224,49 @@ class Service:
         """
         deadline_s = time.monotonic() + command.timeout_ms / 1000
         environment = self.shim.preloaded({**self._description.environment, **command.environment})
-        with tempfile.TemporaryFile() as stdin, self.shim.request(context.timestamp_us, context.seed):
+        with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check_disk:
             stdin.write(text.encode())
             stdin.seek(0)
             streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
-                child = spawn(
-                    [*command.command, *arguments], command.user, environment, command.working_directory, **streams
-                )
+                line = [*command.command, *arguments]
+                child = spawn(line, command.user, environment, command.working_directory, tag=self._tag, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error
-            output = _await_command(child, deadline_s, output_bytes_max)
-            self._await_idle(deadline_s)  # The command may have sent requests to the service.
+            output = _await_command(child, deadline_s, output_bytes_max, check_disk)
         if child.returncode < 0:
             raise WorkerCrashed("command %r was killed by signal %d" % (command.name, -child.returncode))
         lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
         return HttpReply(200, b"OK", lines, output)
 
-    def _await_idle(self, deadline_s: float) -> None:
-        self._await_barrier(deadline_s)
+    @contextmanager
+    def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
+        """Run the block as a request, and then wait until the service is idle. Yields a check of the free space."""
+        disk, late_work = DiskGuard(self._description), LateWork(self.shim, self._tag, self._database_ids)
+        try:
+            with self.shim.request(context.timestamp_us, context.seed):
+                try:
+                    yield disk.check
+                except WorkerCrashed:
+                    self._await_idle(late_work, deadline_s, disk.check)
+                    raise
+                else:
+                    self._await_idle(late_work, deadline_s, disk.check)
+                finally:
+                    disk.check()  # A full disk is the cause of any other failure.
+        except DiskFull:
+            self.kill_application()
+            disk.delete_scratch_files()
+            raise
+
+    def _database_ids(self) -> List[int]:
+        """In a lane, a busy database may be working for another lane, and nothing that it does can be lost."""
+        return [one for server in self._databases if self.shim.access == READ_WRITE for one in server.process_ids()]
+
+    def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
+        self._await_barrier(deadline_s, on_wait)
+        for name in late_work.await_end(deadline_s, on_wait):
+            _logger.warning("killed the idle process %s, which a request had left behind", name)
         if not (self.is_application_running() and self.are_databases_running()):
             raise RequestFailed("a process of the service has exited")
         # When a worker dies, the web server still replies, with its own error page or with the worker's partial output.
@@ -199,15 +274,15 @@ class Service:
             crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
             raise crashed("a worker of the service has exited")
 
-    def _await_barrier(self, deadline_s: float) -> None:
+    def _await_barrier(self, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
         barrier = self._description.barrier
         if barrier is None:
             return
         address = barrier.address or self._description.http_address
         if self._probe is None:
-            await_close(address, deadline_s)
+            await_close(address, deadline_s, on_wait)
             return
-        status = exchange(address, self._probe, deadline_s, 0).status
+        status = exchange(address, self._probe, deadline_s, 0, on_wait).status
         if status >= 400:
             failure = BarrierRejected if status < 500 else RequestFailed
             raise failure("GET %s returned status %d" % (barrier.path, status))
@@ -232,10 +307,12 @@ def _start_missing(processes: List[ServiceProcess]) -> bool:
     return bool(missing)
 
 
-def _await_command(child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int) -> Optional[List[bytes]]:
+def _await_command(
+    child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int, on_wait: OnWait
+) -> Optional[List[bytes]]:
     assert child.stdout is not None
     try:
-        output = _read_to_end(child.stdout, deadline_s, bytes_max)
+        output = _read_to_end(child.stdout, deadline_s, bytes_max, on_wait)
         child.wait(max(deadline_s - time.monotonic(), 0))
         return output
     except subprocess.TimeoutExpired as error:
@@ -245,13 +322,16 @@ def _await_command(child: "subprocess.Popen[bytes]", deadline_s: float, bytes_ma
         child.stdout.close()
 
 
-def _read_to_end(pipe: IO[bytes], deadline_s: float, bytes_max: int) -> Optional[List[bytes]]:
+def _read_to_end(pipe: IO[bytes], deadline_s: float, bytes_max: int, on_wait: OnWait) -> Optional[List[bytes]]:
     pieces: List[bytes] = []
     size = 0
     while True:
         left_s = deadline_s - time.monotonic()
-        if left_s <= 0 or not select.select([pipe], [], [], left_s)[0]:
+        if left_s <= 0:
             raise RequestTimeout("the command timed out")
+        if not select.select([pipe], [], [], min(left_s, WAIT_STEP_S))[0]:
+            on_wait()
+            continue
         piece = os.read(pipe.fileno(), 65536)
         if not piece:
             return pieces if size <= bytes_max else None

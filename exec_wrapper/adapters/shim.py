@@ -1,26 +1,18 @@
 """The adapter's side of the shim (`shim.c`): the shared page, and the environment that loads the library."""
 
+import ctypes
 import hashlib
 import mmap
 import os
-import struct
+import re
 from contextlib import contextmanager
+from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint32, c_uint64
 from pathlib import Path
-from typing import Dict, Iterator, List
+from typing import Callable, Dict, Iterator, List, Optional, Sequence
 
 SOURCE = Path(__file__).with_name("shim.c")
 PYTHON_HOOK = Path(__file__).with_name("python_hook")
-
-# This layout must match `struct shared_page` in shim.c.
-_GENERATION = struct.Struct("=Q")
-_REQUEST = struct.Struct("=q32sI")
-_ACCEPTORS_MAX = 16
-_ACCEPTORS = struct.Struct("=I%di" % _ACCEPTORS_MAX)
-_ACCEPTORS_OFFSET = _GENERATION.size + _REQUEST.size + 4
-_WORD = struct.Struct("=I")
-_REFUSED_OFFSET = _ACCEPTORS_OFFSET + _ACCEPTORS.size + 1000 * _WORD.size
-_ACCESS_OFFSET = _REFUSED_OFFSET + _WORD.size
-_LANE_OFFSET = _ACCESS_OFFSET + _WORD.size
+_HOOKS = Path(__file__).with_name("hooks")
 _PAGE_BYTES = 8192
 
 LANES_MAX = 16
@@ -28,16 +20,56 @@ READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
 
 
+class _Sleep(ctypes.Structure):
+    _fields_ = (("thread", c_int64), ("due_ns", c_int64))
+
+
+class _Page(ctypes.Structure):
+    """This layout must match `struct shared_page` in preload/page.c, which describes the fields."""
+
+    _fields_ = (
+        ("generation", c_uint64),
+        ("time_us", c_int64),
+        ("key", c_uint8 * 32),
+        ("pid_offset", c_uint32),
+        ("process_count", c_uint32),
+        ("acceptor_count", c_uint32),
+        ("acceptors", c_int32 * 16),
+        ("member_count", c_uint32),
+        ("members", c_int32 * 64),
+        ("sleeps", _Sleep * 32),
+        ("writer_count", c_uint32),
+        ("writers", c_int32 * 64),
+        ("draws", c_uint32 * 1000),
+        ("was_refused", c_uint32),
+        ("lane", c_uint32),
+        ("access", c_uint8),
+        ("holds_timers", c_uint8),
+        ("stray_pid", c_int32),
+        ("stray_program", c_char * 32),
+        ("stores", c_char * 2048),
+    )
+
+
+_PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
+_ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
+
+
 def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
     """Return the command that builds the shim."""
     return ["gcc", "-O2", "-shared", "-fPIC", "-fno-delete-null-pointer-checks", "-o", output, source, "-ldl"]
 
 
-class Shim:
-    """Publishes each request's time and seed to the processes that have loaded the shim."""
+def whole_source(read: Callable[[str], bytes]) -> bytes:
+    """Return the shim's source as one file. `read` returns a file, given its path relative to this package."""
+    return re.sub(rb'#include "(.+)"\n', lambda match: read(match[1].decode()), read(SOURCE.name))
 
-    def __init__(self, library: str, run_directory: Path, lane: int = 0) -> None:
-        """Create the page of a lane in `run_directory`."""
+
+class Shim:
+    """Publishes each request's time and seed to the processes that have loaded the shim, and reads their reports."""
+
+    def __init__(self, library: str, run_directory: Path, lane: int = 0, store_paths: Sequence[str] = ()) -> None:
+        """Create the page of a lane in `run_directory`. `store_paths` are the directories of the file stores."""
         self._library = library
         self._path = run_directory / ("shim-page-%d" % lane if lane else "shim-page")
         run_directory.mkdir(parents=True, exist_ok=True)
@@ -46,47 +78,92 @@ class Shim:
             # World-writable, because the service's processes update counters in the page whichever user they run as.
             os.fchmod(file.fileno(), 0o666)
             file.truncate(_PAGE_BYTES)
-            self._page = mmap.mmap(file.fileno(), _PAGE_BYTES)
+            self._memory = mmap.mmap(file.fileno(), _PAGE_BYTES)
+        self._page = _Page.from_buffer(self._memory)
         self._generation = 0
-        _WORD.pack_into(self._page, _LANE_OFFSET, lane)
+        self._page.lane = lane
+        stores = b"".join(os.fsencode(os.path.realpath(path)) + b"\0" for path in store_paths)[: _Page.stores.size - 2]
+        self._memory[_Page.stores.offset : _Page.stores.offset + len(stores)] = stores
 
     def preloaded(self, environment: Dict[str, str], is_database: bool = False) -> Dict[str, str]:
-        """Return `environment` with the variables that load the shim and the Python hook."""
+        """Return `environment` with the variables that load the shim and the hooks, and that fix hash orders."""
         added = {"SPARE_SHIM_PAGE": str(self._path), "PYTHONHASHSEED": "0"}
-        for name, first in (("LD_PRELOAD", self._library), ("PYTHONPATH", str(PYTHON_HOOK))):
-            added[name] = first + ":" + environment[name] if environment.get(name) else first
+        for name, first, separator in (
+            ("LD_PRELOAD", self._library, ":"),
+            ("PYTHONPATH", str(PYTHON_HOOK), ":"),
+            ("NODE_OPTIONS", '--require "%s"' % (_HOOKS / "node.cjs"), " "),
+            ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
+            # libm rounds differently on a processor with fused multiply-add.
+            ("GLIBC_TUNABLES", "glibc.cpu.hwcaps=-FMA,-FMA4", ":"),
+        ):
+            added[name] = first + separator + environment[name] if environment.get(name) else first
         if is_database:
             added["SPARE_SHIM_DATABASE"] = "1"
-        return {**environment, **added}
+        # With one thread in its pool, Node.js finishes operations in the order in which they began.
+        return {"PERL_HASH_SEED": "0x53", "PERL_PERTURB_KEYS": "0", "UV_THREADPOOL_SIZE": "1", **environment, **added}
 
     @contextmanager
     def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:
         """Publish a request's time and seed in the page for the duration of the block."""
         derived = hashlib.sha512(b"spare shim\0" + seed).digest()
-        request = _REQUEST.pack(timestamp_us, derived[:32], int.from_bytes(derived[32:35], "big"))
-        self._page[_GENERATION.size : _REFUSED_OFFSET] = request.ljust(_REFUSED_OFFSET - _GENERATION.size, b"\0")
+        self._memory[_PER_REQUEST] = _ZEROS
+        self._memory[_Page.key.offset : _Page.key.offset + 32] = derived[:32]
+        self._page.time_us = timestamp_us
+        self._page.pid_offset = int.from_bytes(derived[32:35], "big")
         self._generation += 1
-        self._page[: _GENERATION.size] = _GENERATION.pack(self._generation)
+        self._page.generation = self._generation
         try:
             yield
         finally:
-            self._page[: _GENERATION.size] = bytes(_GENERATION.size)
+            self._page.generation = 0
 
     def acceptors(self) -> List[int]:
         """Return the ids of the processes that have accepted a connection during the last request."""
-        count, *process_ids = _ACCEPTORS.unpack_from(self._page, _ACCEPTORS_OFFSET)
-        return [process_id for process_id in process_ids[:count] if process_id > 0]
+        return _listed(self._page.acceptors, self._page.acceptor_count)
+
+    def members(self) -> List[int]:
+        """Return the ids of the processes that have worked for the last request, and were there before it."""
+        return _listed(self._page.members, self._page.member_count)
+
+    def writers(self) -> List[int]:
+        """Return the ids of the processes that the last request has started, and that have written to a store."""
+        return _listed(self._page.writers, self._page.writer_count)
+
+    def sleeps(self) -> Dict[int, float]:
+        """Return the threads that will continue the request's work, each with the `time.monotonic` of that moment."""
+        return {sleep.thread: sleep.due_ns / 1e9 for sleep in self._page.sleeps if sleep.thread}
+
+    def take_stray_writer(self) -> Optional[str]:
+        """Return the process that has written to a store without a request since the last call, if there is one."""
+        process_id = self._page.stray_pid
+        if not process_id:
+            return None
+        self._page.stray_pid = 0
+        return "%s (pid %d)" % (self._page.stray_program.decode(errors="replace"), process_id)
+
+    def hold_timers(self, is_held: bool) -> None:
+        """Make threads that wake up by themselves sleep longer, or let them continue."""
+        self._page.holds_timers = is_held
+
+    @property
+    def access(self) -> int:
+        """What the lane may do with the stores."""
+        return int(self._page.access)
 
     def set_access(self, access: int) -> None:
         """Set what the lane may do with the stores, during and between requests."""
-        self._page[_ACCESS_OFFSET] = access  # One byte, so that no process ever sees an intermediate value.
+        self._page.access = access
 
     def take_refusal(self) -> bool:
         """Return whether an operation was refused since the last call."""
-        was_refused = any(self._page[_REFUSED_OFFSET:_ACCESS_OFFSET])
-        _WORD.pack_into(self._page, _REFUSED_OFFSET, 0)
+        was_refused, self._page.was_refused = bool(self._page.was_refused), 0
         return was_refused
 
     def close(self) -> None:
         """Release the page."""
-        self._page.close()
+        self._page = _Page()  # The mapping cannot be closed while a structure refers to it.
+        self._memory.close()
+
+
+def _listed(process_ids: Sequence[int], count: int) -> List[int]:
+    return [process_id for process_id in process_ids[:count] if process_id > 0]

@@ -119,6 +119,12 @@ class FileStore:
             difference = self._compare(doubts)
             return self._accept(difference) if difference.entries else _NO_CHANGE
 
+    def revert(self) -> None:
+        """Undo what has changed since the last capture. Unlike `capture` and `apply`, this needs no free space."""
+        with self._reporting():
+            if not self._revert(self._compare(self._take_doubts())):
+                raise StoreError("store %r cannot be restored from its shadow" % self.name)
+
     def apply(self, update: bytes) -> None:
         """Apply an update or undo data. Existing files keep their inodes, for processes that have them open."""
         edits = [edit for edit in decode_update(update) if not self._tree.exclusions.covers(edit.path)]
@@ -264,15 +270,25 @@ class FileStore:
 
     def _reject(self, difference: _Difference, reason: str) -> NoReturn:
         """Restore the changed paths from the shadow, and raise."""
+        raise UndoneChange(reason) if self._revert(difference) else UnsupportedChange(reason)
+
+    def _revert(self, difference: _Difference) -> bool:
         for _ in range(2):  # The content of an unsupported directory is read only after the directory is restored.
+            # Remove new files first, because restoring the others may need their space.
+            added = [path for path, entry in difference.entries.items() if entry.kind == FILE and self._is_added(path)]
+            for path in added:
+                self._tree.write(Edit(path, NO_ENTRY))
             for path in sorted(difference.entries):
                 parent = parent_of(path)
                 if not parent or self._shadow.entry(parent).kind == DIRECTORY:
                     self._restore(path, self._shadow.entry(path), path)
             difference = self._compare({**self._take_doubts(), **dict.fromkeys(difference.entries, CONTENT)})
             if not difference.entries:
-                raise UndoneChange(reason)
-        raise UnsupportedChange(reason)
+                return True
+        return False
+
+    def _is_added(self, path: bytes) -> bool:
+        return self._shadow.entry(path) == NO_ENTRY
 
     def _restore(self, path: bytes, entry: Entry, source: bytes) -> None:
         """Create `path` again; a file gets the content that `source` has in the shadow."""

@@ -20,7 +20,6 @@ Counters move without an event (a rolled-back insert, INSERT IGNORE), so they ar
 import re
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
-from itertools import chain
 from pathlib import Path
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
 
@@ -28,9 +27,9 @@ import pymysql
 
 from exec_wrapper.adapters.dumps.mariadb import load_dump
 from exec_wrapper.adapters.dumps.mariadb_script import portable
-from exec_wrapper.adapters.stores import mariadb_binlog as binlog
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.file_tree import Exclusions, FileTree
+from exec_wrapper.adapters.stores.labels import decode_mariadb_rows, describe_mariadb
 from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, Event, Rows
 from exec_wrapper.adapters.stores.mariadb_catalog import (
     INNODB,
@@ -47,7 +46,7 @@ from exec_wrapper.adapters.stores.mariadb_content import Content
 from exec_wrapper.adapters.stores.mariadb_events import Applier, may_cascade, net_changes
 from exec_wrapper.adapters.stores.mariadb_watch import TableWatch
 from exec_wrapper.adapters.stores.sql_dumps import output_of
-from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, number_repeats, text
+from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, text
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
 _MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
@@ -58,7 +57,6 @@ _DEPENDS_ON_SESSION = (
     "a generated column of table %s depends on a setting of the session, such as its time zone or SQL mode, and other"
     " replicas would compute it again; use the time zone +00:00, or a STORED column and no long unique key"
 )
-_FIRST_LITERAL = re.compile(rb"NULL|\d+|'(?:[^'\\]|\\.){0,60}'?", re.DOTALL)
 
 
 def make_store(name: str, options: Mapping[str, Any]) -> "MariaDbStore":
@@ -149,7 +147,7 @@ class MariaDbStore:
 
     def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
         """See `Store`."""
-        return number_repeats(chain.from_iterable(map(_describe, records)))
+        return describe_mariadb(records)
 
     def dump(self, path: Path) -> None:
         """See `Store`. The store need not be open. A view whose tables are missing is only named in a comment."""
@@ -242,7 +240,7 @@ class _Tracker:
 
     def apply(self, update: bytes) -> None:
         records = [unpack_fields(record) for record in unpack_fields(update)]
-        events = [_decode_rows(fields) for kind, *fields in records if kind == b"events"]
+        events = [decode_mariadb_rows(fields) for kind, *fields in records if kind == b"events"]
         if events:
             self._applier.apply(events)
             self._note_events(events)
@@ -377,8 +375,8 @@ class _Tracker:
                 return
             if list(filter(_is_of_rows, content)) != list(filter(_is_of_rows, written)):
                 break
-        labels = dict(chain.from_iterable(map(_describe, written))).items()
-        changed = labels ^ dict(chain.from_iterable(map(_describe, content))).items()
+        labels = dict(describe_mariadb(written)).items()
+        changed = labels ^ dict(describe_mariadb(content)).items()
         what = min((label for label, _ in changed), default="the order of rows")
         raise UnsupportedChange("MariaDB does not load this as it prints it: %s" % what.partition(", row ")[0])
 
@@ -589,32 +587,3 @@ def _is_of_rows(record: bytes) -> bool:
 
 def _encode_rows(rows: Rows) -> bytes:
     return pack_fields([b"events", rows.table, rows.layout, bytes([rows.kind, rows.checks_foreign_keys]), *rows.images])
-
-
-def _decode_rows(fields: List[bytes]) -> Rows:
-    table, layout, flags, *images = fields
-    return Rows(table, layout, flags[0], bool(flags[1]), images)
-
-
-def _describe(record: bytes) -> Iterator[Tuple[str, bytes]]:
-    kind, *fields = unpack_fields(record)
-    table = "table " + text(fields[0]) if fields else ""
-    if kind == b"events":
-        rows = _decode_rows(fields)
-        columns = binlog.parse_columns(rows.layout)
-        for image in rows.images[1::2] if rows.kind == UPDATE else rows.images:
-            values = list(map(binlog.render_value, columns, binlog.split_image(columns, image)[0]))
-            row = "old row" if rows.kind == DELETE else "row"
-            yield "%s, %s %s" % (table, row, text(values[0][:60]).strip("'")), b",".join(values)
-    elif kind in (b"rows", b"exact"):
-        for literals in fields[1:]:
-            first = _FIRST_LITERAL.match(literals)
-            yield "%s, row %s" % (table, text(first[0]).strip("'") if first else "?"), literals
-    elif kind == b"objects":
-        for object_kind, name, *definition in map(unpack_fields, fields):
-            yield "%s %s" % (text(object_kind).lower(), text(name)), b" ".join(definition)
-    elif kind == b"schema":
-        yield "collation of the database", b" ".join(fields)
-    else:
-        part = {b"table": "definition", b"counter": "counter", b"drop": "dropped"}[kind]
-        yield "%s, %s" % (table, part), b"".join(fields[1:])

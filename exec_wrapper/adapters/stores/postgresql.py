@@ -16,7 +16,6 @@ differs between a replica that executed requests, one that applied updates, and 
 table is therefore rewritten in key order before the next request, unless it is larger than `REORDERED_TABLE_BYTES_MAX`.
 """
 
-import re
 from contextlib import closing, contextmanager
 from itertools import chain, groupby
 from pathlib import Path
@@ -26,6 +25,7 @@ import psycopg2
 
 from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
+from exec_wrapper.adapters.stores.labels import describe_postgresql
 from exec_wrapper.adapters.stores.postgresql_schema import (
     print_dump,
     print_schema,
@@ -37,16 +37,13 @@ from exec_wrapper.adapters.stores.sql_records import (
     batches,
     limit_schema_change,
     net_effect,
-    number_repeats,
     spooled,
-    text,
 )
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
 
 _RELOADS_MAX = 4
 """How often a new schema is printed and loaded again until its text stays the same. Usually once is enough."""
-_FIRST_VALUE = re.compile(rb'\("?([^,")]{0,60})')
 
 
 def make_store(name: str, options: Mapping[str, Any]) -> "PostgreSqlStore":
@@ -170,7 +167,7 @@ class PostgreSqlStore:
 
     def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
         """See `Store`."""
-        return number_repeats(chain.from_iterable(map(_describe, records)))
+        return describe_postgresql(records)
 
     def dump(self, path: Path) -> None:
         """See `Store`. The store need not be open."""
@@ -342,16 +339,3 @@ def _row_records(kind: bytes, name: str, rows: Iterable[bytes]) -> Iterator[byte
 
 def _sequence_records(values: Dict[str, str]) -> List[bytes]:
     return [pack_fields([b"sequence", name.encode(), value.encode()]) for name, value in values.items()]
-
-
-def _describe(record: bytes) -> Iterator[Tuple[str, bytes]]:
-    kind, subject, *values = unpack_fields(record)
-    if kind == b"schema":
-        yield "schema", subject
-    elif kind == b"sequence":
-        yield "sequence " + text(subject), values[0]
-    else:
-        for row in values:
-            first = _FIRST_VALUE.match(row)
-            age = "old row" if kind == b"delete" else "row"
-            yield "table %s, %s %s" % (text(subject), age, text(first[1]) if first else "?"), row

@@ -44,7 +44,7 @@ from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.state_parts import cut_into_parts
 
-__all__ = ["STATE_FORMAT", "STORE_KINDS", "RestartNeeded", "ServiceState", "make_store"]
+__all__ = ["STATE_FORMAT", "STORE_KINDS", "RestartNeeded", "ServiceState", "changed_places", "make_store"]
 
 STORE_KINDS = ("files", "mariadb", "postgresql")
 COMPACTION_BYTES_MIN = 8 << 20
@@ -78,6 +78,12 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
     module = importlib.import_module("exec_wrapper.adapters.stores." + kind)
     store: Store = module.make_store(name, options, scratch) if kind == "files" else module.make_store(name, options)
     return store
+
+
+def changed_places(labels: Iterable[str]) -> str:
+    """Return a short list of files and rows, given the labels of `ServiceState.describe_update`."""
+    places = list(dict.fromkeys(label.removesuffix(" (metadata)") for label in labels))
+    return ", ".join(places[:3]) + (" and %d more" % (len(places) - 3) if len(places) > 3 else "")
 
 
 class ServiceState:
@@ -186,9 +192,8 @@ class ServiceState:
             raise StrayChange("a store changed between requests: %s" % error) from error
         if self._rejected:
             update = join_updates({name: change.update for name, change in self._rejected.items()})
-            labels = list({label.removesuffix(" (metadata)"): None for label, _ in self.describe_update(update)})
-            more = " and %d more" % (len(labels) - 3) if len(labels) > 3 else ""
-            raise StrayChange("a store changed between requests: %s%s" % (", ".join(labels[:3]), more))
+            places = changed_places(label for label, _ in self.describe_update(update))
+            raise StrayChange("a store changed between requests: %s" % places)
 
     def capture(self, sequence: int) -> bytes:
         """Return the update of the request that has just ended, and move the cursor past it.
@@ -224,6 +229,17 @@ class ServiceState:
         has_changed = self._undo_uncaptured()
         self._rebuild()
         return has_changed
+
+    def revert_files(self) -> None:
+        """Undo the uncaptured changes of the file stores without needing free space. `discard` must follow."""
+        for name, store in self.stores.items():
+            revert = getattr(store, "revert", None)
+            if revert is not None and name not in self._unknown:
+                self._unknown.add(name)
+                self._unflushed.add(name)
+                with suppress(StoreError):  # `discard` then rebuilds the store.
+                    revert()
+                    self._unknown.remove(name)
 
     def rewind(self, cursor: int) -> None:
         """Undo every request from `cursor` on, and every change that was not captured.

@@ -25,6 +25,11 @@ class UndoneChange(UnsupportedChange):
 class StrayChange(StoreError):
     """Raised when a store has changed between two requests. The message names the table or the file."""
 
+    @property
+    def places(self) -> str:
+        """The part of the message that names them."""
+        return str(self).rpartition("between requests: ")[2]
+
 
 class Change(NamedTuple):
     """What the service has changed in one store."""

@@ -28,8 +28,8 @@ from exec_wrapper.adapters.description import (
     parse_description,
 )
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.offline import set_up
 from exec_wrapper.adapters.operator_requests import COMMAND, JOB, PREFIX, OperatorRequest
-from exec_wrapper.adapters.stores.store import StrayChange
 from exec_wrapper.errors import UsageError
 from exec_wrapper.service_adapter import Outcome, Rewindable, SequencedUpdate
 
@@ -209,12 +209,12 @@ def test_a_rewind_drops_the_caches_of_workers(sites: Sites) -> None:
     assert execute(adapter, get("/cached")).reply.endswith(b"notes:")
 
 
-def test_a_change_between_requests_is_a_named_error(sites: Sites) -> None:
+def test_a_change_between_requests_is_undone_before_the_next_one(sites: Sites) -> None:
     description = sites.describe()
     adapter = sites.start(description)
     Path(description.environment["NOTES"], "intruder").write_text("x")
-    with pytest.raises(StrayChange, match="intruder"):
-        execute(adapter, get("/"))
+    reply, update = execute(adapter, get("/"))
+    assert (reply[-2:], update) == (b"[]", b"")
 
 
 def test_set_up_and_offline_operations_carry_a_state_to_another_instance(sites: Sites) -> None:
@@ -248,6 +248,13 @@ def test_set_up_and_offline_operations_carry_a_state_to_another_instance(sites: 
 def test_a_service_that_cannot_start_names_the_cause(sites: Sites, changes: dict[str, Any], message: str) -> None:
     with pytest.raises(StartFailed, match=message):
         sites.start(**changes)
+
+
+def test_the_setup_refuses_a_static_server_before_its_first_step(sites: Sites) -> None:
+    description = sites.describe(steps_before_start=[Step("never", "false", USER)])
+    server = replace(description.processes[0], command=["busybox", "httpd"])
+    with pytest.raises(StartFailed, match="busybox, which is static or written in Go"):
+        set_up(replace(description, processes=[server]))
 
 
 LATE_BARRIER = """

@@ -60,12 +60,24 @@ def test_random_numbers_and_the_time_follow_the_request(adapter: GenericAdapter)
     assert rows[0][:10] != rows[1][:10]
 
 
+def test_libraries_in_the_database_follow_the_request(adapter: GenericAdapter) -> None:
+    statement = "SELECT RAND()"
+    if adapter.service == "postgresql":
+        run(adapter, 'CREATE EXTENSION "uuid-ossp"; CREATE TABLE many AS SELECT generate_series(1, 200) AS n')
+        statement = "SELECT uuid_generate_v4(), array_agg(n) FROM many TABLESAMPLE BERNOULLI (50)"
+    sequence = adapter.cursor()
+    first = run(adapter, statement)
+    adapter.rewind(sequence)
+    assert b"X-Spare-Exit-Status: 0" in first.reply
+    assert run(adapter, statement) == first != run(adapter, statement)
+
+
 def test_a_statement_that_sleeps_ends(adapter: GenericAdapter) -> None:
     assert b"X-Spare-Exit-Status: 0" in run(adapter, f"SELECT {SLEEP[adapter.service]}(0.1)").reply
 
 
 def test_a_statement_that_outlives_its_request_never_commits(adapter: GenericAdapter) -> None:
-    run(adapter, "INSERT INTO t (r) VALUES (1)")  # Not synced, so the rebuild must replay it.
+    run(adapter, "INSERT INTO t (r) VALUES (1)")  # Not synced, and must stay.
     before = state_parts(adapter)
     statements = (
         f"INSERT INTO t (r) VALUES (2); INSERT INTO t (r) SELECT 3 FROM (SELECT {SLEEP[adapter.service]}(600)) s"

@@ -46,8 +46,13 @@ def run(shim: Shim, tmp_path: Path) -> Run:
 
 
 def test_clocks_show_the_agreed_time_and_stand_still(run: Run) -> None:
-    code = "result = [(time.time(), c.time(None), time.monotonic(), time.process_time(), os.times()[0]) for _ in 'ab']"
-    assert run(code) == [(NOW_S, NOW_S, 1.0, 0.0, 0.0)] * 2
+    code = "result = [(time.time(), c.time(None), time.process_time(), os.times()[0], time.monotonic()) for _ in 'ab']"
+    first, second = run(code)
+    assert (first[:4], first) == ((NOW_S, NOW_S, 0.0, 0.0), second)
+
+
+def test_a_long_busy_wait_ends(run: Run) -> None:
+    assert run("end = time.monotonic() + 0.02\nwhile time.monotonic() < end: pass\nresult = time.time() // 1") == NOW_S
 
 
 def test_a_loop_that_waits_for_the_clock_to_tick_ends(run: Run) -> None:
@@ -77,8 +82,8 @@ for wait in (lambda: time.sleep(0.05), lambda: select.select([], [], [], 0.05), 
 
 
 def test_the_wall_clock_shows_only_whole_seconds_of_waiting(run: Run) -> None:
-    code = "time.sleep(0.5); short = time.time(); time.sleep(0.5); result = short, time.time(), time.monotonic()"
-    assert run(code) == (NOW_S, NOW_S + 1, 2.0)
+    code = "start = time.monotonic_ns(); time.sleep(0.5); short = time.time(); time.sleep(0.5)\n"
+    assert run(code + "result = short, time.time(), time.monotonic_ns() - start") == (NOW_S, NOW_S + 1, 10**9)
 
 
 def test_every_source_of_randomness_follows_the_seed(run: Run) -> None:

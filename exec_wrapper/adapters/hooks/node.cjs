@@ -1,0 +1,98 @@
+// Makes Node.js follow the request's random stream, and includes short timers in the request that sets them.
+// The adapter loads this file through NODE_OPTIONS.
+"use strict";
+const { AsyncLocalStorage } = require("async_hooks");
+const crypto = require("crypto");
+const fs = require("fs");
+const net = require("net");
+const timers = require("timers");
+
+// Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one.
+const POOL_BYTES = 6 * 37;
+const PATIENCE_MS = 5000;
+
+// ---- Random numbers ----
+
+let pool = Buffer.alloc(0);
+
+function random48() {
+  if (!pool.length) pool = crypto.randomFillSync(Buffer.alloc(POOL_BYTES));
+  const value = pool.readUIntBE(0, 6);
+  pool = pool.subarray(6);
+  return value;
+}
+
+Math.random = () => random48() / 2 ** 48;
+
+// These two functions keep random bytes from earlier requests.
+const { randomInt, randomUUID } = crypto;
+crypto.randomUUID = (options) => randomUUID({ ...options, disableEntropyCache: true });
+if (crypto.webcrypto) Object.getPrototypeOf(crypto.webcrypto).randomUUID = () => crypto.randomUUID();
+crypto.randomInt = (...given) => {
+  const callback = typeof given[given.length - 1] === "function" ? given.pop() : undefined;
+  const [min, max] = given[1] === undefined ? [0, given[0]] : given;
+  const range = max - min;
+  if (!(Number.isSafeInteger(min) && Number.isSafeInteger(max) && range > 0 && range < 2 ** 48)) {
+    return randomInt(min, max); // throws the usual error
+  }
+  let value = random48();
+  while (value >= 2 ** 48 - (2 ** 48 % range)) value = random48();
+  return callback ? process.nextTick(callback, undefined, min + (value % range)) : min + (value % range);
+};
+
+// ---- Timers ----
+
+const requests = new AsyncLocalStorage();
+const realSetTimeout = timers.setTimeout;
+
+function trackedSetTimeout(callback, delayMs, ...rest) {
+  const timer = realSetTimeout(callback, delayMs, ...rest);
+  const request = requests.getStore();
+  if (request?.timers && !(performance.now() + delayMs > request.startMs + PATIENCE_MS)) request.timers.push(timer);
+  return timer;
+}
+Object.defineProperties(trackedSetTimeout, Object.getOwnPropertyDescriptors(realSetTimeout));
+globalThis.setTimeout = timers.setTimeout = trackedSetTimeout;
+
+// The barrier probe is a connection without data. Close it only when the request's timers have fired.
+function delayBarrier(socket, request) {
+  const end = socket.end;
+  socket.end = function endAfterTimers(...given) {
+    if (socket.bytesRead || !request.timers) return end.apply(socket, given);
+    const isPatient = performance.now() < request.startMs + PATIENCE_MS;
+    if (isPatient && request.timers.some((timer) => timer.hasRef() && !timer._destroyed)) {
+      realSetTimeout(endAfterTimers, 5, ...given);
+      return socket;
+    }
+    request.timers = undefined;
+    return end.apply(socket, given);
+  };
+}
+
+// ---- Requests ----
+
+const emit = net.Server.prototype.emit;
+const pagePath = process.env.SPARE_SHIM_PAGE;
+let page;
+let current = {};
+
+function readGeneration() {
+  const bytes = Buffer.alloc(8);
+  fs.readSync((page ??= fs.openSync(pagePath, "r")), bytes, 0, 8, 0);
+  return bytes.readBigUInt64LE();
+}
+
+net.Server.prototype.emit = function (name, ...given) {
+  if (name !== "connection" || !pagePath) return emit.call(this, name, ...given);
+  const generation = readGeneration();
+  if (generation === current.generation) {
+    delayBarrier(given[0], current);
+  } else {
+    pool = Buffer.alloc(0);
+    current.timers = undefined;
+    current = { generation, startMs: performance.now(), timers: [] };
+  }
+  return requests.run(current, () => emit.call(this, name, ...given));
+};
+
+require("module").syncBuiltinESMExports();

@@ -1,0 +1,92 @@
+"""Waits for the work that goes on after a reply, in child processes, detached processes and threads.
+
+The work has ended when the processes that the request started have exited, no thread of a process that served it is
+running, and no thread has announced through the shim that it will continue after a sleep.
+"""
+
+import time
+from typing import Callable, Dict, Iterable, List
+
+from exec_wrapper.adapters import process_table as table
+from exec_wrapper.adapters.errors import WorkNotFinished
+from exec_wrapper.adapters.shim import Shim
+
+QUIET_S = 1.0
+"""A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
+DATABASE_PATIENCE_S = 5.0
+"""For this long, a busy database may be answering a thread that looks idle. Afterwards it counts as maintenance."""
+_POLL_S_MAX = 0.02
+_RESCANS_MAX = 8
+"""Outside a domain, other programs may start processes all the time."""
+
+
+class LateWork:
+    """The work of one request. Create it before the request is sent."""
+
+    def __init__(self, shim: Shim, tag: int, database_ids: Callable[[], List[int]]) -> None:
+        self._shim = shim
+        self._tag = tag
+        self._database_ids = database_ids
+        self._first_id = table.last_id()
+
+    def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> List[str]:
+        """Return when the work has ended. Daemons that have done nothing but wait are killed; return their names.
+
+        Raises:
+            WorkNotFinished: the work cannot end before the deadline.
+        """
+        started_s = changed_s = time.monotonic()
+        earlier: Dict[int, table.ThreadInfo] = {}
+        earlier_own: Dict[int, table.ThreadInfo] = {}
+        databases = None
+        while True:
+            children = self._children()
+            members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
+            if not children and all(info.thread_count == 1 for info in members.values()):
+                return []  # The barrier has already waited for these.
+            now_s = time.monotonic()
+            databases = self._database_ids() if databases is None or children else databases
+            watched = databases if children or now_s < started_s + DATABASE_PATIENCE_S else []
+            own = _threads(children)
+            threads = {**_threads([*members, *watched]), **own}
+            sleeps = [due_s for thread, due_s in self._shim.sleeps().items() if thread in threads]
+            is_busy = any(one.is_running for one in threads.values()) or any(due_s < deadline_s for due_s in sleeps)
+            changed_s = changed_s if own == earlier_own else now_s
+            names = sorted({info.name for info in (children or members).values()})
+            # One pass can miss a thread that wakes another one, so two passes must agree.
+            if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
+                if sleeps or not children.keys().isdisjoint(self._shim.writers()):
+                    raise WorkNotFinished("work in %s waits and would not end in time" % ", ".join(names))
+                table.kill_all(list(children))
+                return names if children else []
+            if now_s > deadline_s:
+                raise WorkNotFinished("work in %s has not ended in time" % ", ".join(names))
+            if is_busy or threads == earlier:
+                on_wait()
+                time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))
+            earlier, earlier_own = threads, own
+
+    def _children(self) -> Dict[int, table.ProcessInfo]:
+        """Return the live processes that the request has started."""
+        last_id = self._first_id
+        found: Dict[int, table.ProcessInfo] = {}
+        # A process may start another one and exit during a scan.
+        for _ in range(_RESCANS_MAX):
+            known_id, last_id = last_id, table.last_id()
+            if found or known_id == last_id:
+                break
+            fresh = {one: table.inspect(one) for one in table.ids_between(self._first_id, last_id)}
+            found = {
+                one: info
+                for one, info in fresh.items()
+                if info and table.has_tag(one, self._tag) and (info.parent in fresh or not self._is_master(info.parent))
+            }
+        return found
+
+    def _is_master(self, process_id: int) -> bool:
+        """Whether a process of the service starts workers on its own, and not for the request."""
+        return process_id not in self._shim.members() and table.has_tag(process_id, self._tag)
+
+
+def _threads(process_ids: Iterable[int]) -> Dict[int, table.ThreadInfo]:
+    return {thread: info for process_id in process_ids for thread, info in table.threads(process_id).items()}

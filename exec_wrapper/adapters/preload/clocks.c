@@ -1,0 +1,106 @@
+/* Clocks. A preloaded library supplies them, because a system call filter would miss clock reads.
+ *
+ * The clocks stand still during a request, because cold and warm processes read them a different number of times. So
+ * that loops end, they advance by each wait that expires (waits.c) and during a busy wait.
+ *
+ * The wall clock shows the agreed time. The monotonic clock cannot: it must never go back, and timers need it between
+ * requests, when it is real. It therefore stops at its real value when a process joins a request, and catches up
+ * afterwards. Replicas agree on durations, but not on its value. All threads of a process share it.
+ */
+
+#define SPIN_READS 20000      /* this many consecutive clock reads from one call site indicate a busy wait */
+#define SPIN_DOUBLINGS_MAX 10 /* up to 1 ms for each step, which is about the real time of that many reads */
+
+enum clock_kind { WALL, MONOTONIC, CPU };
+
+static int64_t to_ns(const struct timespec *time) {
+    return time->tv_sec >= INT64_MAX / SECOND_NS / 2 ? INT64_MAX / 2 : time->tv_sec * SECOND_NS + time->tv_nsec;
+}
+static struct timespec from_ns(int64_t ns) { return (struct timespec){ns / SECOND_NS, ns % SECOND_NS}; }
+
+static enum clock_kind kind_of(clockid_t clock) {
+    if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE || clock == CLOCK_TAI) return WALL;
+    return clock < 0 || clock == CLOCK_PROCESS_CPUTIME_ID || clock == CLOCK_THREAD_CPUTIME_ID ? CPU : MONOTONIC;
+}
+
+static int64_t real_ns(clockid_t clock) {
+    struct timespec now;
+    REAL(clock_gettime)(clock, &now);
+    return to_ns(&now);
+}
+
+/* Moves the process's monotonic clock to `ns`, unless it is further already; returns its value. */
+static int64_t advance_to(int64_t ns) {
+    int64_t known = __atomic_load_n(&process.monotonic_ns, __ATOMIC_SEQ_CST);
+    while (known < ns)
+        if (__atomic_compare_exchange_n(&process.monotonic_ns, &known, ns, true, __ATOMIC_SEQ_CST, __ATOMIC_SEQ_CST))
+            return ns;
+    return known;
+}
+
+static int64_t monotonic_ns(void) { return advance_to(in_request() ? 0 : real_ns(CLOCK_MONOTONIC)); }
+
+/* An application's wall clock includes only the whole seconds of a thread's waits, because the number of short waits,
+ * for example for a child process, differs between replicas. */
+static int64_t agreed_wall_ns(void) {
+    int64_t hidden_ns = is_database ? 0 : self.waited_ns % SECOND_NS;
+    return page->time_us * 1000 + self.waited_ns - hidden_ns + self.ticks_ns;
+}
+
+/* PHP's uniqid() spins until the clock changes. The steps grow, so that a longer busy wait ends too. */
+static void end_busy_wait(const void *reader) {
+    if (reader != self.reader) self.reader = reader, self.read_count = 0;
+    if (++self.read_count % SPIN_READS) return;
+    unsigned doublings = self.read_count / SPIN_READS - 1;
+    int64_t step_ns = 1000 << (doublings < SPIN_DOUBLINGS_MAX ? doublings : SPIN_DOUBLINGS_MAX);
+    self.ticks_ns += step_ns;
+    if (!is_database) advance_to(monotonic_ns() + step_ns);
+}
+
+static int read_clock(clockid_t clock, struct timespec *time, const void *reader) {
+    enum clock_kind kind = kind_of(clock);
+    bool is_member = kind == WALL ? in_request() : in_application();
+    if (is_member) end_busy_wait(reader);
+    if (kind == WALL) self.last_wall_ns = is_member ? agreed_wall_ns() : 0;
+    if (!(kind == MONOTONIC ? is_application() : is_member)) return REAL(clock_gettime)(clock, time);
+    *time = from_ns(kind == WALL ? self.last_wall_ns : kind == MONOTONIC ? monotonic_ns() : self.ticks_ns);
+    return 0;
+}
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    return read_clock(clock, time, __builtin_return_address(0));
+}
+
+int timespec_get(struct timespec *time, int base) {
+    return base == TIME_UTC && !read_clock(CLOCK_REALTIME, time, __builtin_return_address(0)) ? base : 0;
+}
+
+int gettimeofday(struct timeval *time, void *zone) {
+    struct timespec now;
+    if (zone) memset(zone, 0, sizeof(struct timezone));
+    read_clock(CLOCK_REALTIME, &now, __builtin_return_address(0));
+    struct timeval *volatile result = time; /* declared non-null, but the kernel accepts NULL */
+    if (result) *result = (struct timeval){now.tv_sec, now.tv_nsec / 1000};
+    return 0;
+}
+
+time_t time(time_t *result) {
+    struct timespec now;
+    read_clock(CLOCK_REALTIME, &now, __builtin_return_address(0));
+    if (result) *result = now.tv_sec;
+    return now.tv_sec;
+}
+
+int getrusage(__rusage_who_t who, struct rusage *usage) {
+    if (!in_application()) return REAL(getrusage)(who, usage);
+    memset(usage, 0, sizeof *usage);
+    return 0;
+}
+
+clock_t clock(void) { return in_application() ? 0 : REAL(clock)(); }
+
+clock_t times(struct tms *usage) {
+    if (!in_application()) return REAL(times)(usage);
+    if (usage) memset(usage, 0, sizeof *usage);
+    return monotonic_ns() / (SECOND_NS / sysconf(_SC_CLK_TCK));
+}

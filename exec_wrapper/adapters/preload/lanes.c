@@ -1,0 +1,165 @@
+/* Reads. While the stores are read-only (lanes.py), a refused write raises a flag in the page, because the service may
+ * swallow the error. Each lane has its own page, and a database thread uses that of the lane that it is serving.
+ */
+
+static bool is_restricted(void) { return page && page->access != READ_WRITE; }
+static void note_refusal(void) {
+    if (is_restricted()) __atomic_store_n(&page->was_refused, 1, __ATOMIC_SEQ_CST);
+}
+
+/* ---- Databases ---- */
+
+#define LANE_NAME "spare-lane-"
+#define GOODBYE_BYTES 5 /* the message that ends a connection, in both databases; too short for a statement */
+
+/* A lane gives its end of a database connection an abstract name, which the server finds with getpeername(). */
+int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
+    size_t start = offsetof(struct sockaddr_un, sun_path);
+    if (page && page->lane && is_database_address(to.__sockaddr_un__, size)) {
+        struct sockaddr_un own = {AF_UNIX};
+        struct stat status = {0};
+        REAL(syscall)(SYS_fstat, fd, &status);
+        int length = sprintf(own.sun_path + 1, LANE_NAME "%u-%lu", page->lane, (unsigned long)status.st_ino);
+        if (bind(fd, (struct sockaddr *)&own, start + 1 + length)) return note_refusal(), -1;
+    }
+    return REAL(connect)(fd, to, size);
+}
+
+static struct shared_page *page_of_peer(int fd) {
+    static struct shared_page *pages[LANES_MAX];
+    struct sockaddr_un peer = {0};
+    socklen_t size = sizeof peer - 1;
+    unsigned lane;
+    if (getpeername(fd, (struct sockaddr *)&peer, &size) || peer.sun_family != AF_UNIX || peer.sun_path[0] ||
+        sscanf(peer.sun_path + 1, LANE_NAME "%u-", &lane) != 1 || lane >= LANES_MAX)
+        return NULL;
+    if (!pages[lane]) {
+        char path[PATH_MAX];
+        snprintf(path, sizeof path, "%s-%u", strchr(settings[1], '=') + 1, lane);
+        pages[lane] = map_page(path);
+    }
+    return pages[lane];
+}
+
+/* Both servers export hooks for their extensions. Through them the shim sees every error, even one that a stored
+ * routine handles. Any error counts as a refusal, which also covers deadlocks between lanes. */
+typedef void (*mariadb_handler)(unsigned number, const char *text, unsigned long flags);
+static mariadb_handler next_mariadb_handler;
+
+static void on_mariadb_error(unsigned number, const char *text, unsigned long flags) {
+    note_refusal();
+    next_mariadb_handler(number, text, flags);
+}
+
+/* MariaDB's `read_only` setting prevents the writes. */
+static bool hook_mariadb(void) {
+    mariadb_handler *hook = EXPORTED("error_handler_hook");
+    if (!hook) return false;
+    next_mariadb_handler = *hook;
+    __atomic_store_n(hook, on_mariadb_error, __ATOMIC_RELEASE);
+    return true;
+}
+
+static struct { bool *is_read_only; void **error_callbacks; int (*error_code)(void); } postgresql;
+
+static void on_postgresql_message(void *unused) {
+    int class = postgresql.error_code() & 0xfff; /* the first two characters of SQLSTATE, in six bits each */
+    if (class != 0 && class != 1 << 6) note_refusal(); /* neither a notice (00) nor a warning (01) */
+}
+
+/* A session can override every read-only setting of PostgreSQL, so each statement makes its transaction read-only
+ * again. No hook has more than eight arguments, and all are integers or pointers. */
+#define EIGHT_WORDS long a, long b, long c, long d, long e, long f, long g, long h
+#define READ_ONLY_HOOK(name) \
+    static long (*standard_##name)(EIGHT_WORDS); \
+    static long read_only_##name(EIGHT_WORDS) { \
+        if (is_restricted()) *postgresql.is_read_only = true; \
+        return standard_##name(a, b, c, d, e, f, g, h); }
+READ_ONLY_HOOK(planner) READ_ONLY_HOOK(ExecutorStart) READ_ONLY_HOOK(ProcessUtility)
+
+#define INSTALL_HOOK(name) ({ \
+    void **hook = EXPORTED(#name "_hook"); \
+    standard_##name = hook && *hook ? *hook : EXPORTED("standard_" #name); \
+    hook && standard_##name && (*hook = read_only_##name); })
+
+static bool hook_postgresql(void) {
+    return (postgresql.is_read_only = EXPORTED("XactReadOnly")) && (postgresql.error_code = EXPORTED("geterrcode")) &&
+           (postgresql.error_callbacks = EXPORTED("error_context_stack")) && INSTALL_HOOK(planner) &&
+           INSTALL_HOOK(ExecutorStart) && INSTALL_HOOK(ProcessUtility);
+}
+
+static bool is_hooked;
+static void hook_database(void) { is_hooked = hook_postgresql() || hook_mariadb(); }
+
+/* Selects the page for a message that a database has received. False makes the database close the connection. */
+static bool admit_message(int fd, ssize_t size) {
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    static struct { void *previous; void (*call)(void *); void *argument; } callback = {NULL, on_postgresql_message};
+    int saved = errno;
+    self.lane_page = page_of_peer(fd);
+    if (is_restricted()) pthread_once(&once, hook_database);
+    errno = saved;
+    if (!is_restricted()) return true;
+    /* PostgreSQL empties this list after each error. */
+    if (postgresql.error_callbacks && !*postgresql.error_callbacks) *postgresql.error_callbacks = &callback;
+    if (size <= GOODBYE_BYTES || (is_hooked && page->access == READ_ONLY)) return true;
+    return note_refusal(), false;
+}
+
+/* MariaDB reports "too many connections" as the first packet, without its error handler. */
+ssize_t send(int fd, const void *data, size_t size, int flags) {
+    if (is_database && size > 4 && !memcmp((const char *)data + 2, "\0\0\xff", 3)) {
+        struct shared_page *own = self.lane_page;
+        self.lane_page = page_of_peer(fd);
+        if (next_mariadb_handler) note_refusal();
+        self.lane_page = own;
+    }
+    note_write(fd);
+    ssize_t result = REAL(send)(fd, data, size, flags);
+    note_write(fd);
+    return result;
+}
+
+/* ---- Files ---- */
+
+/* Read-only mounts prevent the writes. EXDEV is a move into such a mount; EBADF is a write to an SQLite database that
+ * `open_stamped` has opened for reading. */
+static long checked(long result) {
+    if (result < 0 && !is_database && (errno == EROFS || errno == EXDEV || errno == EBADF)) note_refusal();
+    return result;
+}
+
+#define CHECKED(name) OVERRIDE(name, checked)
+#define CHECKED_NAME(result) note_changed_name(checked(result))
+#define NAMING(name) OVERRIDE(name, CHECKED_NAME)
+NAMING(mkdir) NAMING(mkdirat) NAMING(rmdir) NAMING(unlink) NAMING(unlinkat) NAMING(remove)
+NAMING(rename) NAMING(renameat) NAMING(renameat2) NAMING(link) NAMING(linkat) NAMING(symlink) NAMING(symlinkat)
+CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
+CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
+CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat)
+CHECKED(futimes) CHECKED(lutimes) CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)
+CHECKED(__open_2) CHECKED(__open64_2) CHECKED(__openat_2) CHECKED(__openat64_2)
+
+/* SQLite takes a write lock before it writes. */
+int fcntl(int fd, int command, ...) {
+    va_list list;
+    va_start(list, command);
+    int result = REAL(fcntl)(fd, command, va_arg(list, long));
+    va_end(list);
+    return command == F_SETLK || command == F_SETLKW ? checked(result) : result;
+}
+ALIAS(fcntl64, fcntl)
+
+/* The kernel checks the mount last, so EROFS means that the file is writable outside a lane. */
+static int as_if_writable(int result) { return result && errno == EROFS && is_restricted() ? 0 : result; }
+OVERRIDE(access, as_if_writable) OVERRIDE(faccessat, as_if_writable)
+OVERRIDE(eaccess, as_if_writable) OVERRIDE(euidaccess, as_if_writable)
+
+/* SQLite opens a database for writing even if it only reads. */
+static int open_sqlite_for_reading(int directory, const char *path, int flags) {
+    char magic[16];
+    int fd = REAL(openat)(directory, path, flags & ~(O_ACCMODE | O_CREAT));
+    if (fd >= 0 && pread(fd, magic, sizeof magic, 0) == sizeof magic && !memcmp(magic, "SQLite format 3", 16)) return fd;
+    if (fd >= 0) close(fd);
+    return errno = EROFS, -1;
+}

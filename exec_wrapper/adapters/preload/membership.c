@@ -1,0 +1,156 @@
+/* Which processes and threads work for the request. All others see the real system.
+ *
+ * An application's process joins, with all of its threads, when it accepts a connection or receives data from a socket,
+ * and stays a member until the page closes. A program that starts while the page is open is a member too.
+ *
+ * A database thread joins only when it receives data, so that new and reused connections draw the same random bytes.
+ * Its background threads keep the real clock, or they would spin.
+ */
+
+static void join(void) {
+    uint64_t generation = open_generation();
+    if (is_database) {
+        if (generation && generation != self.generation) reseed_postgresql();
+        enter(generation); /* Each statement starts at the agreed time, however long the previous one waited. */
+    } else if (generation && generation != process.generation) {
+        advance_to(real_ns(CLOCK_MONOTONIC));
+        if (__atomic_exchange_n(&process.generation, generation, __ATOMIC_SEQ_CST) == generation) return;
+        uint32_t index = count(&page->member_count);
+        if (index < MEMBERS_MAX) page->members[index] = REAL(getpid)();
+    }
+}
+
+static int accepted(int fd) {
+    if (fd < 0 || is_database) return fd;
+    join();
+    self.is_timer = false;
+    if (in_request() && !has_accepted()) {
+        self.accepted_generation = self.generation;
+        if (__atomic_exchange_n(&process.seeded_generation, self.generation, __ATOMIC_SEQ_CST) != self.generation)
+            reseed_worker();
+        uint32_t index = count(&page->acceptor_count);
+        if (index < ACCEPTORS_MAX) page->acceptors[index] = REAL(getpid)();
+    }
+    return fd;
+}
+
+static ssize_t received(int fd, ssize_t size) {
+    if (size > 0 && is_database && !admit_message(fd, size)) return errno = ECONNRESET, -1;
+    if (size > 0) join();
+    return size;
+}
+
+int accept(int fd, __SOCKADDR_ARG from, socklen_t *size) { return accepted(REAL(accept)(fd, from, size)); }
+int accept4(int fd, __SOCKADDR_ARG from, socklen_t *size, int flags) {
+    return accepted(REAL(accept4)(fd, from, size, flags));
+}
+ssize_t recv(int fd, void *data, size_t size, int flags) { return received(fd, REAL(recv)(fd, data, size, flags)); }
+ssize_t recvmsg(int fd, struct msghdr *message, int flags) { return received(fd, REAL(recvmsg)(fd, message, flags)); }
+ssize_t recvfrom(int fd, void *data, size_t size, int flags, __SOCKADDR_ARG from, socklen_t *from_size) {
+    return received(fd, REAL(recvfrom)(fd, data, size, flags, from, from_size));
+}
+
+struct thread_start { void *(*run)(void *); void *argument; uint64_t generation; };
+
+static void *run_as_member(void *pointer) {
+    struct thread_start start = *(struct thread_start *)pointer;
+    free(pointer);
+    self.born_generation = start.generation;
+    return start.run(start.argument);
+}
+
+int pthread_create(pthread_t *thread, const pthread_attr_t *attributes, void *(*run)(void *), void *argument) {
+    if (!in_application()) return REAL(pthread_create)(thread, attributes, run, argument);
+    struct thread_start *start = malloc(sizeof *start);
+    if (!start) return EAGAIN;
+    *start = (struct thread_start){run, argument, self.generation};
+    int error = REAL(pthread_create)(thread, attributes, run_as_member, start);
+    if (error) free(start);
+    return error;
+}
+
+static void number_process(void) {
+    process.born_generation = in_application() ? process.generation : 0;
+    process.number = process.born_generation ? 1 + count(&page->process_count) : 0;
+    self.accepted_generation = self.has_written = 0;
+}
+
+static void remember_setting(int index, const char *name) {
+    const char *value = getenv(name);
+    if (!value || asprintf(&settings[index], "%s=%s", name, value) < 0) settings[index] = NULL;
+}
+
+static void prepare_library(void *library) {
+    replace_openssl_generator(library);
+    find_sqlite_generator(library);
+    find_fork_watchers(library);
+    dlerror();
+}
+
+/* PHP loads its extensions with RTLD_DEEPBIND, which bypasses a preloaded library. For a name without a directory, this
+ * must stay a tail call: the loader finds the caller's search path by the return address. */
+void *dlopen(const char *path, int flags) {
+    if (!page || !path || path[0] != '/') return REAL(dlopen)(path, flags & ~RTLD_DEEPBIND);
+    void *library = REAL(dlopen)(path, flags & ~RTLD_DEEPBIND);
+    if (library) prepare_library(library);
+    return library;
+}
+
+__attribute__((constructor)) static void start_shim(void) {
+    const char *path = getenv("SPARE_SHIM_PAGE");
+    if (!path) return;
+    struct shared_page *mapped = map_page(path);
+    is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
+    for (const char *letter = program_invocation_short_name; *letter; letter++)
+        process.program_hash = (process.program_hash ^ (uint8_t)*letter) * 16777619u;
+    remember_setting(0, "LD_PRELOAD");
+    remember_setting(1, "SPARE_SHIM_PAGE");
+    remember_setting(2, "GLIBC_TUNABLES");
+    prepare_library(RTLD_DEFAULT);
+    process_page = mapped;
+    if (!is_database) advance_to(real_ns(CLOCK_MONOTONIC)), process.generation = open_generation();
+    number_process();
+    pthread_atfork(NULL, NULL, number_process);
+}
+
+/* php-fpm clears the environment of its workers; the programs that they run still need the shim. */
+int clearenv(void) {
+    int result = REAL(clearenv)();
+    for (int index = 0; index < SETTING_COUNT; index++)
+        if (settings[index]) putenv(settings[index]);
+    return result;
+}
+
+static size_t count_of(char *const environment[]) {
+    size_t size = 0;
+    while (environment && environment[size]) size++;
+    return size;
+}
+
+/* The environment of a new program, with the shim's settings; `extended` must have space for them and a NULL. */
+static char *const *with_shim(char *const environment[], char *extended[]) {
+    if (!in_application() || !environment) return environment;
+    size_t size = 0;
+    for (; environment[size]; size++) {
+        if (!strncmp(environment[size], "SPARE_SHIM_PAGE=", 16)) return environment;
+        extended[size] = environment[size];
+    }
+    for (int index = 0; index < SETTING_COUNT; index++)
+        if (settings[index]) extended[size++] = settings[index];
+    extended[size] = NULL;
+    return extended;
+}
+
+int execve(const char *path, char *const arguments[], char *const environment[]) {
+    char *extended[count_of(environment) + SETTING_COUNT + 1];
+    return REAL(execve)(path, arguments, with_shim(environment, extended));
+}
+
+#define SPAWN(name)                                                                                           \
+    int name(pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,                         \
+             const posix_spawnattr_t *attributes, char *const arguments[], char *const environment[]) {       \
+        char *extended[count_of(environment) + SETTING_COUNT + 1];                                            \
+        return REAL(name)(pid, path, actions, attributes, arguments, with_shim(environment, extended));       \
+    }
+SPAWN(posix_spawn)
+SPAWN(posix_spawnp)

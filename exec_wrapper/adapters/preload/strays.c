@@ -1,0 +1,43 @@
+/* Reports changes to a store that no request has caused: those between requests, and those of a timer.
+ *
+ * The stores find every change themselves. The report names the process, and tells the adapter that a change during a
+ * request is not the request's own.
+ */
+
+static bool is_stray(void) { return is_application() && (!in_request() || (self.is_timer && !has_accepted())); }
+
+static void report_stray(void) {
+    snprintf(page->stray_program, sizeof page->stray_program, "%s", program_invocation_short_name);
+    __atomic_store_n(&page->stray_pid, REAL(getpid)(), __ATOMIC_SEQ_CST);
+}
+
+static bool leads_to_store(int fd) {
+    char path[PATH_MAX];
+    if (path_of(fd, path)) {
+        for (const char *store = page->stores; *store; store += strlen(store) + 1)
+            if (is_below(path, store)) return true;
+        return false;
+    }
+    struct sockaddr_un peer;
+    socklen_t size = sizeof peer;
+    int saved = errno;
+    bool is_connection = !getpeername(fd, (struct sockaddr *)&peer, &size) && is_database_address(&peer, size);
+    errno = saved;
+    return is_connection;
+}
+
+/* Call this before and after a write, because the adapter may look at any moment in between. */
+static void note_write(int fd) {
+    if (!is_application() || has_accepted()) return;
+    bool stray = is_stray();
+    if ((self.has_written && !stray) || !leads_to_store(fd)) return;
+    self.has_written = true;
+    if (stray) report_stray();
+    else if (process.number) page->writers[count(&page->writer_count) % MEMBERS_MAX] = REAL(getpid)();
+}
+
+/* The path is not examined. A false report costs one repeated request. */
+static long note_changed_name(long result) {
+    if (result >= 0 && is_stray()) report_stray();
+    return result;
+}

@@ -1,0 +1,16 @@
+/* System calls that programs make through syscall(), because older C libraries have no function for them. */
+
+long syscall(long number, ...) {
+    long a[6];
+    va_list list;
+    va_start(list, number);
+    for (int index = 0; index < 6; index++) a[index] = va_arg(list, long);
+    va_end(list);
+    if (number == SYS_getrandom && in_request()) return draw((void *)a[0], a[1]);
+    if (number == SYS_statx) return statx(a[0], (char *)a[1], a[2], a[3], (void *)a[4]);
+    /* Operations in a ring would bypass the shim. Libraries fall back to ordinary calls. */
+    if (number == SYS_io_uring_setup && is_application()) return errno = ENOSYS, -1;
+    int command = a[1] & FUTEX_CMD_MASK;
+    if (number == SYS_futex && a[3] && (command == FUTEX_WAIT || command == FUTEX_WAIT_BITSET)) return wait_on_futex(a);
+    return checked(REAL(syscall)(number, a[0], a[1], a[2], a[3], a[4], a[5]));
+}

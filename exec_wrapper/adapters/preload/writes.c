@@ -1,0 +1,178 @@
+/* Writes to files. A file gets the agreed time after every write, which needs no table of descriptors that `dup` or
+ * `exec` could defeat. A write through a memory mapping, or to another user's file, keeps the real time.
+ */
+
+/* Whole seconds: the disk of a virtual machine stores no more. */
+#define FILE_TIME ((struct timespec){agreed_wall_ns() / SECOND_NS, 0})
+/* Setting only the modification time raises the same inotify event as a write, so the kernel merges the two. */
+#define AGREED_TIMES ((struct timespec[2]){{0, UTIME_OMIT}, FILE_TIME})
+
+static void stamp(int fd) {
+    if (fd < 0) return;
+    note_write(fd);
+    if (!in_application()) return;
+    int saved = errno;
+    REAL(futimens)(fd, AGREED_TIMES);
+    errno = saved;
+}
+
+/* The body of a function that changes the file `fd` if its result satisfies `changed`. */
+#define STAMPED(call, changed) { \
+    note_write(fd); \
+    ssize_t result = checked(call); \
+    if (result changed) stamp(fd); \
+    return result; }
+
+ssize_t write(int fd, const void *data, size_t size) STAMPED(REAL(write)(fd, data, size), > 0)
+ssize_t writev(int fd, const struct iovec *parts, int size) STAMPED(REAL(writev)(fd, parts, size), > 0)
+ssize_t pwrite(int fd, const void *data, size_t size, off_t at) STAMPED(REAL(pwrite)(fd, data, size, at), > 0)
+ssize_t pwritev(int fd, const struct iovec *parts, int size, off_t at) STAMPED(REAL(pwritev)(fd, parts, size, at), > 0)
+ssize_t sendfile(int fd, int from, off_t *at, size_t size) STAMPED(REAL(sendfile)(fd, from, at, size), > 0)
+ssize_t copy_file_range(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
+    STAMPED(REAL(copy_file_range)(from, from_at, fd, at, size, flags), > 0)
+int ftruncate(int fd, off_t size) STAMPED(REAL(ftruncate)(fd, size), == 0)
+int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), == 0)
+int posix_fallocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
+ALIAS(pwrite64, pwrite) ALIAS(pwritev64, pwritev) ALIAS(sendfile64, sendfile) ALIAS(ftruncate64, ftruncate)
+ALIAS(fallocate64, fallocate) ALIAS(posix_fallocate64, posix_fallocate)
+
+int truncate(const char *path, off_t size) {
+    int result = checked(REAL(truncate)(path, size));
+    if (!result && in_application()) REAL(utimensat)(AT_FDCWD, path, AGREED_TIMES, 0);
+    return result;
+}
+ALIAS(truncate64, truncate)
+
+static bool is_missing(int directory, const char *path) {
+    int saved = errno;
+    bool missing = faccessat(directory, path, F_OK, 0) != 0;
+    errno = saved;
+    return missing;
+}
+
+static int open_stamped(int directory, const char *path, int flags, mode_t mode) {
+    bool changes = is_application() && (flags & O_TRUNC || (flags & O_CREAT && is_missing(directory, path)));
+    int fd = REAL(openat)(directory, path, flags, mode);
+    if (fd < 0 && errno == EROFS && is_restricted() && (flags & (O_ACCMODE | O_TRUNC)) == O_RDWR)
+        fd = open_sqlite_for_reading(directory, path, flags);
+    if (changes) stamp(fd);
+    return checked(fd);
+}
+
+#define MODE_ARGUMENT ({ \
+    va_list list; \
+    va_start(list, flags); \
+    mode_t mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(list, mode_t) : 0; \
+    va_end(list); \
+    mode; })
+
+int open(const char *path, int flags, ...) { return open_stamped(AT_FDCWD, path, flags, MODE_ARGUMENT); }
+int openat(int directory, const char *path, int flags, ...) { return open_stamped(directory, path, flags, MODE_ARGUMENT); }
+int creat(const char *path, mode_t mode) { return open_stamped(AT_FDCWD, path, O_CREAT | O_WRONLY | O_TRUNC, mode); }
+ALIAS(open64, open) ALIAS(openat64, openat) ALIAS(creat64, creat)
+
+/* The C library's streams make their system calls without passing through the functions above. */
+static FILE *checked_stream(FILE *file) { return checked(file ? 0 : -1), file; }
+
+FILE *freopen(const char *path, const char *mode, FILE *file) { return checked_stream(REAL(freopen)(path, mode, file)); }
+ALIAS(freopen64, freopen)
+
+FILE *fopen(const char *path, const char *mode) {
+    if (!is_application() && !in_request()) return checked_stream(REAL(fopen)(path, mode));
+    bool changes = mode[0] == 'w' || (mode[0] == 'a' && is_missing(AT_FDCWD, path));
+    FILE *file = checked_stream(REAL(fopen)(path, mode));
+    if (file && changes) stamp(fileno(file));
+    if (!file || mode[0] != 'r' || !in_request() || !is_random_device(fileno(file))) return file;
+    REAL(fclose)(file);
+    return fopencookie(NULL, "r", (cookie_io_functions_t){.read = read_random_stream});
+}
+ALIAS(fopen64, fopen)
+
+/* A stream's buffer is allocated on first use, so a stream without one has not been written to. */
+static bool was_written(FILE *file) { return file && is_application() && __fwriting(file) && __fbufsize(file); }
+
+int fflush(FILE *file) {
+    bool changes = was_written(file);
+    int result = REAL(fflush)(file);
+    if (changes) stamp(fileno(file));
+    return result;
+}
+
+int fclose(FILE *file) {
+    int flushed = was_written(file) ? fflush(file) : 0;
+    return REAL(fclose)(file) | flushed;
+}
+
+__attribute__((destructor)) static void stamp_output(void) {
+    if (was_written(stdout)) fflush(stdout);
+}
+
+/* Returns `times` with "now" replaced by the agreed time, and in whole seconds. */
+static const struct timespec *with_agreed_now(const struct timespec *times, struct timespec result[2]) {
+    if (!in_application()) return times;
+    for (int index = 0; index < 2; index++) {
+        result[index] = !times || times[index].tv_nsec == UTIME_NOW ? FILE_TIME : times[index];
+        if (result[index].tv_nsec != UTIME_OMIT) result[index].tv_nsec = 0;
+    }
+    return result;
+}
+
+/* Only a file's owner may set an explicit time, but any writer may set "now", so retry with the original times. */
+int utimensat(int directory, const char *path, const struct timespec times[2], int flags) {
+    struct timespec agreed[2];
+    int result = REAL(utimensat)(directory, path, with_agreed_now(times, agreed), flags);
+    return result && errno == EPERM ? REAL(utimensat)(directory, path, times, flags) : checked(result);
+}
+int futimens(int fd, const struct timespec times[2]) {
+    struct timespec agreed[2];
+    int result = REAL(futimens)(fd, with_agreed_now(times, agreed));
+    return result && errno == EPERM ? REAL(futimens)(fd, times) : checked(result);
+}
+int utime(const char *path, const struct utimbuf *times) {
+    return times ? checked(REAL(utime)(path, times)) : utimensat(AT_FDCWD, path, NULL, 0);
+}
+int utimes(const char *path, const struct timeval times[2]) {
+    if (!in_application()) return checked(REAL(utimes)(path, times));
+    return utime(path, times ? &(struct utimbuf){times[0].tv_sec, times[1].tv_sec} : NULL);
+}
+
+/* ---- Temporary names ---- */
+
+#define NAME_ATTEMPTS 1000
+
+static void draw_name(char *template, int suffix_size) {
+    static const char letters[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
+    uint8_t bytes[6];
+    draw_from(NAME_STREAM, bytes, sizeof bytes);
+    char *name = template + strlen(template) - suffix_size - 6;
+    for (int index = 0; index < 6; index++) name[index] = letters[bytes[index] % 62];
+}
+
+static bool needs_name(const char *template, int suffix_size) {
+    long start = (long)strlen(template) - suffix_size - 6;
+    return in_application() && suffix_size >= 0 && start >= 0 && !strncmp(template + start, "XXXXXX", 6);
+}
+
+int mkostemps(char *template, int suffix_size, int flags) {
+    if (!needs_name(template, suffix_size)) return REAL(mkostemps)(template, suffix_size, flags);
+    for (int attempt = 0; attempt < NAME_ATTEMPTS; attempt++) {
+        draw_name(template, suffix_size);
+        int fd = open_stamped(AT_FDCWD, template, (flags & ~O_ACCMODE) | O_RDWR | O_CREAT | O_EXCL, 0600);
+        if (fd >= 0 || errno != EEXIST) return fd;
+    }
+    return -1;
+}
+int mkstemp(char *template) { return mkostemps(template, 0, 0); }
+int mkostemp(char *template, int flags) { return mkostemps(template, 0, flags); }
+int mkstemps(char *template, int suffix_size) { return mkostemps(template, suffix_size, 0); }
+ALIAS(mkstemp64, mkstemp) ALIAS(mkostemp64, mkostemp) ALIAS(mkstemps64, mkstemps) ALIAS(mkostemps64, mkostemps)
+
+char *mkdtemp(char *template) {
+    if (!needs_name(template, 0)) return REAL(mkdtemp)(template);
+    for (int attempt = 0; attempt < NAME_ATTEMPTS; attempt++) {
+        draw_name(template, 0);
+        if (!mkdir(template, 0700)) return template;
+        if (errno != EEXIST) break;
+    }
+    return NULL;
+}

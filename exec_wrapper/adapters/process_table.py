@@ -1,0 +1,158 @@
+"""Finds and inspects the processes of a service in /proc, however they have detached themselves.
+
+Each carries a *tag*: the value of its limit on file locks. The kernel has not enforced that limit since Linux 2.4, and
+unlike a parent, a session or the environment, it survives everything that a daemon does.
+
+Source: proc(5), getrlimit(2).
+"""
+
+import os
+import re
+import resource
+import secrets
+import signal
+import time
+from contextlib import suppress
+from typing import Dict, Iterable, List, NamedTuple, Optional
+
+SIGNAL_TIMEOUT_S = 30.0
+_RLIMIT_LOCKS = 10
+_RANGE_MAX = 64
+"""Up to this many new ids are looked up one by one. For more, listing /proc is faster."""
+_TAG = re.compile(rb"Max file locks +\S+ +(\d+)")
+_THREAD = re.compile(rb"State:\t(.).*\nvoluntary_ctxt_switches:\t(\d+)", re.DOTALL)
+
+
+class ProcessInfo(NamedTuple):
+    """A live process."""
+
+    name: str
+    parent: int
+    thread_count: int
+
+
+class ThreadInfo(NamedTuple):
+    """A live thread."""
+
+    state: bytes
+    wait_count: int
+    """How often it has begun to wait. A thread that waits twice with the same count has not run in between."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it is using the processor or the disk, or is about to."""
+        return self.state in (b"R", b"D")
+
+
+def new_tag() -> int:
+    """Return a tag that no other service on this machine has."""
+    return (1 << 40) + secrets.randbits(40)
+
+
+def set_tag(tag: int) -> None:
+    """Tag the calling process and its future descendants."""
+    resource.setrlimit(_RLIMIT_LOCKS, (tag, tag))
+
+
+def has_tag(process_id: int, tag: int) -> bool:
+    """Return whether a process has the tag."""
+    found = _TAG.search(_read("/proc/%d/limits" % process_id))
+    return found is not None and int(found[1]) == tag
+
+
+def tagged(tag: int) -> List[int]:
+    """Return the ids of all live processes with the tag."""
+    return [one for one in process_ids() if has_tag(one, tag) and inspect(one) is not None]
+
+
+def process_ids() -> List[int]:
+    """Return the ids of all processes."""
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
+def last_id() -> int:
+    """Return the id that the kernel has given to the newest process or thread."""
+    return int(_read("/proc/loadavg").split()[-1])
+
+
+def ids_between(earlier: int, later: int) -> Iterable[int]:
+    """Return a superset of the processes that were created between two calls of `last_id`."""
+    if 0 <= later - earlier <= _RANGE_MAX:
+        return range(earlier + 1, later + 1)
+    has_wrapped = later < earlier
+    return [one for one in process_ids() if ((earlier < one) + (one <= later)) == (1 if has_wrapped else 2)]
+
+
+def inspect(process_id: int) -> Optional[ProcessInfo]:
+    """Return None if the process has exited, or if the id is that of a thread."""
+    head, _, rest = _read("/proc/%d/stat" % process_id).rpartition(b") ")
+    fields = rest.split(None, 36)
+    if not fields or (fields[0] in (b"Z", b"X") and int(fields[17]) <= 1) or fields[35] == b"-1":
+        return None
+    return ProcessInfo(head.partition(b" (")[2].decode(errors="replace"), int(fields[1]), int(fields[17]))
+
+
+def threads(process_id: int) -> Dict[int, ThreadInfo]:
+    """Return the threads of a process by their ids."""
+    found = {}
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for name in os.listdir("/proc/%d/task" % process_id):
+            status = _THREAD.search(_read("/proc/%d/task/%s/status" % (process_id, name)))
+            if status is not None and status[1] not in (b"Z", b"X"):
+                found[int(name)] = ThreadInfo(status[1], int(status[2]))
+    return found
+
+
+def descendants(ancestor: int) -> List[int]:
+    """Return the ids of the processes below one."""
+    children: Dict[int, List[int]] = {}
+    for process_id in process_ids():
+        info = inspect(process_id)
+        if info is not None:
+            children.setdefault(info.parent, []).append(process_id)
+    found = [ancestor]
+    for process_id in found:
+        found.extend(children.pop(process_id, []))
+    return found[1:]
+
+
+def send_signal(targets: Iterable[int], number: int) -> None:
+    """Send a signal to those of the processes that still exist."""
+    for process_id in targets:
+        with suppress(ProcessLookupError):
+            os.kill(process_id, number)
+
+
+def kill_all(targets: List[int]) -> None:
+    """Kill processes, and wait until they are gone."""
+    send_signal(targets, signal.SIGKILL)
+    deadline_s = time.monotonic() + SIGNAL_TIMEOUT_S
+    while any(map(inspect, targets)) and time.monotonic() < deadline_s:
+        time.sleep(0.001)
+
+
+def pause_tagged(tag: int) -> List[int]:
+    """Pause all processes with the tag, and return their ids once none of them runs or can start another."""
+    deadline_s = time.monotonic() + SIGNAL_TIMEOUT_S
+    paused: List[int] = []
+    while time.monotonic() < deadline_s:
+        # The parent of a paused vfork() child stays in state D.
+        is_running = any(thread.state == b"R" for one in paused for thread in threads(one).values())
+        fresh = [one for one in tagged(tag) if one not in paused]
+        if not fresh and not is_running:
+            break
+        send_signal(fresh, signal.SIGSTOP)
+        paused += fresh
+        time.sleep(0.001)
+    return paused
+
+
+def _read(path: str) -> bytes:
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            return os.read(descriptor, 8192)
+        finally:
+            os.close(descriptor)
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return b""

@@ -1,0 +1,73 @@
+"""Remembers and reports *stray* changes: those that a timer or a daemon of the service makes without a request."""
+
+import logging
+import re
+import time
+from contextlib import contextmanager
+from typing import Callable, Dict, Iterator
+
+from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.protocol.wire import STRAY_CHANGE, Notice
+
+_logger = logging.getLogger(__name__)
+
+MEMORY_S = 3600.0
+"""For this long after a stray change, the adapter takes precautions against another, and does not report its like."""
+CHECK_INTERVAL_S = 1.0
+_REPORTS_MAX = 16
+_UNKNOWN = "a process without the shim"
+
+
+class Strays:
+    """What one domain knows about stray changes."""
+
+    def __init__(self, shim: Shim, notify: Callable[[Notice], None]) -> None:
+        self._shim = shim
+        self._notify = notify
+        self._writer = _UNKNOWN
+        self._expected_until_s = 0.0
+        self._checked_s = 0.0
+        self._reported: Dict[str, float] = {}
+
+    @property
+    def are_expected(self) -> bool:
+        """Whether there has been one recently."""
+        return time.monotonic() < self._expected_until_s
+
+    def expect(self) -> None:
+        """Take precautions from now on."""
+        self._expected_until_s = time.monotonic() + MEMORY_S
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """If stray changes are expected, have the application's timers fire after the block."""
+        self._shim.hold_timers(self.are_expected)
+        try:
+            yield
+        finally:
+            self._shim.hold_timers(False)
+
+    def is_check_due(self) -> bool:
+        """Return whether an idle adapter should examine the stores now."""
+        if time.monotonic() < self._checked_s + CHECK_INTERVAL_S:
+            return False
+        self._checked_s = time.monotonic()
+        return True
+
+    def remember_writer(self) -> bool:
+        """Return whether the shim has seen a stray write since the last call."""
+        writer = self._shim.take_stray_writer()
+        self._writer = writer or self._writer
+        return writer is not None
+
+    def report(self, places: str) -> None:
+        """Report a change that is being undone. `places` names its files or rows."""
+        self.remember_writer()
+        self.expect()
+        text = "%s changed %s" % (self._writer, places)
+        _logger.warning("undoing a stray change: %s", text)
+        now_s, kind = time.monotonic(), re.sub(r"\d+", "", text)
+        self._reported = {known: at_s for known, at_s in self._reported.items() if now_s < at_s + MEMORY_S}
+        if kind not in self._reported and len(self._reported) < _REPORTS_MAX:
+            self._reported[kind] = now_s
+            self._notify(Notice(STRAY_CHANGE, text))
