@@ -17,7 +17,7 @@ from images.child_process import run
 from images.overlay import BUILD_SCRIPT, GUEST_ROOT
 from images.progress import ProgressLog
 
-LAYER_FORMAT: Final = 1
+LAYER_FORMAT: Final = 2
 """Increment this whenever the same packages produce a different layer, to invalidate cached layers."""
 _EXCLUDED_PATHS: Final = (
     "/usr/share/doc/*",
@@ -26,6 +26,8 @@ _EXCLUDED_PATHS: Final = (
     "/usr/share/locale/*",
     "/usr/share/man/*",
 )
+_KEPT_PATHS: Final = ("/usr/share/doc/*/copyright", "/usr/share/man/man[1-8]")
+"""Installers test for these directories: Redmine's to find its database, Java's to link its manual pages."""
 _PASSED_ON: Final = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 _CLEAN_ENVIRONMENT: Final = (
     "env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -98,6 +100,7 @@ def bootstrap_base(release: str, packages: tuple[str, ...], target: Path, worksh
     # Without this, dpkg spends most of its time in fsync. The result of a crashed build is discarded anyway.
     options.append("--dpkgopt=force-unsafe-io")
     options += [f"--dpkgopt=path-exclude={pattern}" for pattern in _EXCLUDED_PATHS]
+    options += [f"--dpkgopt=path-include={pattern}" for pattern in _KEPT_PATHS]
     _mmdebstrap([*options, f"--customize-hook={_BASE_HOOK}"], release, target, workshop)
 
 

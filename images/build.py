@@ -26,12 +26,13 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.adapters.description import Description
+from exec_wrapper.adapters.shim import whole_source
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.disk import build_disk, missing_disk_tools
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
-from images.layers import LayerStore
+from images.layers import LayerStore, shared_cache
 from images.locking import exclusive
 from images.manifest import (
     DISK_FILE,
@@ -44,6 +45,7 @@ from images.manifest import (
     encode_manifest,
     manifest_digest,
 )
+from images.npm import fetch_packages
 from images.overlay import GUEST_ROOT, PROJECT_ROOT, BuildInputs, OverlayFile, collect_inputs, write_overlay
 from images.progress import BuildProgress, ProgressLog, Report, open_progress
 from images.provenance import describe_image
@@ -57,7 +59,7 @@ FREE_MIB_MIN: Final = 1024
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
 _REMOVAL_TRIES: Final = 5
 _OUTPUT_LINES_SHOWN: Final = 12
-_SHIM_SOURCE: Final = f"{GUEST_ROOT}/exec_wrapper/adapters/shim.c"
+_ADAPTERS: Final = f"{GUEST_ROOT}/exec_wrapper/adapters"
 
 
 def build(
@@ -148,7 +150,7 @@ def _build_new(
         secrets = tuple(value.decode() for value in definition.service.secrets.values()) if definition.service else ()
         recipe = definition.recipe
         workshop = Workshop(directory, log, recipe.source_date_epoch, progress, secrets, _memory_mib(recipe.disk_mib))
-        layers = LayerStore(_private_directory(catalog.directory / ".layers"), is_refresh)
+        layers = LayerStore(_private_directory(catalog.directory / ".layers"), is_refresh, shared_cache())
         return _run_steps(definition, inputs, catalog, workshop, layers)
 
 
@@ -178,13 +180,16 @@ def _run_steps(
     with progress.step("Debian packages"):
         base = layers.base(recipe, workshop)
         shim = _shim_files(definition, inputs, layers, workshop)
-    with progress.step("Python libraries"):
+    npm_lock = definition.service.npm_lock if definition.service else ""
+    with progress.step("libraries" if npm_lock else "Python libraries"):
         wheels = _fetch_wheels(definition, inputs, workshop)
+        locks = [file.content for file in inputs.files if file.path == npm_lock]
+        modules = fetch_packages(locks[-1], os.path.dirname(npm_lock)) if locks else ()
     with progress.step("root file system"):
         if definition.service is not None:
             workshop.directory.chmod(0o700)  # From here on the directory contains secrets.
         overlay = workshop.directory / "overlay.tar"
-        write_overlay(overlay, (*wheels.files, *inputs.files, *shim), recipe.source_date_epoch)
+        write_overlay(overlay, (*wheels.files, *modules, *inputs.files, *shim), recipe.source_date_epoch)
         with _named_step_errors() if definition.service else nullcontext():
             assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop)
     with progress.step("initial file system"):
@@ -203,7 +208,8 @@ def _shim_files(
 ) -> tuple[OverlayFile, ...]:
     if definition.service is None:
         return ()
-    source = next(file.content for file in inputs.files if file.path == _SHIM_SOURCE)
+    contents = {file.path: file.content for file in inputs.files}
+    source = whole_source(lambda path: contents[f"{_ADAPTERS}/{path}"])
     shim = layers.shim(definition.recipe.release, source, workshop)
     return (OverlayFile(Description.shim_path, shim.read_bytes()),)
 

@@ -2,11 +2,17 @@
 
 A layer is keyed by its inputs and reused until a build asks for newer packages. Rebuilding an image after a change to
 the project's own code therefore does not contact the Debian mirrors.
+
+The catalogs of one machine also share their layers through a cache. A catalog adopts only a recent layer from it, so
+that a new site does not start with packages that lack security updates.
 """
 
 import hashlib
 import os
+import shutil
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +21,8 @@ from images.locking import exclusive
 from images.manifest import file_digest
 from images.recipe import Recipe
 
+CACHE_VARIABLE: Final = "SPARE_CACHE_DIR"
+SHARED_AGE_S_MAX: Final = 7 * 86400
 _KEY_CHARACTERS: Final = 16
 _COMPILER_PACKAGES: Final = ("gcc", "libc6-dev")
 _REPORTED_KINDS: Final = ("kernel", "base")
@@ -22,16 +30,23 @@ _REPORTED_KINDS: Final = ("kernel", "base")
 _DIGEST_SUFFIX: Final = ".sha256"
 
 
+def shared_cache() -> Path:
+    """Return the directory of the layers that all catalogs of this machine share. It may be deleted at any time."""
+    return Path(os.environ.get(CACHE_VARIABLE) or "/var/cache/spare").absolute() / "layers"
+
+
 class LayerStore:
     """The layers of one catalog."""
 
-    def __init__(self, directory: Path, is_refresh: bool) -> None:
+    def __init__(self, directory: Path, is_refresh: bool, shared: Path | None = None) -> None:
         """Use the layers in `directory`.
 
         Args:
             directory: created when needed.
             is_refresh: rebuild each requested layer with the newest packages.
+            shared: see `shared_cache`. If it is unusable, the layers are built without it.
         """
+        self._shared = shared
         self._directory = directory
         self._is_refresh = is_refresh
 
@@ -94,13 +109,55 @@ class LayerStore:
         key = hashlib.sha256(key_text.encode()).hexdigest()[:_KEY_CHARACTERS]
         layer = self._directory / f"{kind}-{key}{suffix}"
         with exclusive(self._directory / f"{kind}-{key}.lock", workshop.progress, f"the {kind} layer"):
-            if self._is_refresh or not _is_intact(layer):
+            if self._is_refresh or not (_is_intact(layer) or self._adopt(layer)):
                 fresh = workshop.directory / layer.name
                 make(fresh)
                 _publish(fresh, layer)
             elif kind in _REPORTED_KINDS:
                 workshop.progress.note("from an earlier build")
+            self._share(layer)
         return layer
+
+    def _adopt(self, layer: Path) -> bool:
+        if self._shared is None or not _is_recent(self._shared / layer.name):
+            return False
+        with suppress(OSError):
+            _link(self._shared / layer.name, layer)
+        return _is_intact(layer)
+
+    def _share(self, layer: Path) -> None:
+        """Offer a layer to the other catalogs, unless they have a newer one, and delete the outdated ones."""
+        if self._shared is None:
+            return
+        with suppress(OSError):
+            self._shared.mkdir(0o700, parents=True, exist_ok=True)  # A layer holds the addresses of the mirrors.
+            for path in self._shared.iterdir():
+                if not _is_recent(path):
+                    path.unlink()
+            offered = self._shared / layer.name
+            if _is_recent(layer) and not (offered.exists() and offered.stat().st_mtime >= layer.stat().st_mtime):
+                _link(layer, offered)
+
+
+def _is_recent(path: Path) -> bool:
+    try:
+        return 0 <= time.time() + 1 - path.stat().st_mtime < SHARED_AGE_S_MAX
+    except OSError:
+        return False
+
+
+def _link(layer: Path, target: Path) -> None:
+    """Make `target` a hard link to a layer, or a copy with its time on another file system. So too for its digest."""
+    for source, path in ((layer, target), (layer.with_suffix(_DIGEST_SUFFIX), target.with_suffix(_DIGEST_SUFFIX))):
+        partial = path.with_name(f".{os.getpid()}-{path.name}")
+        try:
+            try:
+                os.link(source, partial)
+            except OSError:
+                shutil.copy2(source, partial)
+            os.replace(partial, path)
+        finally:
+            partial.unlink(missing_ok=True)
 
 
 def _publish(fresh: Path, layer: Path) -> None:

@@ -71,6 +71,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """SHA-256 over the files of each of this project's packages, by package name."""
     adapter: Literal["generic"] | msgspec.UnsetType = msgspec.UNSET
     """Present in images that were built from a service description."""
+    request_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
+    """From the service description; absent in images of release 0.2.0."""
+    command_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
+    """The longest timeout of a management command; absent likewise."""
 
     @property
     def has_generic_adapter(self) -> bool:

@@ -67,6 +67,8 @@ def describe_image(
         not_reproducible=recipe.not_reproducible,
         project_packages=dict(inputs.project_packages),
         adapter=msgspec.UNSET if definition.service is None else "generic",
+        request_timeout_s=msgspec.UNSET if definition.service is None else definition.service.request_timeout_s,
+        command_timeout_s=msgspec.UNSET if definition.service is None else definition.service.command_timeout_s,
     )
 
 

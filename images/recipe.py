@@ -111,6 +111,11 @@ class WrappedService(msgspec.Struct, frozen=True):
 
     secrets: Mapping[str, bytes]
     """The site's secrets by name. They never appear in a recipe, a manifest or a log."""
+    request_timeout_s: int = 0
+    command_timeout_s: int = 0
+    """The longest timeout of a management command."""
+    npm_lock: str = ""
+    """The guest's path of a lock file in the recipe, whose packages are installed next to it."""
 
     def __repr__(self) -> str:
         return f"WrappedService(secrets={sorted(self.secrets)})"

@@ -17,6 +17,7 @@ from images.services.web_presets import setting_text, socket_address, web_tier
 
 READ_METHODS: Final = ("GET", "HEAD")
 _SCRATCH: Final = ("/tmp", "/var/tmp")  # noqa: S108 - in the guest
+_DISPOSABLE: Final = ("/dev/shm", "/var/log")  # noqa: S108 - in the guest
 _BASE_PACKAGES: Final = ("busybox-static", "python3")
 _DATABASE_PACKAGES: Final = {
     "mariadb": ("mariadb-server", "python3-pymysql"),
@@ -65,7 +66,10 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
     """
     secrets = ensure_secrets(secrets_directory, service.secrets)
     recipe = compile_recipe(service, directory)
-    return ImageDefinition(service.name, recipe, None, False, directory, WrappedService(secrets))
+    lock = _npm_lock(service)
+    command_timeout_s = max((command.timeout_s for command in service.command), default=0)
+    wrapped = WrappedService(secrets, service.request_timeout_s, command_timeout_s, lock.path if lock else "")
+    return ImageDefinition(service.name, recipe, None, False, directory, wrapped)
 
 
 def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
@@ -90,7 +94,11 @@ def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
         requirements=service.requirements,
         files=(
             *(RecipeFile(path, content) for path, content in generated.items()),
-            *(compiled for file in service.file for compiled in _recipe_files(file, directory)),
+            *(
+                compiled
+                for file in filter(None, (*service.file, _npm_lock(service)))
+                for compiled in _recipe_files(file, directory)
+            ),
         ),
         steps=(RecipeStep("preparing the root file system", _CLEAN_UP), RecipeStep("setting the service up", _SET_UP)),
         not_reproducible=("/* # set-up steps use the real time, random values and the site's secrets",),
@@ -123,9 +131,19 @@ def compile_description(service: ServiceDescription) -> guest.Description:
         ],
         steps_before_start=[own_state, *steps_before, own_state],
         steps_after_start=[*steps_after, own_state],
-        read_prefixes=[f"{method} {path}" for path in service.reads for method in READ_METHODS],
+        read_prefixes=read_prefixes(service),
         lane_directories=_lane_directories(service) if service.reads else [],
+        scratch_directories=[*_SCRATCH, *_DISPOSABLE],
+        disk_mib=service.disk_mib,
+        dropped_headers=[*web.dropped_headers, *service.replies.drop_headers],
+        framings=list(service.replies.framing),
     )
+
+
+def read_prefixes(service: ServiceDescription) -> list[str]:
+    """Return the beginnings of the requests that are first tried in a lane."""
+    methods = {prefix: [""] if " " in prefix else [f"{one} " for one in READ_METHODS] for prefix in service.reads}
+    return [method + prefix for prefix in service.reads for method in methods[prefix]]
 
 
 def database_server(kind: str, database: Database) -> tuple[guest.Process, guest.StoreSpec]:
@@ -161,6 +179,11 @@ def source_files(source: Path) -> Iterator[Path]:
             yield entry
 
 
+def _npm_lock(service: ServiceDescription) -> File | None:
+    node = service.node
+    return File(os.path.join(node.directory, "package-lock.json"), source=node.lock) if node and node.lock else None
+
+
 def _databases(service: ServiceDescription) -> dict[str, Database]:
     configured = {"mariadb": service.mariadb, "postgresql": service.postgresql}
     return {kind: database for kind, database in configured.items() if database is not None}
@@ -173,7 +196,12 @@ def _lane_directories(service: ServiceDescription) -> list[str]:
 
 
 def _environment(service: ServiceDescription) -> dict[str, str]:
-    environment = {"SITE_URL": service.url, "PYTHONDONTWRITEBYTECODE": "1", **service.environment}
+    environment = {
+        "SITE_URL": service.url,
+        "STATE_DIRECTORIES": ":".join(service.state),
+        "PYTHONDONTWRITEBYTECODE": "1",
+    }
+    environment |= {**web_tier(service).environment, **service.environment}
     if service.requirements is not None:
         environment["PYTHONPATH"] = ":".join(filter(None, (environment.get("PYTHONPATH"), WHEELS_ROOT)))
     return environment
@@ -203,6 +231,7 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
             ready_address=socket_address(process.ready),
             restart_on_rewind=process.restart_on_rewind,
             replace_workers=process.replace_workers,
+            preload=process.preload,
         )
 
 

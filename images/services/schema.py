@@ -26,9 +26,14 @@ Identifier = Annotated[str, _text(r"[a-z][a-z0-9_]{0,31}", "at most 32 lower-cas
 UserName = Annotated[str, _text(r"[a-z_][a-z0-9_-]{0,31}", "the form of a user name")]
 PackageName = Annotated[str, _text(r"[a-z0-9][a-z0-9+.-]+", "the form of a Debian package name")]
 GuestPath = Annotated[str, _text(rf"(?:/{_SEGMENT})+", "the form /var/lib/site, without blanks or a final slash")]
+GuestDirectory = Annotated[str, _text(rf"/|(?:/{_SEGMENT})+", "the form /srv/site, without blanks or a final slash")]
+ProcessName = Annotated[str, _text(r"[a-z][a-z0-9_-]{0,31}", "at most 32 lower-case letters, digits, _ and -")]
+HeaderName = Annotated[str, _text(r"[A-Za-z][A-Za-z0-9_-]*", "the form of a header name")]
 UrlPrefix = Annotated[str, _text(rf"(?:/{_SEGMENT})*/", "the form /static/")]
 Target = Annotated[str, _text(r"/[!-~]*", "the form /path?query, without blanks")]
-PathPrefix = Annotated[str, _text(r"/[!-~]{0,199}", "the form /path, without blanks, at most 200 characters")]
+PathPrefix = Annotated[
+    str, _text(r"(?:[A-Z]{1,32} )?/[!-~]{0,199}", "the form /path or METHOD /path, at most 200 characters")
+]
 SiteUrl = Annotated[str, _text(r"https?://(?:[A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?", "the form https://HOST")]
 Socket = Annotated[str, _text(rf"(?:/{_SEGMENT})+|127\.0\.0\.1:\d{{1,5}}", "the form /run/a.sock or 127.0.0.1:PORT")]
 VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_]*", "the form of a variable name")]
@@ -61,13 +66,60 @@ class Gunicorn(Struct, frozen=True):
 
     app: Annotated[str, _text(r"[A-Za-z_][\w.]*(?::[A-Za-z_]\w*(?:\(\))?)?", "the form MODULE or MODULE:NAME")]
     """The WSGI application."""
-    directory: GuestPath
+    directory: GuestDirectory
     """The working directory, from which `app` is imported."""
     deny: list[Line] = []
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
     restart_on_rewind: bool = False
     """Set if the application caches state in memory. It is then restarted after a rewind and after applied updates."""
+
+
+class Rack(Struct, frozen=True):
+    """Preset: nginx in front of one unicorn worker, for Rails and other Rack applications."""
+
+    directory: GuestDirectory
+    """The working directory, which has `config.ru`. nginx serves the files in its `public`."""
+    deny: list[Line] = []
+    static: dict[UrlPrefix, GuestPath] = {}
+    nginx: str = ""
+
+
+class Node(Struct, frozen=True):
+    """Preset: one Node.js process, which listens on `$PORT`."""
+
+    script: Line
+    """The main file, relative to `directory`."""
+    directory: GuestDirectory
+    arguments: list[Line] = []
+    port: Annotated[int, Meta(ge=1024, le=65535)] = 3000
+    restart_on_rewind: bool = False
+    """As in `Gunicorn`."""
+    lock: Line | None = None
+    """A `package-lock.json` next to the description. Its packages are installed in `directory`."""
+
+
+class Apache(Struct, frozen=True):
+    """Preset: Apache with one worker, for CGI programs and Apache's own modules."""
+
+    root: GuestPath | None = None
+    """The document root. If None, it is empty."""
+    cgi: dict[Annotated[str, _text(rf"(?:/{_SEGMENT})+/?|/", "the form /cgi-bin/")], GuestPath] = {}
+    """CGI programs, or directories of them, by URL prefix."""
+    modules: list[Identifier] = []
+    """Modules in addition to the preset's, such as `dav` and `dav_fs`."""
+    config: str = ""
+    """Additional directives for the virtual host."""
+    server_config: str = ""
+    """Additional directives that Apache accepts only outside a virtual host."""
+
+
+class Replies(Struct, frozen=True):
+    """How to make replies equal that differ between replicas only in their form."""
+
+    drop_headers: list[HeaderName] = []
+    framing: list[Literal["git"]] = []
+    """Protocols whose packets are cut again at fixed sizes."""
 
 
 class Database(Struct, frozen=True):
@@ -89,16 +141,18 @@ class Http(Struct, frozen=True):
 class Process(Struct, frozen=True):
     """A process that the adapter starts and supervises, after the databases and before the presets' web server."""
 
-    name: Identifier
+    name: ProcessName
     command: list[Line]
     ready: Socket
     """The process is ready when this socket accepts connections."""
     user: UserName = SERVICE_USER
-    directory: GuestPath | None = None
+    directory: GuestDirectory | None = None
     restart_on_rewind: bool = False
     """As in `Gunicorn`."""
     replace_workers: bool = False
     """In the same cases, kill only its child processes, which it then respawns."""
+    preload: bool = True
+    """Whether it gets the shim. Without it, the process must not use the time or random numbers."""
 
 
 class File(Struct, frozen=True):
@@ -128,7 +182,7 @@ class Command(Struct, frozen=True):
     name: ImageName
     command: list[Line]
     user: UserName = SERVICE_USER
-    directory: GuestPath | None = None
+    directory: GuestDirectory | None = None
     timeout_s: Annotated[int, Meta(ge=1, le=86400)] = 60
 
 
@@ -181,4 +235,9 @@ class ServiceDescription(Struct, frozen=True):
     periodic: list[Periodic] = []
     command: list[Command] = []
     reads: list[PathPrefix] = []
-    """GET and HEAD requests whose path starts with one of these are first tried in a lane, where they cannot write."""
+    """GET and HEAD requests whose path starts with one of these are first tried in a lane, where they cannot write.
+    A prefix may name another method."""
+    rack: Rack | None = None
+    node: Node | None = None
+    apache: Apache | None = None
+    replies: Replies = Replies()

@@ -2,6 +2,9 @@
 
 import os
 from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
 
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.manifest import (
@@ -18,14 +21,14 @@ NO_DIGEST = "0" * 64
 
 
 def put_image(
-    catalog: Catalog, name: str, *, content: str = "", age_s: int = 0, fault_injection: bool = False
+    catalog: Catalog, name: str, *, content: str = "", age_s: int = 0, fault_injection: bool = False, **fields: Any
 ) -> Image:
     """Add an image whose files hold `content`; `age_s` seconds ago."""
     work = catalog.directory / ".new"
     work.mkdir(parents=True)
     for file_name in IMAGE_FILES:
         (work / file_name).write_text(f"{file_name} of {name} {content}")
-    encoded = encode_manifest(manifest_of(name, work, fault_injection))
+    encoded = encode_manifest(replace(manifest_of(name, work, fault_injection), **fields))
     (work / MANIFEST_FILE).write_bytes(encoded)
     directory = catalog.directory / image_directory_name(name, manifest_digest(encoded))
     work.rename(directory)

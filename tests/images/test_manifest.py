@@ -81,5 +81,6 @@ def test_installed_packages_are_read_from_dpkgs_status() -> None:
 
 
 def test_manifests_hold_no_time_of_building() -> None:
-    """The one time is the recipe's own."""
-    assert [name for name in Manifest.__struct_fields__ if "time" in name or "date" in name] == ["source_date_epoch"]
+    """The one date is the recipe's own; the others are durations."""
+    times = [name for name in Manifest.__struct_fields__ if "time" in name or "date" in name]
+    assert times == ["source_date_epoch", "request_timeout_s", "command_timeout_s"]

@@ -19,9 +19,11 @@ $has_host = preg_match('/^[\w.:\[\]-]+$/D', $_SERVER['HTTP_HOST'] ?? '');
 define('WP_HOME', $has_host ? "$scheme://{$_SERVER['HTTP_HOST']}" : getenv('SITE_URL'));
 define('WP_SITEURL', WP_HOME);
 
-// The cell requests wp-cron.php.  Code changes only with a new image.
+// The cell requests wp-cron.php.
 define('DISABLE_WP_CRON', true);
-define('DISALLOW_FILE_MODS', true);
+// Code changes only with a new image, unless service.toml lists its directory as state.
+define('DISALLOW_FILE_MODS', !in_array('/var/lib/wordpress/wp-content', explode(':', getenv('STATE_DIRECTORIES'))));
+define('FS_METHOD', 'direct');
 define('AUTOMATIC_UPDATER_DISABLED', true);
 
 // A domain has no network: no update checks, pingbacks or mail.

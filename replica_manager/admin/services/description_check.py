@@ -11,11 +11,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from exec_wrapper.adapters import programs
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
-from images.services.compiler import READ_METHODS, database_server, source_files, split_refusal
+from images.errors import BuildFailed
+from images.npm import read_lock
+from images.services.compiler import database_server, read_prefixes, source_files, split_refusal
 from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
+from images.services.web_presets import WEB_SECTIONS
 from images.typed_text import decode_text
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
@@ -25,8 +29,13 @@ from replica_manager.config.syntax import parse
 
 CELL_FILE: Final = "spare.toml"
 _DIGEST: Final = "[0-9a-f]{6,64}"
-_WEB_SECTIONS: Final = ("php", "gunicorn", "http")
-_PRESET_PROCESSES: Final = ("nginx", "gunicorn", "mariadb", "postgresql")
+_PRESET_PROCESSES: Final = {
+    "nginx": ("php", "gunicorn", "rack"),
+    "php-fpm": ("php",),
+    "unicorn": ("rack",),
+    **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql")},
+}
+"""The sections that start each process."""
 _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
 """Directories that are empty whenever a domain starts."""
 _NOT_STATE: Final = (
@@ -68,6 +77,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work, _check_reads):
         rule(service, report)
     _check_files(service, path.parent, report)
+    _check_programs(service, path.parent, report)
     if path.name == DESCRIPTION_FILE:
         _check_cell_file(service, path.with_name(CELL_FILE), report)
     return service, report.in_file_order()
@@ -84,19 +94,19 @@ def _check_cell_file(service: ServiceDescription, path: Path, report: Report) ->
 
 
 def _check_web(service: ServiceDescription, report: Report) -> None:
-    given = [name for name in _WEB_SECTIONS if getattr(service, name) is not None]
+    given = [name for name in WEB_SECTIONS if getattr(service, name) is not None]
     if not given and not report.is_partial:
         report.error(
             (),
             "no section defines a server that answers HTTP requests",
-            "add [php], [gunicorn], or [http] with a [[process]]",
+            "add [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]",
         )
     for name in given[1:]:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
     if given == ["http"] and not service.process and not report.is_partial:
         report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
-    if given == ["http"] and report.is_given(("body_mib_max",)):
-        report.warning(("body_mib_max",), "has no effect without [php] or [gunicorn]", "set the limit in the service")
+    if given in (["http"], ["node"]) and report.is_given(("body_mib_max",)):
+        report.warning(("body_mib_max",), f"has no effect with [{given[0]}]", "set the limit in the service")
     port = service.url.rpartition(":")[2]
     if port.isdigit() and not 0 < int(port) < 65536:
         report.error(("url",), f"the port {port} is not between 1 and 65535")
@@ -146,7 +156,7 @@ def _overlap(directory: str, others: Iterable[str]) -> str | None:
 
 def _check_patterns(service: ServiceDescription, report: Report) -> None:
     patterns: dict[KeyPath, str] = {("refuse", at): split_refusal(rule)[1] for at, rule in enumerate(service.refuse)}
-    for name, preset in (("php", service.php), ("gunicorn", service.gunicorn)):
+    for name, preset in (("php", service.php), ("gunicorn", service.gunicorn), ("rack", service.rack)):
         if preset is not None:
             patterns |= {(name, "deny", index): pattern for index, pattern in enumerate(preset.deny)}
     for path, pattern in patterns.items():
@@ -169,8 +179,7 @@ def _check_names(service: ServiceDescription, report: Report) -> None:
         for index in _repeated(names):
             report.error((key, index) if key == "secrets" else (key, index, "name"), f"`{names[index]}` is used twice")
     for index, process in enumerate(service.process):
-        is_preset = service.http is None if process.name == "nginx" else getattr(service, process.name, None)
-        if process.name in _PRESET_PROCESSES and is_preset:
+        if any(getattr(service, section) is not None for section in _PRESET_PROCESSES.get(process.name, ())):
             report.error(
                 ("process", index, "name"), f"a preset already has a process `{process.name}`", "choose another name"
             )
@@ -211,8 +220,13 @@ def _check_work(service: ServiceDescription, report: Report) -> None:
 def _check_reads(service: ServiceDescription, report: Report) -> None:
     if not service.reads:
         return
-    if len(service.reads) > (count_max := READ_PREFIXES_MAX // len(READ_METHODS)):
-        report.error(("reads",), f"has more than {count_max} prefixes", "use shorter prefixes, which cover more paths")
+    if len(read_prefixes(service)) > READ_PREFIXES_MAX:
+        message = f"has more than {READ_PREFIXES_MAX // 2} prefixes; one with a method counts half"
+        report.error(("reads",), message, "use shorter prefixes, which cover more paths")
+    for name in ("node", "apache"):
+        if getattr(service, name) is not None:
+            message = f"cannot be combined with [{name}], because lanes cannot share its TCP port"
+            report.error(("reads",), message, "remove `reads`")
     restarted: list[KeyPath] = [("process", at) for at, one in enumerate(service.process) if one.restart_on_rewind]
     if service.gunicorn is not None and service.gunicorn.restart_on_rewind:
         restarted.append(("gunicorn",))
@@ -233,10 +247,29 @@ def _check_reads(service: ServiceDescription, report: Report) -> None:
 def _check_files(service: ServiceDescription, directory: Path, report: Report) -> None:
     if service.requirements is not None and not os.path.isfile(directory / service.requirements):
         report.error(("requirements",), f"there is no file {directory / service.requirements}")
+    if service.node is not None and service.node.lock is not None:
+        try:
+            read_lock((directory / service.node.lock).read_bytes())
+        except OSError as error:
+            report.error(("node", "lock"), f"{error.filename} cannot be read: {error.strerror}")
+        except BuildFailed as error:
+            report.error(("node", "lock"), str(error).rstrip("."), error.hint)
     for index in _repeated([file.path for file in service.file]):
         report.error(("file", index, "path"), f"{service.file[index].path} is used twice")
     for index, file in enumerate(service.file):
         _check_file(file, ("file", index), directory, report)
+
+
+def _check_programs(service: ServiceDescription, directory: Path, report: Report) -> None:
+    """Examine the programs that come from a [[file]]. The build examines those from packages."""
+    for index, process in enumerate(service.process):
+        program = PurePosixPath(process.directory or "/", *process.command[:1])
+        for file in service.file if process.preload else ():
+            source = directory / (file.source or "") / os.path.relpath(program, file.path)
+            if file.source and program.is_relative_to(file.path) and programs.is_unsupported(str(source)):
+                is_server = service.http is not None and process.ready == service.http.socket
+                complain = report.error if is_server else report.warning
+                complain(("process", index, "command"), f"{program} {programs.UNSUPPORTED}", programs.REMEDY)
 
 
 def _check_file(file: File, path: KeyPath, directory: Path, report: Report) -> None:

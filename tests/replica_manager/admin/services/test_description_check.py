@@ -1,6 +1,7 @@
 """Every mistake in a service description is reported once, with its line."""
 
 import re
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -14,6 +15,7 @@ from replica_manager.config.findings import ConfigError
 
 TOP = 'name = "shop"\nstate = ["/var/lib/shop"]\n'
 PHP = '[php]\nroot = "/srv/shop"\n'
+NODE = '[node]\ndirectory = "/srv"\nscript = "a.js"\n'
 READS = TOP + 'reads = ["/"]\n'
 PROCESS = '[[process]]\nname = "a"\ncommand = ["a"]\n'
 GUIDE = Path(__file__).parents[4] / "docs" / "wrap-your-service.md"
@@ -57,7 +59,16 @@ def written(directory: Path, text: str) -> Path:
         (TOP + PHP + '[[file]]\npath = "/tmp/a"\ncontent = ""', 6, "empty when a domain starts"),
         (TOP + PHP + '[step]\nname = "a"\nrun = "b"', 5, "double brackets"),
         (TOP + PHP + '[[command]]\nname = "a"\ncommand = "ls"', 7, 'write ["ls"]'),
-        (TOP + 'reads = ["GET /"]\n' + PHP, 3, "the form /path"),
+        (TOP + 'reads = ["get /"]\n' + PHP, 3, "the form /path"),
+        (READS + NODE, 3, "cannot be combined with [node]"),
+        (TOP + NODE + 'lock = "missing.json"', 6, "cannot be read"),
+        (TOP + NODE + 'lock = "service.toml"', 6, "not a lock file of npm"),
+        (TOP + PHP + '[replies]\nframing = ["svn"]', 6, "git"),
+        (
+            TOP + '[rack]\ndirectory = "/"\n[[process]]\nname = "unicorn"\ncommand = ["a"]\nready = "/run/a/b"',
+            6,
+            "a preset",
+        ),
         (TOP + f"reads = {[f'/{number}' for number in range(33)]}\n" + PHP, 3, "more than 32 prefixes"),
         (READS + '[gunicorn]\napp = "a"\ndirectory = "/a"\nrestart_on_rewind = true', 7, "restart every lane"),
         (READS + PHP + PROCESS + 'ready = "127.0.0.1:80"', 9, "its own copy of the socket"),
@@ -116,3 +127,12 @@ def test_the_guide_documents_every_key_and_no_other() -> None:
         else:
             expected[field.name] = set(section.__struct_fields__)
     assert documented == expected
+
+
+def test_a_static_server_is_refused_before_the_build(tmp_path: Path) -> None:
+    shutil.copy("/bin/busybox", tmp_path / "server")
+    text = TOP + '[http]\nsocket = "127.0.0.1:80"\n[[file]]\npath = "/srv/server"\nsource = "server"\n'
+    text += '[[process]]\nname = "my-server"\ncommand = ["./server"]\ndirectory = "/srv"\nready = "127.0.0.1:80"\n'
+    (finding,) = check_description(written(tmp_path, text))
+    assert (finding.severity, "/srv/server is static or written in Go" in finding.message) == ("error", True)
+    assert check_description(written(tmp_path, text + "preload = false")) == []

@@ -1,0 +1,124 @@
+"""Downloads the packages that an npm lock file pins, and unpacks them for the guest. No install script runs.
+
+Source: npm's documentation of package-lock.json, versions 2 and 3.
+"""
+
+import base64
+import hashlib
+import io
+import os
+import tarfile
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPException
+from pathlib import PurePosixPath
+from typing import Final
+
+import msgspec
+
+from images.errors import BuildFailed
+from images.overlay import OverlayFile
+
+REGISTRY: Final = "https://registry.npmjs.org"
+_GUEST: Final = {"os": "linux", "cpu": "x64", "libc": "glibc"}
+_DOWNLOADS_MAX: Final = 8
+_TIMEOUT_S: Final = 120
+_REGENERATE: Final = "Write it with npm 7 or later: npm install --package-lock-only"
+
+
+class Package(msgspec.Struct, rename="camel"):
+    """One entry of a lock file."""
+
+    name: str = ""
+    """Given only if it differs from that of the directory."""
+    version: str = ""
+    resolved: str = ""
+    integrity: str = ""
+    dev: bool = False
+    optional: bool = False
+    in_bundle: bool = False
+    os: list[str] = []
+    cpu: list[str] = []
+    libc: list[str] = []
+
+    @property
+    def is_wanted(self) -> bool:
+        """Of the optional packages, only those that are built for the guest's platform are installed."""
+        platforms = {key: getattr(self, key) for key in _GUEST}
+        is_for_guest = any(platforms.values()) and all(
+            _GUEST[key] in names for key, names in platforms.items() if names
+        )
+        return not (self.dev or self.in_bundle) and (not self.optional or is_for_guest)
+
+
+class _Lock(msgspec.Struct):
+    packages: dict[str, Package]
+
+
+def read_lock(lock: bytes) -> dict[str, Package]:
+    """Return the packages to install, by their directories.
+
+    Raises:
+        BuildFailed: the lock file is invalid, or has a package that is not pinned by a hash.
+    """
+    try:
+        packages = msgspec.json.decode(lock, type=_Lock).packages
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise BuildFailed(f"This is not a lock file of npm: {error}.", _REGENERATE) from error
+    wanted = {place: package for place, package in packages.items() if place and package.is_wanted}
+    for place, package in wanted.items():
+        if not _is_inside(PurePosixPath(place)) or not place.startswith("node_modules/"):
+            raise BuildFailed(f"The package {place!r} is not below node_modules.", "Add its files with [[file]].")
+        if "sha512-" not in package.integrity:
+            raise BuildFailed(f"The package {place!r} has no SHA-512 in the lock file.", _REGENERATE)
+    return wanted
+
+
+def fetch_packages(lock: bytes, directory: str) -> tuple[OverlayFile, ...]:
+    """Return the files of `node_modules` in the guest's `directory`. `$NPM_CONFIG_REGISTRY` may name a mirror.
+
+    Raises:
+        BuildFailed: as `read_lock` does; or a package cannot be downloaded, or its hash does not match.
+    """
+    packages = read_lock(lock)
+    with ThreadPoolExecutor(_DOWNLOADS_MAX) as pool:
+        archives = zip(packages, pool.map(_download, packages, packages.values()), strict=True)
+        return tuple(file for place, archive in archives for file in _unpack(archive, PurePosixPath(directory, place)))
+
+
+def _download(place: str, package: Package) -> bytes:
+    name = package.name or place.rpartition("node_modules/")[2]
+    url = package.resolved or f"{REGISTRY}/{name}/-/{name.rpartition('/')[2]}-{package.version}.tgz"
+    mirror = os.environ.get("NPM_CONFIG_REGISTRY") or os.environ.get("npm_config_registry")  # noqa: SIM112
+    if mirror and url.startswith(f"{REGISTRY}/"):
+        url = mirror.rstrip("/") + url.removeprefix(REGISTRY)
+    try:
+        if not url.startswith(("https://", "http://")):
+            raise ValueError("its address is not HTTP")
+        with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as reply:  # noqa: S310 - the scheme was checked
+            archive: bytes = reply.read()
+    except (OSError, ValueError, HTTPException) as error:
+        # The address is not shown, because that of a mirror may contain a password.
+        reason = getattr(error, "reason", type(error).__name__)
+        raise BuildFailed(f"Cannot download {name} {package.version}: {reason}.", "Check the registry.") from error
+    if "sha512-" + base64.b64encode(hashlib.sha512(archive).digest()).decode() not in package.integrity.split():
+        raise BuildFailed(f"{name} {package.version} does not have the hash in the lock file.", "Do not use it.")
+    return archive
+
+
+def _unpack(archive: bytes, directory: PurePosixPath) -> Iterator[OverlayFile]:
+    try:
+        with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+            for member in filter(tarfile.TarInfo.isfile, tar):
+                path, content = PurePosixPath(member.name), tar.extractfile(member)
+                if not _is_inside(path) or content is None:
+                    raise tarfile.TarError(f"it contains the unsafe path {member.name!r}")
+                permissions = 0o755 if member.mode & 0o100 else 0o644
+                yield OverlayFile(str(directory.joinpath(*path.parts[1:])), content.read(), permissions)
+    except tarfile.TarError as error:
+        raise BuildFailed(f"The package for {directory} is invalid: {error}.", "Do not use it.") from error
+
+
+def _is_inside(path: PurePosixPath) -> bool:
+    return not path.is_absolute() and ".." not in path.parts

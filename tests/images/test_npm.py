@@ -1,0 +1,75 @@
+"""Packages from an npm lock file, downloaded from a registry on loopback."""
+
+import base64
+import hashlib
+import io
+import json
+import tarfile
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from images.errors import BuildFailed
+from images.npm import fetch_packages, read_lock
+from images.overlay import OverlayFile
+
+
+@pytest.fixture
+def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        monkeypatch.setenv("NPM_CONFIG_REGISTRY", f"http://127.0.0.1:{server.server_port}/")
+        yield tmp_path
+        server.shutdown()
+
+
+def publish(registry: Path, member: str = "package/bin/run") -> dict[str, str]:
+    path = registry / "@scope/tool/-/tool-1.0.0.tgz"
+    path.parent.mkdir(parents=True)
+    with tarfile.open(path, "w:gz") as tar:
+        info = tarfile.TarInfo(member)
+        info.size, info.mode = 4, 0o777
+        tar.addfile(info, io.BytesIO(b"code"))
+    digest = base64.b64encode(hashlib.sha512(path.read_bytes()).digest()).decode()
+    return {"version": "1.0.0", "integrity": f"sha512-{digest}"}
+
+
+def lock_of(entry: dict[str, object], place: str = "node_modules/@scope/tool") -> bytes:
+    return json.dumps({"packages": {"": {}, place: entry}}).encode()
+
+
+def test_a_package_is_unpacked_at_its_place(registry: Path) -> None:
+    assert fetch_packages(lock_of(publish(registry)), "/srv") == (
+        OverlayFile("/srv/node_modules/@scope/tool/bin/run", b"code", 0o755),
+    )
+
+
+@pytest.mark.parametrize(
+    ("member", "changes", "message"),
+    [
+        ("package/a", {"integrity": "sha512-other"}, "does not have the hash"),
+        ("package/a", {"integrity": ""}, "has no SHA-512"),
+        ("package/a", {"version": "2.0.0"}, "Cannot download @scope/tool 2.0.0"),
+        ("package/a", {"resolved": "file:tool.tgz"}, "Cannot download"),
+        ("package/../../a", {}, "unsafe path"),
+    ],
+)
+def test_a_bad_package_is_refused(registry: Path, member: str, changes: dict[str, str], message: str) -> None:
+    with pytest.raises(BuildFailed, match=message):
+        fetch_packages(lock_of(publish(registry, member) | changes), "/srv")
+
+
+def test_only_what_the_guest_needs_is_installed() -> None:
+    entries = (
+        {"dev": True},
+        {"optional": True},
+        {"optional": True, "os": ["darwin"]},
+        {"optional": True, "cpu": ["x64"]},
+    )
+    assert [len(read_lock(lock_of({"integrity": "sha512-a", **entry}))) for entry in entries] == [0, 0, 0, 1]
+    with pytest.raises(BuildFailed, match="not below node_modules"):
+        read_lock(lock_of({}, "node_modules/../../etc"))
