@@ -35,11 +35,9 @@ if TYPE_CHECKING:
 @click.option(
     "--deadline-s",
     type=click.FloatRange(1, 3600),
-    default=30.0,
-    show_default=True,
     help=(
         "Seconds after which an unanswered request fails: with 503 if it was certainly not executed, otherwise "
-        "with 504."
+        "with 504.  [default: three times the service's request_timeout_s, and at least 30]"
     ),
 )
 @click.option(
@@ -100,7 +98,7 @@ def proxy(
     /,
     listen: str | None,
     inside: bool,
-    deadline_s: float,
+    deadline_s: float | None,
     connections_max: int,
     requests_max: int,
     state_dir: Path | None = None,
@@ -123,6 +121,7 @@ def proxy(
     if listen is None and framed_listen is None:
         raise click.UsageError("Missing option '--listen'.")
     config, state_dir = _with_http_options(settings.load(), **http_options), state_dir or _default_state_dir()
+    deadline_s = _deadline_s(config, deadline_s)
     addresses = (_parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen"))
     if addresses[0] == addresses[1]:
         raise click.UsageError("--listen and --framed-listen need different ports")
@@ -224,6 +223,16 @@ def _default_state_dir() -> Path:
     """Return the `StateDirectory=` of the systemd unit, or else the user's directory for state."""
     of_user = Path(os.environ.get("XDG_STATE_HOME") or f"{os.environ.get('HOME', '')}/.local/state")
     return Path(os.environ.get("STATE_DIRECTORY", "").partition(":")[0] or of_user / "spare")
+
+
+def _deadline_s(config: "Config", given_s: float | None) -> float:
+    from replica_manager.config.service_timeouts import proxy_deadline_s
+
+    timeout_s = config.service.request_timeout_s
+    if given_s is not None and given_s <= timeout_s:
+        warning = f"--deadline-s is not above request_timeout_s = {timeout_s}: a slow request gets an unknown outcome"
+        click.echo(f"warning: {warning}", err=True)
+    return given_s or proxy_deadline_s(config)
 
 
 def _settings(

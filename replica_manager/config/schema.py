@@ -31,6 +31,7 @@ from replica_manager.config.value_types import (
     Milliseconds,
     ProbePath,
     ProtocolVersion,
+    RequestSeconds,
     ServerCount,
     Share,
     Span,
@@ -153,6 +154,9 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     more for requests that wait. A lane may cost a worker's memory. Servers may use different values."""
     unordered_reads: bool = True
     """Answer read-only requests without a log entry, if the adapter supports it."""
+    request_timeout_s: RequestSeconds = 0
+    """The time after which the adapter ends a request; 0 uses the image's value. `execution_limit_ms`, `unanswered_ms`
+    and the proxy's deadline derive from it. Set it for a host that lacks the image, such as that of a proxy."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

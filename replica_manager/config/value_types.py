@@ -41,6 +41,7 @@ ClockStart = Annotated[int, Meta(ge=0, lt=1 << 62)]
 DiskMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 ProtocolVersion = Annotated[int, Meta(ge=OLDEST_VERSION, le=NEWEST_VERSION)]
 Lanes = Annotated[int, Meta(ge=0, le=64)]
+RequestSeconds = Annotated[int, Meta(ge=0, le=3600)]
 Vcpus = Annotated[int, Meta(ge=1, le=64)]
 MemoryMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 ProbePath = Annotated[
