@@ -21,6 +21,7 @@ from replica_manager.protocol.evidence import BLOCK_BYTES, MaskedEvidence, Maske
 
 TIMEOUT_S = 30.0
 REQUEST_LINE_CHARACTERS_MAX = 200
+PLACES_SHOWN = 3
 _HTTP_VERSION = re.compile(rb" HTTP/1\.[01]\Z")
 _UPDATE_DIGITS = 64
 """Under best-effort determinism, a digest in hexadecimal ends with this many digits for the update."""
@@ -71,6 +72,8 @@ class Difference:
     actual_domains: tuple[str, ...]
     expected: Excerpt
     actual: Excerpt
+    places: tuple[str, ...] = ()
+    """For an update of a wrapped service: the first few rows and files that differ, each with its store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +232,13 @@ def _differences(
         if expected.digest in values and actual.digest in values:
             offset, is_masked, *sides = excerpts(values[expected.digest].parts[part], values[actual.digest].parts[part])
             name = "reply" if part == "body" and not is_http else part
-            yield Difference(name, offset, is_masked, expected.domains, actual.domains, *sides)
+            places = _differing_places(first[0].places, first[1].places) if part == "update" else ()
+            yield Difference(name, offset, is_masked, expected.domains, actual.domains, sides[0], sides[1], places)
+
+
+def _differing_places(expected: Mapping[str, str], actual: Mapping[str, str]) -> tuple[str, ...]:
+    labels = [label for label in {**expected, **actual} if expected.get(label) != actual.get(label)]
+    return tuple(safe_text(label.encode()) for label in labels[:PLACES_SHOWN])
 
 
 def _names(result: Result) -> str:

@@ -82,6 +82,8 @@ def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
         if not is_wide() and _is_only_the_length(difference, dispute):
             continue
         yield Text(f"\n{_heading(difference)}", "bold")
+        for place in difference.places:
+            yield paragraph(place, "  in store ")
         sides = (difference.expected_domains, difference.expected), (difference.actual_domains, difference.actual)
         for (domains, excerpt), style in zip(sides, ("green", "red"), strict=True):
             yield paragraph(f"{', '.join(domains)} ({verdicts[domains]})", "  ")

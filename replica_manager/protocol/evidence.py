@@ -6,8 +6,11 @@ and sends one block. The reader finds the first block that differs, and asks for
 
 import re
 import zlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2s
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -22,6 +25,10 @@ EXAMINED_BYTES_MAX = 32 * 1024 * 1024
 """How much of a reply or an update is compared, before and after decompression."""
 HEAD_BYTES_MAX = 64 * 1024
 CHUNKS_MAX = 50_000
+PLACES_MAX = 500
+LABEL_BYTES_MAX = 200
+
+DescribeUpdate = Callable[[bytes], Iterable[tuple[str, bytes]]]
 
 _FIRST_LINE = re.compile(rb"HTTP/1\.[01] |[A-Z_-]{1,32} \S+ HTTP/1\.[01]\r\n")
 _CHUNK_SIZE = re.compile(rb"(?:\r\n)?([0-9A-Fa-f]{1,16})[^\r\n]{0,1024}\r\n")
@@ -48,6 +55,8 @@ class MaskedResult(msgspec.Struct, frozen=True):
     update_bytes: int
     parts: dict[str, MaskedText]
     """`head` (empty unless the reply is HTTP), `body` and `update`."""
+    places: dict[str, str] = {}
+    """For an update of the generic adapter: a digest of each changed row or file, by its masked label."""
 
 
 class MaskedEvidence(msgspec.Struct, frozen=True):
@@ -66,7 +75,12 @@ class _Message(NamedTuple):
 
 
 def masked_evidence(
-    request: bytes | None, values: dict[bytes, tuple[bytes, bytes]], key: bytes, block: int, pause: Pause = lambda: None
+    request: bytes | None,
+    values: dict[bytes, tuple[bytes, bytes]],
+    key: bytes,
+    block: int,
+    pause: Pause = lambda: None,
+    describe_update: DescribeUpdate = lambda _update: (),
 ) -> MaskedEvidence:
     """Mask a request and the results for it.
 
@@ -78,6 +92,7 @@ def masked_evidence(
         key: a secret that all servers share, so that their markers are comparable.
         block: the index of the block to include of each part.
         pause: called between the steps of the work.
+        describe_update: yields a label and a value for each row or file in an update.
     """
     shown, known = _masked_request(request or b"", key, pause)
     results = {}
@@ -87,7 +102,9 @@ def masked_evidence(
             answer = _Message(answer.head, marker(answer.body, key))
         texts = _masked_parts(answer, bytes(update[:EXAMINED_BYTES_MAX]), key, known, pause)
         parts = {name: _describe(text, block) for name, text in texts.items()}
-        results[digest.hex()] = MaskedResult(len(reply), len(update), parts)
+        results[digest.hex()] = MaskedResult(
+            len(reply), len(update), parts, _places(describe_update, update, key, known, pause)
+        )
     return MaskedEvidence(None if request is None else shown[:BLOCK_BYTES], results)
 
 
@@ -122,6 +139,18 @@ def _masked_parts(reply: _Message, update: bytes, key: bytes, known: list[bytes]
         "body": mask(reply.body, key, known, is_form=reply.is_form, pause=pause),
         "update": mask(update, key, known, pause=pause),
     }
+
+
+def _places(
+    describe_update: DescribeUpdate, update: bytes, key: bytes, known: list[bytes], pause: Pause
+) -> dict[str, str]:
+    places = {}
+    # The update may come from another adapter or from a faulty domain.
+    with suppress(Exception):
+        for label, value in islice(describe_update(bytes(update[:EXAMINED_BYTES_MAX])), PLACES_MAX):
+            masked = mask(label.encode(errors="replace"), key, known, pause=pause)[:LABEL_BYTES_MAX]
+            places[masked.decode(errors="replace")] = blake2s(value, digest_size=8, key=key[:32]).hexdigest()
+    return places
 
 
 def _describe(text: bytes, block: int) -> MaskedText:

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from exec_wrapper.adapters.stores.labels import describe_update
 from replica_manager.core.execution.evidence import Kept
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.control_errors import RequestRefused
@@ -35,7 +36,7 @@ class Masker:
         def work() -> MaskedEvidence:
             name = (hash(request), frozenset(values), key, block)
             if name not in self._results:
-                self._results[name] = masked_evidence(request, values, key, block, self._pause)
+                self._results[name] = masked_evidence(request, values, key, block, self._pause, describe_update)
                 if len(self._results) > RESULTS_KEPT:
                     del self._results[next(iter(self._results))]
             return self._results[name]

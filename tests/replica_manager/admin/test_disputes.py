@@ -8,6 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from exec_wrapper.adapters.stores.fields import pack_fields
+from exec_wrapper.adapters.stores.file_edits import FILE, Edit, Entry, encode_update
+from exec_wrapper.adapters.stores.labels import describe_update
+from exec_wrapper.adapters.stores.service_encoding import join_updates
 from replica_manager.admin.disputes import Dispute, assemble
 from replica_manager.protocol import evidence
 from replica_manager.protocol.evidence import BLOCK_BYTES, masked_evidence
@@ -22,7 +26,9 @@ def _http(body: bytes, *headers: bytes) -> Value:
 
 def _dispute(first: Value, second: Value | None, request: bytes = REQUEST) -> Dispute:
     def report(digest: bytes, value: Value | None, block: int) -> dict[str, Any]:
-        masked = masked_evidence(request, {} if value is None else {digest: value}, b"key", block)
+        masked = masked_evidence(
+            request, {} if value is None else {digest: value}, b"key", block, describe_update=describe_update
+        )
         facts = {"sequence": 7, "timestamp_us": 1, "outcome": "stable", "request_bytes": len(request)}
         votes = {"s0.g1": b"a".hex(), "s1.g1": b"b".hex()}
         return {**facts, "stable_digest": b"a".hex(), "votes": votes, "evidence": msgspec.to_builtins(masked)}
@@ -118,3 +124,15 @@ def test_any_bytes_give_printable_evidence(first: list[bytes], second: list[byte
     texts = [dispute.request or "", *(one.reply or "" for one in dispute.results)]
     texts += [one.actual.before + one.actual.changed + one.actual.after for one in dispute.differences]
     assert "".join(texts).replace("\n", "").isprintable()
+
+
+def test_a_differing_update_names_its_store_and_its_file_or_row() -> None:
+    def update(token: bytes) -> bytes:
+        edits = [
+            Edit(name, Entry(FILE, size=len(data)), [(0, data)]) for name, data in ((b"a", b"same"), (b"b", token))
+        ]
+        rows = pack_fields([pack_fields([b"insert", b"notes", b"(6,same)", b"(7,%s)" % token])])
+        return join_updates({"var-lib-site": encode_update(edits), "postgresql": rows})
+
+    (difference,) = _dispute((b"ok", update(b"one")), (b"ok", update(b"two"))).differences
+    assert difference.places == ("postgresql: table notes, row 7", "var-lib-site: file b")
