@@ -19,11 +19,12 @@ _FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 @click.argument("description", default=".")
 @click.option("--har", type=_FILE, help="Replay a HAR file exported from a browser.")
 @click.option("--recording", type=_FILE, help="Replay a recording of a cell.")
+@click.option("--listen", metavar="ADDRESS:PORT", help="Serve a browser or another client there until Ctrl-C.")
 @click.option(
     "--crawl",
     type=click.IntRange(min=0),
     metavar="COUNT",
-    help=f"Follow links for COUNT requests.  [default: {CRAWL_COUNT}; 0 with --har or --recording]",
+    help=f"Follow links for COUNT requests.  [default: {CRAWL_COUNT}; 0 with other traffic]",
 )
 @click.option("--path", "paths", multiple=True, help="Also start crawling at this path. May be repeated.")
 @click.option("--state", type=_FILE, help="Start from a file written by `spare state export`.")
@@ -41,6 +42,7 @@ def rehearse(
     state: Path | None,
     directory: Path | None,
     output: str,
+    listen: str | None = None,
 ) -> int:
     """Test a service for nondeterminism.
 
@@ -55,14 +57,19 @@ def rehearse(
     from replica_manager.admin.services.rehearsal.runner import InitialState, Rehearsal
     from replica_manager.admin.services.rehearsal.traffic import Traffic
     from replica_manager.admin.services.site import description_path, open_site
+    from replica_manager.protocol.addresses import parse_address
     from replica_manager.records.state_files.state_disk import OpenStateFile
 
     for path in paths:
         if not path.startswith("/"):
             raise click.UsageError(f"--path must start with a slash, as in /{path}")
     if crawl is None:
-        crawl = CRAWL_COUNT if paths or (har is None and recording is None) else 0
-    traffic = Traffic(recording, har, crawl, paths)
+        crawl = CRAWL_COUNT if paths or (har is None and recording is None and listen is None) else 0
+    try:
+        address = None if listen is None else parse_address(listen)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--listen") from error
+    traffic = Traffic(recording, har, crawl, paths, address)
     place = Path(description) if description_path(Path(description)).exists() else description
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)

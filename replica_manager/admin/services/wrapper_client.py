@@ -43,6 +43,7 @@ class WrapperClient:
         self._diagnose = diagnose
         self._decoder = decode_from_wrapper(frame_bytes_max)
         self._inbox: deque[wire.FromWrapper] = deque()
+        self._notices: list[wire.Notice] = []
         self.send(wire.Hello(secrets.token_bytes(wire.EPOCH_BYTES), frame_bytes_max, part_bytes_max))
         self.hello = self.receive(wire.WrapperHello)
         self.cursor = self.hello.cursor
@@ -92,6 +93,14 @@ class WrapperClient:
         self.send(wire.Sync())
         return self.receive(wire.Synced).cursor
 
+    def take_notices(self) -> list[wire.Notice]:
+        """Return the notices that the wrapper has had since the last call."""
+        for token in (wire.NOTICES_TOKEN, 0):  # The notices come between the two answers.
+            self.send(wire.Ping(token))
+            self.receive(wire.Pong)
+        notices, self._notices = self._notices, []
+        return notices
+
     def send(self, message: wire.ToWrapper) -> None:
         """Send one message to the wrapper."""
         try:
@@ -104,11 +113,13 @@ class WrapperClient:
         while not self._inbox:
             try:
                 data = self._connection.recv(_READ_BYTES)
-                self._inbox.extend(self._decoder.feed(data))
+                messages = self._decoder.feed(data)
             except (OSError, wire.WireError) as error:
                 raise self._failure(error) from error
             if not data:
                 raise InstanceFailed("The service has exited.", self._diagnose())
+            self._notices += [one for one in messages if isinstance(one, wire.Notice)]
+            self._inbox.extend(one for one in messages if not isinstance(one, wire.Notice))
         message = self._inbox.popleft()
         if isinstance(message, kind):
             return message

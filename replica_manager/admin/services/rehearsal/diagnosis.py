@@ -4,12 +4,16 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from exec_wrapper.adapters.framings import reframe_git
 from replica_manager.admin.services.rehearsal.findings import Cause, Difference
 from replica_manager.admin.services.rehearsal.messages import split_reply
 
 _EPOCH: Final = re.compile(rb"(?<!\d)(\d{10})(?:\d{3}|\d{6}|\d{9}|\.\d+)?(?!\d)")
 _TIME_OF_DAY: Final = re.compile(rb"(?:\d\d:(\d\d):(\d\d)|(?<!\d)\d{8}T?\d\d(\d\d)(\d\d))(?:\.\d+)?")
 _ADDRESS: Final = re.compile(rb"0x[57][0-9a-f]{11}\b")
+_DURATION_HEADER: Final = re.compile(
+    rb"(?i)([\w-]*(?:runtime|(?:response|process|execution)-time|timing|duration|elapsed)[\w-]*):"
+)
 _WORD: Final = re.compile(rb"\w+")
 _TOKEN_BYTES_MAX: Final = 32
 _ZONE_STEP_S: Final = 15 * 60
@@ -54,7 +58,11 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
         return Cause.STATIC_BINARY, f"{min(programs)} ran during the request"
     if files := warm.read | other.read:
         return Cause.UNLISTED_FILE, f"the request read {min(files)}, which an earlier request wrote"
+    if all(map(_is_framing, differences)):
+        return Cause.FRAMING, "the replies are equal once git's packets are joined"
     for difference in differences:
+        if header := _duration_header(difference):
+            return Cause.DURATION, f"the header {header} differs"
         if token := _real_time_at(difference, other):
             return Cause.CLOCK, f"{token} is the real time of the replay"
     for difference in differences:
@@ -76,6 +84,17 @@ def cause_from_trials(is_repeatable: bool, differences: Sequence[Difference]) ->
     if all(difference.expected is None or difference.actual is None for difference in differences):
         return Cause.BACKGROUND, "only one instance made this change, and newly started instances agree"
     return Cause.MEMORY, "newly started instances with equal state agree, so the result depends on earlier requests"
+
+
+def _is_framing(difference: Difference) -> bool:
+    place, expected, actual = difference
+    return place == "reply body" and reframe_git(expected or b"") == reframe_git(actual or b"")
+
+
+def _duration_header(difference: Difference) -> str:
+    head = difference.actual or b""
+    found = _DURATION_HEADER.match(head, head.rfind(b"\n", 0, difference.offset) + 1)
+    return found[1].decode() if found and difference.place == "reply head" else ""
 
 
 def _real_time_at(difference: Difference, observation: Observation) -> str:

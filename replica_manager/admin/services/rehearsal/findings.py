@@ -31,6 +31,10 @@ class Cause(Enum):
     FAILED_REQUEST = "failed-request"
     FAILURE = "instance-failure"
     COVERAGE = "low-coverage"
+    FRAMING = "reply-framing"
+    DURATION = "measured-duration"
+    UNFINISHED = "unfinished-work"
+    WARM_UP = "failed-warm-up"
 
     @property
     def explanation(self) -> Explanation:
@@ -72,7 +76,7 @@ _EXPLANATIONS = {
     ),
     Cause.BACKGROUND: Explanation(
         "a thread or process changes the state after its request has finished",
-        "Do the work inside the request, or in a [[periodic]] job. In a cell, such a change stops the replica.",
+        "Do the work inside the request, or in a [[periodic]] job. A cell undoes such a change, so it is lost.",
     ),
     Cause.UNCAPTURED: Explanation(
         "the state changed, but no update contains the change",
@@ -90,6 +94,19 @@ _EXPLANATIONS = {
     Cause.COVERAGE: Explanation(
         "the replay may not have reached the intended pages",
         "Capture the traffic on a new site with the same secrets, or pass the state it started from with --state.",
+    ),
+    Cause.FRAMING: Explanation(
+        "the content is equal, but it is cut into different packets", 'Write framing = ["git"] under [replies].'
+    ),
+    Cause.DURATION: Explanation(
+        "a header reports how long the request took", "List the header in drop_headers under [replies]."
+    ),
+    Cause.UNFINISHED: Explanation(
+        "the request leaves a process or thread behind that does not finish, so it is undone",
+        "Switch the daemon off, start it as a [[process]], or raise request_timeout_s.",
+    ),
+    Cause.WARM_UP: Explanation(
+        "a warm-up request fails, and so would `spare cell up`", "`spare service get --full-log` shows the cause."
     ),
 }
 
@@ -163,6 +180,21 @@ class Result:
     """False if the rehearsal stopped early: after too many divergences, or because an instance kept failing."""
     error_requests: dict[int, list[str]] = field(default_factory=dict)
     """For each status of 400 or more, the first few different requests that got it."""
+    methods: dict[str, int] = field(default_factory=dict)
+    """The number of requests with each HTTP method."""
+    store_writes: dict[str, int] = field(default_factory=dict)
+    """For each store that the description lists, the number of requests that changed it."""
+
+    @property
+    def unwritten_stores(self) -> list[str]:
+        """The stores about which the rehearsal has shown nothing."""
+        return [name for name, count in self.store_writes.items() if not count]
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether every store was written, nothing diverged, and the adapter had to fail no request."""
+        has_failed = any(one.cause in (Cause.FAILED_REQUEST, Cause.UNFINISHED, Cause.WARM_UP) for one in self.warnings)
+        return self.is_complete and not (self.divergences or has_failed or self.unwritten_stores)
 
     def record_status(self, status: int, request: str) -> None:
         """Count a reply of the warm instance."""

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.adapters.description import Description
+from exec_wrapper.adapters.programs import ELF_HEAD_BYTES, ignores_preloading
 from replica_manager.admin.services.rehearsal.diagnosis import Observation
 from replica_manager.hypervisor.process_tree import read_children
 
@@ -25,8 +26,6 @@ _EVENTS_PER_READ: Final = 128
 """Kept small, because every event that is read holds an open file descriptor."""
 _MOUNTS: Final = ("", "tmp", "run", "dev/shm")
 _LOGS: Final = "/var/log"
-_ELF_HEAD_BYTES: Final = 8192
-_PT_INTERP: Final = 3
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -59,7 +58,7 @@ class Observer:
         end_s = time.time()
         programs, written, read = set(self._servers), set(), set()
         for mask, path, descriptor in self._read_events():
-            if mask & _OPEN_EXEC and ignores_preloading(path, os.pread(descriptor, _ELF_HEAD_BYTES, 0)):
+            if mask & _OPEN_EXEC and ignores_preloading(path, os.pread(descriptor, ELF_HEAD_BYTES, 0)):
                 programs.add(path)
             if mask & _ACCESS and path in self._written:
                 read.add(path)
@@ -98,7 +97,7 @@ class Observer:
             processes += children.get(pid, ())
             with suppress(OSError), open(f"/proc/{pid}/exe", "rb") as program:
                 path = os.readlink(f"/proc/{pid}/exe")
-                if ignores_preloading(path, program.read(_ELF_HEAD_BYTES)):
+                if ignores_preloading(path, program.read(ELF_HEAD_BYTES)):
                     yield path
 
     def _count_calls(self) -> int:
@@ -121,13 +120,3 @@ def count_outside_calls(snmp: str) -> int:
         for name, value in zip(names[1:], values[1:], strict=True)
     }
     return counters["Ip:OutNoRoutes"] + counters["Udp:NoPorts"]
-
-
-def ignores_preloading(path: str, head: bytes) -> bool:
-    """Return whether a program, given its first bytes, is a 64-bit ELF file that is static or written in Go."""
-    if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64 or os.path.basename(path).startswith("ld-"):
-        return False
-    table_offset, entry_bytes, entry_count = struct.unpack_from("<Q14xHH", head, 32)
-    offsets = (table_offset + index * entry_bytes for index in range(entry_count))
-    has_loader = any(int.from_bytes(head[offset : offset + 4], "little") == _PT_INTERP for offset in offsets)
-    return not has_loader or b"\x04\0\0\0Go\0\0" in head

@@ -11,6 +11,7 @@ WIDTH: Final = 80
 _LABEL_WIDTH: Final = 16
 _CONTEXT_WIDTH: Final = 20
 _REQUEST_WIDTH: Final = 3 * WIDTH
+_UNWRITTEN: Final = "No request wrote to {}. Most divergences are in writes: use the service through --listen."
 
 
 def render_text(result: Result) -> str:
@@ -28,6 +29,9 @@ def to_document(result: Result) -> dict[str, Any]:
         "complete": result.is_complete,
         "requests": result.request_count,
         "writes": result.write_count,
+        "ready": result.is_ready,
+        "methods": result.methods,
+        "store_writes": result.store_writes,
         "statuses": result.statuses,
         "error_requests": dict(sorted(result.error_requests.items())),
         "divergences": list(map(_finding_document, result.divergences)),
@@ -97,15 +101,21 @@ def _status_lines(result: Result, status: int) -> Iterator[str]:
 
 
 def _summary_lines(result: Result) -> list[str]:
-    statuses = ", ".join(f"{count} x {status}" for status, count in result.statuses.items())
     counts = f"{_count(len(result.divergences), 'divergence')}, {_count(len(result.warnings), 'warning')}"
     sentences = [
         f"Replayed {_count(result.request_count, 'request')}; {result.write_count} changed the state.",
-        f"Statuses: {statuses}." if statuses else "",
+        f"Methods: {_counted(result.methods)}." if result.methods else "",
+        f"Statuses: {_counted(result.statuses)}." if result.statuses else "",
+        f"Writes by store: {_counted(result.store_writes)}." if result.store_writes else "",
         "" if result.is_complete else "The rehearsal stopped early. Fix these findings and run it again.",
-        f"{result.service}: {counts}",
+        _UNWRITTEN.format(", ".join(result.unwritten_stores)) if result.unwritten_stores else "",
+        f"{result.service}: {counts}; {'ready' if result.is_ready else 'not shown to be ready'}",
     ]
-    return [line for sentence in sentences for line in textwrap.wrap(sentence, WIDTH)]
+    return [line for sentence in sentences for line in textwrap.wrap(sentence, WIDTH, break_on_hyphens=False)]
+
+
+def _counted(counts: dict[Any, int]) -> str:
+    return ", ".join(f"{count} x {name}" for name, count in counts.items())
 
 
 def _count(number: int, noun: str) -> str:

@@ -4,10 +4,13 @@
     state-filled  executes every request, and loads the warm instance's snapshot before requests 1, 5, 17, 65, ...
     woken         alternates between applying the warm instance's updates and executing, like a passive replica
 
+With live traffic, a further instance repeats each request at once, so that a divergence shows while the operator works.
+
 An instance that diverges is reset to the warm instance's state, so that one cause is not reported again for every later
 request. If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
 """
 
+import re
 import secrets
 import tempfile
 import time
@@ -18,9 +21,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from exec_wrapper.adapters.description import NO_READS_VARIABLE, Description
-from exec_wrapper.adapters.http_messages import ERROR_HEADER
+from exec_wrapper.adapters.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
 from exec_wrapper.adapters.operator_requests import JOB, OperatorRequest
-from exec_wrapper.protocol.wire import SEED_BYTES
+from exec_wrapper.adapters.stores.service_encoding import split_update
+from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, WARM_UP_FAILED
+from images.services.web_presets import PHP_SESSIONS
 from replica_manager.admin.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.admin.services.instance import Instance
 from replica_manager.admin.services.rehearsal.diagnosis import (
@@ -35,7 +40,7 @@ from replica_manager.admin.services.rehearsal.replica import Replica
 from replica_manager.admin.services.rehearsal.transcript import Execution, Request, Transcript
 from replica_manager.records.state_files.state_file import StateFile
 
-WARM, FILLED, WOKEN = "warm", "state-filled", "woken"
+WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
 DIVERGENCES_MAX: Final = 20
 _WARNINGS_PER_CAUSE_MAX: Final = 5
 _STRETCH_COUNT: Final = 8
@@ -46,7 +51,7 @@ _TRIAL_COUNT: Final = 3
 _REAL_TIME_GAP_S: Final = 2.0
 """A replay is at least this much later than the first execution, so that a clock in whole seconds differs."""
 _BACKGROUND_WAIT_S: Final = 1.0
-_STRAY_CHANGE: Final = "changed between requests"
+_LIVE_LINE_CHARACTERS: Final = 36
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 
 
@@ -87,6 +92,7 @@ class Rehearsal:
         self._result = Result()
         self._unexplained: list[_Unexplained] = []
         self._timestamp_us = 0
+        self._live: Replica | None = None
 
     def run(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None = None) -> Result:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
@@ -118,7 +124,27 @@ class Rehearsal:
         execution = self._execute(self._warm, number, request)
         self._transcript.append(request, execution)
         self._record_limits(number, request_line(payload), execution)
+        if self._live is not None:
+            self._replay(self._live, number)
+            writes = ", changed the state" if execution.update else ""
+            line = request_line(payload)[:_LIVE_LINE_CHARACTERS]
+            self._report(f"{number}: {line}: {split_reply(execution.reply).status}{writes}")
         return execution.reply
+
+    @contextmanager
+    def comparing_live(self) -> Iterator[None]:
+        """During the block, `send` repeats each request on a second instance, and reports the outcome at once."""
+        with self._started(LIVE) as replica:
+            replica.fill(self._transcript.cursor)
+            self._live = replica
+            try:
+                yield
+            finally:
+                self._live = None
+
+    def tell(self, line: str) -> None:
+        """Show a line to the operator."""
+        self._report(line)
 
     def warn(self, cause: Cause, evidence: str, number: int = 0, request: str = "") -> None:
         """Add a warning, unless it is a duplicate or its cause already has the maximum number of warnings."""
@@ -140,14 +166,15 @@ class Rehearsal:
             except InstanceFailed as error:
                 if isinstance(error, InstanceStartFailed) or not self._transcript.snapshot_cursors:
                     raise
-                cause = Cause.BACKGROUND if _STRAY_CHANGE in str(error) else Cause.FAILURE
-                self._add_divergence(replica, Finding(cause, 0, "", str(error)))
+                self._add_divergence(replica, Finding(Cause.FAILURE, 0, "", str(error)))
                 raise _Stopped from error
 
     def _run_warm(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None) -> None:
         with self._started(WARM) as self._warm:
             self.description = self._warm.description
             self._result.service = self.description.name
+            listed = (store.name for store in self.description.stores if store.options.get("path") != PHP_SESSIONS)
+            self._result.store_writes = dict.fromkeys(listed, 0)
             if state is not None:
                 self._warm.wrapper.set_state(1, state.parts, state.state_format)
                 self._timestamp_us = state.timestamp_us
@@ -210,10 +237,23 @@ class Rehearsal:
 
     def _execute(self, replica: Replica, number: int, request: Request) -> Execution:
         try:
-            return replica.execute(request)
+            execution = replica.execute(request)
         except InstanceFailed as error:
             self._recover(replica, number, request, error)
-        return replica.execute(request)
+            execution = replica.execute(request)
+        self._read_notices(replica, number)
+        return execution
+
+    def _read_notices(self, replica: Replica, number: int) -> None:
+        notices = replica.wrapper.take_notices()
+        for notice in notices:
+            if notice.kind == STRAY_CHANGE:
+                last = request_line(self._transcript.request(number - 1).payload) if number > 1 else ""
+                evidence = "after this request or an earlier one, " + re.sub(r" \(pid \d+\)", "", notice.text)
+                self._add_divergence(replica, Finding(Cause.BACKGROUND, number - 1, last, evidence))
+        # A later warm-up, with the state that was given, overrides that of the start.
+        if failure := {notice.kind: notice.text for notice in notices}.get(WARM_UP_FAILED):
+            self.warn(Cause.WARM_UP, failure)
 
     def _apply(self, replica: Replica, number: int) -> None:
         try:
@@ -226,20 +266,14 @@ class Rehearsal:
         """Record why an instance failed, restart it, and restore the state before request `number`."""
         if isinstance(error, InstanceStartFailed):
             raise error
-        _, is_stray, changed = str(error).partition(_STRAY_CHANGE + ": ")
-        if is_stray:
-            last = request_line(self._transcript.request(number - 1).payload) if number > 1 else ""
-            evidence = f"after this request or an earlier one, these changed: {changed}"
-            finding = Finding(Cause.BACKGROUND, number - 1, last, evidence)
-        else:
-            finding = Finding(Cause.FAILURE, number, request_line(request.payload), str(error))
-        self._add_divergence(replica, finding)
+        self._add_divergence(replica, Finding(Cause.FAILURE, number, request_line(request.payload), str(error)))
         replica.restart()
         replica.fill(number)
 
     def _replay(self, replica: Replica, number: int) -> None:
         request, expected = self._transcript.request(number), self._transcript.execution(number)
-        time.sleep(min(max(expected.observation.end_s + _REAL_TIME_GAP_S - time.time(), 0), _REAL_TIME_GAP_S))
+        if replica is not self._live:
+            time.sleep(min(max(expected.observation.end_s + _REAL_TIME_GAP_S - time.time(), 0), _REAL_TIME_GAP_S))
         actual = self._execute(replica, number, request)
         differences = compare_replies(expected.reply, actual.reply)
         if actual.update != expected.update:
@@ -275,6 +309,9 @@ class Rehearsal:
                 return
         finding.instances, finding.excerpts = [replica.name], list(map(Excerpt.of, differences))
         self._result.divergences.append(finding)
+        if self._live is not None:
+            place = finding.excerpts[0].place if finding.excerpts else finding.cause.value
+            self._report(f"{finding.number}: DIVERGENCE: {printable(place.encode())}")
         if not is_explained:
             self._unexplained.append(_Unexplained(finding, list(differences)))
         if len(self._result.divergences) >= DIVERGENCES_MAX:
@@ -285,6 +322,11 @@ class Rehearsal:
         self._result.record_status(reply.status, request)
         self._result.request_count += 1
         self._result.write_count += bool(execution.update)
+        method = request.partition(" ")[0]
+        self._result.methods[method] = self._result.methods.get(method, 0) + 1
+        for name in split_update(execution.update, [store.name for store in self.description.stores]):
+            if name in self._result.store_writes:
+                self._result.store_writes[name] += 1
         for program in sorted(observation.static_programs):
             self.warn(Cause.STATIC_BINARY, program, number, request)
         for path in sorted(observation.written):
@@ -296,4 +338,5 @@ class Rehearsal:
             logged = [
                 line.partition(marker)[2] for line in self._warm.instance.console().splitlines() if marker in line
             ]
-            self.warn(Cause.FAILED_REQUEST, logged[-1] if logged else printable(reply.body.strip()), number, request)
+            cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
+            self.warn(cause, logged[-1] if logged else printable(reply.body.strip()), number, request)

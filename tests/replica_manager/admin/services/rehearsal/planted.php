@@ -30,9 +30,13 @@ case 'download':
     echo @file_get_contents('/var/tmp/upload');
     break;
 case 'background':
-    // The job waits for the end of the request: until then, the shim's page holds a number.
-    $wait = 'until /usr/bin/cmp -s -n 8 /run/spare/shim-page /dev/zero; do sleep 0.01; done; sleep 0.1';
-    exec("($wait; echo done >> $data/job) > /dev/null 2>&1 &");
+    exec("(sleep 0.1; date >> $data/job) > /dev/null 2>&1 &");
+    break;
+case 'daemon':
+    exec("(sleep 1000; date >> $data/job) > /dev/null 2>&1 &");
+    break;
+case 'duration':
+    header('X-Response-Time: ' . file_get_contents('/proc/sys/kernel/random/uuid'));
     break;
 case 'look-up':
     // What a resolver does in a domain.  This stays in the instance's own network namespace.

@@ -3,6 +3,7 @@
 import base64
 import json
 import subprocess
+import urllib.request
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +24,12 @@ from replica_manager.admin.services.rehearsal.traffic import Traffic
 from replica_manager.admin.services.site import open_site
 from replica_manager.admin.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
 from replica_manager.lab.cell import spare_command
+from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.recording.format import RecordedRequest, RecordingHead, encode_head, encode_request
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
+from tests.vm.vm_cell import press_ctrl_c, start_spare
+from tests.vm.waiting import BOOT_PATIENCE_S, until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -97,11 +101,12 @@ def test_a_failed_start_is_an_error_with_the_log_and_no_divergence() -> None:
 
 
 @pytest.mark.long
-def test_background_work_is_named_with_its_file_and_the_rehearsal_goes_on() -> None:
-    result = rehearse_planted("none", "background")
-    assert {finding.cause.value for finding in result.divergences} == {"background-work"}, render_text(result)
-    assert any("file job" in finding.evidence and finding.number == 2 for finding in result.divergences)
-    assert result.is_complete
+def test_late_work_is_part_of_its_request_unless_it_never_ends() -> None:
+    result = rehearse_planted("background", "daemon", "duration")
+    document = to_document(result)
+    assert causes(document["divergences"]) == [("duration", "measured-duration")], render_text(result)
+    assert causes(document["warnings"]) == [("daemon", "unfinished-work")], render_text(result)
+    assert (result.store_writes["var-lib-dokuwiki-data"] > 0, result.is_ready) == (True, False)
 
 
 @pytest.mark.long
@@ -202,3 +207,17 @@ def test_a_file_of_another_kind_is_refused_before_anything_starts(option: str, m
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.startswith("error: ")
     assert message in done.stderr
+
+
+@pytest.mark.long
+def test_a_client_is_served_and_compared_live(tmp_path: Path) -> None:
+    address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
+    with start_spare(log, "service", "rehearse", "node", "-d", str(CATALOG.directory), "--listen", address) as process:
+        until(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None, "it listens", BOOT_PATIENCE_S)
+        for count in range(1, 7):
+            with urllib.request.urlopen(f"http://{address}/", b"text", timeout=BOOT_PATIENCE_S) as reply:
+                assert len({note["id"] for note in json.load(reply)}) == count
+        assert "6: POST /: 200, changed the state" in log.read_text()
+        press_ctrl_c(process)
+        assert process.wait(BOOT_PATIENCE_S) == 0, log.read_text()
+    assert log.read_text().endswith("Writes by store: 6 x var-lib-notes.\nnode: no divergences, no warnings; ready\n")
