@@ -134,6 +134,7 @@ def _up(
     from replica_manager.config.paths import CellPaths
     from replica_manager.lab.down import discard, plan_fresh
     from replica_manager.lab.network.cell_network import network_of
+    from replica_manager.lab.readiness import require_warm
     from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
     from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, is_running
 
@@ -170,6 +171,7 @@ def _up(
         discard(old_state)
     report = progress()
     state = bring_up(config, network, report, restart=restart, imported=imported)
+    require_warm(config)
     how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
     report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")
     return ExitCode.OK if state == "serving" else ExitCode.DEGRADED

@@ -1,5 +1,6 @@
 """`spare image roll`, and `spare image add` for cells of child processes."""
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -72,7 +73,20 @@ def roll(
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
-    return _show(output, roll_and_wait(config, images, progress(), limit_s, is_fixed=bool(timeout_s)))
+    ended = roll_and_wait(config, images, progress(), limit_s, is_fixed=bool(timeout_s))
+    exit_code = _show(output, ended)
+    _show_console(config, str(ended["halted"]))
+    return exit_code
+
+
+def _show_console(config: "Config", reason: str) -> None:
+    """Print the service's last output, if a warm-up has failed on this machine."""
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.member_process import tail_of
+
+    found = re.search(r"on (s\d+\.g\d+), the warm-up", reason)
+    if found and (console := CellPaths.of(config).console(found[1])).exists():
+        click.echo("\n".join(map(inert, tail_of(console).splitlines())), err=True)
 
 
 @click.command()

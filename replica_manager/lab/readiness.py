@@ -12,7 +12,7 @@ from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import ending, tail_of
 from replica_manager.lab.restart_plan import require_no_outage
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
-from replica_manager.protocol.health import UNAPPLIED_UPDATE, Effect
+from replica_manager.protocol.health import UNAPPLIED_UPDATE, Effect, Kind
 from replica_manager.records.processes import ProcessRecord, Reporter
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import reap
@@ -81,7 +81,7 @@ def wait_until_serving(
         # With `pbft` and `rebft`, a server that has lost its log waits for the operator to order a new key.
         able = {str(answer.get("state", "starting")) for answer in answers.values() if not answer.get("needs_key")}
         is_incomplete = may_be_degraded or any(answer.get("needs_key") for answer in answers.values())
-        is_incomplete |= _lacks_only_a_recovery(answers.values())
+        is_incomplete |= _is_waiting_useless(answers.values())
         if states == {"serving"} or (is_incomplete and able and able <= set(SERVES)):
             return "serving" if states == {"serving"} else "degraded"
         if not timer.left_s():
@@ -103,9 +103,22 @@ def _late(
     return ControlTimeout(message, hint or tail_of(Path(late.log), late.log_offset))
 
 
-def _lacks_only_a_recovery(answers: Iterable[Mapping[str, Any]]) -> bool:
+def _is_waiting_useless(answers: Iterable[Mapping[str, Any]]) -> bool:
     conditions = [one for answer in answers for one in answer.get("conditions", ())]
-    return {one["kind"] for one in conditions if one["effect"] != Effect.WARNING} == {UNAPPLIED_UPDATE.kind}
+    kinds = {one["kind"] for one in conditions if one["effect"] != Effect.WARNING}
+    return bool(kinds) and kinds <= {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING}
+
+
+def require_warm(config: Config) -> None:
+    """Raise `ProcessError` with the service's last output if its warm-up has failed on a local server."""
+    paths = CellPaths.of(config)
+    for server in config.server:
+        answer = _ask(paths.control_socket(server.id))
+        failures = [one["text"] for one in answer.get("conditions", ()) if one["kind"] == Kind.WARM_UP_FAILED]
+        own = [row["domain"] for row in answer.get("domains", ()) if row.get("server", server.id) == server.id]
+        if failures and own:
+            message = f"the cell {config.cell.name} is running, but {failures[0]}"
+            raise ProcessError(message, tail_of(paths.console(own[0])))
 
 
 def _has_unapplied_update(answer: Mapping[str, Any]) -> bool:

@@ -37,6 +37,8 @@ class Kind(enum.StrEnum):
     REPLICA_MISSING = "replica_missing"
     REQUEST_UNDECIDED = "request_undecided"
     UPDATE_NOT_APPLIED = "update_not_applied"
+    WARM_UP_FAILED = "warm_up_failed"
+    REQUESTS_FAILING = "requests_failing"
     VERSION_HELD_BACK = "version_held_back"
     VERSION_DEFECTS = "version_defects"
     EMULATION = "emulation"

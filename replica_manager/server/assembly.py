@@ -369,7 +369,7 @@ class ServerAssembly:
         require_fit(state, file.name, self._config, self._clock.wall_us(), imported.digest)
         first, timeout_s = list(self.server.core.feeds), self._config.timeouts.state_ms / 1000
         self._log.marks.begin_import()
-        connect = wrapper_connector(self._config, self._spool.new_buffer)
+        connect = wrapper_connector(self._config, self._spool.new_buffer, self.server.service_watch)
         self._import = StateImport(state, file.name, first, connect, timeout_s, self._record)
         self.server.importing = self._import.report
 
@@ -379,7 +379,11 @@ class ServerAssembly:
         self._specs, storage = DomainSpecs(config, self._id), DomainStorage(config, self._id)
         storage.claim()
         hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
-        connect = wrapper_connector(config, self._spool.new_buffer) if self._import is None else self._import.connect
+        connect = (
+            wrapper_connector(config, self._spool.new_buffer, self.server.service_watch)
+            if self._import is None
+            else self._import.connect
+        )
         unapplied = CellPaths.of(config).state("server", self._id) / unapplied_updates.FILE_NAME
         self.domains: LocalDomains = LocalDomains(hypervisor, connect, self.server, weight, boot_s, unapplied)
         recovery, recovery_weight = self.server.core.recovery, config.hypervisor.cpu_weight_recovery

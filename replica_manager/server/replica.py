@@ -29,6 +29,7 @@ from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.ordering.agreement_driver import AgreementDriver
@@ -121,6 +122,8 @@ class ReplicaServer:
         self.monitor = HealthMonitor(core)
         self.tally = Tally(lambda: core.standing is MemberState.SERVING)
         events.count = self.tally.on_event
+        self.service_watch = ServiceWatch(events.record)
+        self.service_watch.on_failed_fill = self.halt_roll_out
         events.is_replaying = lambda: core.standing is not MemberState.SERVING
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
@@ -439,7 +442,7 @@ class ReplicaServer:
     def health(self) -> Health:
         """Whether the server answers clients, how many faults the cell tolerates now, and why."""
         with_state = [feed.domain for feed in self.core.feeds.values() if feed.is_filled]
-        return judge(
+        health = judge(
             self.monitor.facts(
                 self.driver.core,
                 has_left=self.agreement.has_left,
@@ -449,3 +452,4 @@ class ReplicaServer:
                 ),
             )
         )
+        return self.service_watch.judge(health, with_state, self.core.cell.sequence, self.tally.split_count)

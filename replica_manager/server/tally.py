@@ -39,6 +39,8 @@ class Tally:
         self._alarms = dict.fromkeys(sorted(ALARM_KINDS), 0)
         self._incidents = dict.fromkeys(("disputes", *_INCIDENTS.values()), 0)
         self._disputed: deque[object] = deque(maxlen=_DISPUTES_REMEMBERED)
+        self.split_count = 0
+        """The requests on which replicas differed under best-effort determinism."""
         self._recovery_began_s: float | None = None
         self._recovery_counts = {"complete": 0, "incomplete": 0}
         self._last_recovery: dict[str, float | None] = {"last_duration_s": None, "last_complete_s": None}
@@ -61,6 +63,7 @@ class Tally:
         alarm = alarm_of(kind, data)
         if alarm and "drill" not in data:
             self._alarms[alarm] += 1
+            self.split_count += alarm == "request_disputed"
         if incident := _INCIDENTS.get(alarm or kind):
             self._incidents[incident] += 1
         elif kind in _DISPUTES and data["sequence"] not in self._disputed:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapters.description import Periodic
+from exec_wrapper.adapters.description import Description, Periodic
 from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from replica_manager.protocol.requests import Outcome
 from replica_manager.server.control.service_requests import due_jobs
@@ -17,6 +17,14 @@ from tests.operations.live_cell import LiveCell
 
 # Each domain gets the description with its own directory in place of the site's.
 WRAPPER = 'mkdir -p "$3/notes"; sed "s|$1|$3|g" "$2" >"$3/service.json"; shift 2; cd "$1"; shift; exec "$@"'
+
+
+def wrapped_cell(make_cell: Callable[..., LiveCell], sites: Sites, description: Description) -> LiveCell:
+    root, file = Path(description.run_directory).parent, sites.root / "service.json"
+    file.write_text(description.to_json())
+    serve = ["-m", "exec_wrapper.adapters", "--description", "service.json", "serve", "--link", "unix:{channel}"]
+    command = ["sh", "-ec", WRAPPER, "sh", str(root), str(file), "{disk}", sys.executable, *serve]
+    return make_cell(service_lines=f'command = {json.dumps(command)}\ndeterminism = "best-effort"', crash_ms=20_000)
 
 
 def test_a_job_is_due_once_when_the_clock_passes_a_multiple_of_its_interval() -> None:
@@ -36,11 +44,7 @@ def test_commands_and_jobs_are_ordered_and_clients_cannot_send_them(
     sites = Sites(shim_library)
     request.addfinalizer(sites.close)
     description = sites.describe(periodic=[Periodic("failing", 1, command=["note", "fail"])])
-    root, file = Path(description.run_directory).parent, sites.root / "service.json"
-    file.write_text(description.to_json())
-    serve = ["-m", "exec_wrapper.adapters", "--description", "service.json", "serve", "--link", "unix:{channel}"]
-    command = ["sh", "-ec", WRAPPER, "sh", str(root), str(file), "{disk}", sys.executable, *serve]
-    cell = make_cell(service_lines=f'command = {json.dumps(command)}\ndeterminism = "best-effort"', crash_ms=20_000)
+    cell = wrapped_cell(make_cell, sites, description)
     cell.ok("cell", "up")
 
     assert cell.ok("service", "run", "note", "written").strip().isdigit()

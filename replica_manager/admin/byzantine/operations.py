@@ -11,7 +11,7 @@ from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
-from replica_manager.protocol.health import SERVES
+from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.records.processes import Reporter
 
 _LOST = "reply_lost"
@@ -57,17 +57,17 @@ def recover(config: Config, tell: Reporter, limit_s: float, *, is_resilient: boo
 def roll(config: Config, images: Mapping[int, str], tell: Reporter, limit_s: float) -> Mapping[str, Any]:
     """Change the image of one server after the other. See `rollout.roll_and_wait`.
 
-    The roll-out halts at the first server that fails. If its new domain has another state than the others, that server
-    goes back to its former image.
+    The roll-out halts at the first server that fails. If its new domain has another state than the others or fails its
+    warm-up, that server goes back to its former image.
     """
     former = {row["server"]: row["image"] for row in require_service(config) if row["role"] != "starting"}
     proved, halted = [], ""
     for server, image in images.items():
         try:
             replace_domain(config, server, tell, limit_s, image)
-            if server in _outvoted(config, limit_s):
+            if defect := _defect_of_image(config, server, limit_s):
                 outcome = _roll_back(config, server, former.get(server, ""), tell, limit_s)
-                raise RequestRefused("failed", f"its state on the new image is not the confirmed one, {outcome}")
+                raise RequestRefused("failed", f"{defect}, {outcome}")
         except ControlError as error:
             halted = f"server {server}: {shortened(error)}"
             break
@@ -132,6 +132,14 @@ def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
     if not one.outcome or result is None:
         return "unconfirmed" if one.outcome else "waiting"
     return "agrees" if (one.outcome, one.digest) == result else "differs"
+
+
+def _defect_of_image(config: Config, server: int, limit_s: float) -> str:
+    if server in _outvoted(config, limit_s):
+        return "its state on the new image is not the confirmed one"
+    report = call_server(config, server, Report, "status")
+    domain = next((one.domain for one in report.domains if one.role != "starting"), "")
+    return next((f"on {domain}, {one.text}" for one in report.conditions if one.kind == Kind.WARM_UP_FAILED), "")
 
 
 def _outvoted(config: Config, limit_s: float) -> list[int]:

@@ -55,6 +55,8 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("not_serving", "not_serving"),
     AlarmRule("recovery_needed", "recovery_needed"),
     AlarmRule("update_not_applied", "update_not_applied"),
+    # The service does not fit.
+    AlarmRule("stray_change", "stray_change"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
     AlarmRule("server_left", "membership_changed", lambda data: data.get("left_server") is not None),

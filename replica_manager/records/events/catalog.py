@@ -65,6 +65,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
     "Domains and votes": (
         Entry("domain_booted domain_ready domain_gone", "A domain booted, responded, or stopped.", "domain"),
         Entry("update_not_applied", "A domain could not apply an agreed update or load a snapshot.", "domain reason"),
+        Entry("stray_change", "The service changed a store without a request; that was undone.", "domain reason"),
+        Entry("warm_up_failed", "A warm-up request failed on a domain that had loaded the state.", "domain reason"),
         Entry("domain_suspected", "The servers agree that a domain is late or gone.", "reason"),
         Entry("domain_misbehaved", "A domain violated the wrapper protocol.", "reason"),
         Entry("role_planned role_changed", "A role change was proposed, or agreed."),

@@ -163,7 +163,7 @@ class _Assembly:
         agreed = Application.of(membership)
         sizes = {"frame_bytes_max": agreed.frame_bytes_max, "state_part_bytes_max": agreed.state_part_bytes_max}
         config = replace(self._config, limits=replace(self._config.limits, **sizes))
-        connect = wrapper_connector(config, MemoryBuffer)
+        connect = wrapper_connector(config, MemoryBuffer, server.service_watch)
         if imported is None:
             return connect
         from replica_manager.server.byzantine.importing import importing_connector

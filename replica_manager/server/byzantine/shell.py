@@ -25,6 +25,7 @@ from replica_manager.server.byzantine.booting import Booting
 from replica_manager.server.byzantine.links import Links
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
@@ -63,6 +64,9 @@ class ByzantineServer:
         keys.attach(self.worker)
         self.service = ""
         """The name of the service, as the newest domain reports it."""
+        self.service_watch = ServiceWatch(self.record)
+        self.split_count = 0
+        """The requests on which replicas differed under best-effort determinism."""
         self.started_s = time.monotonic()
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
         """Returns the progress of a state import, for the status."""
@@ -85,6 +89,7 @@ class ByzantineServer:
 
     def record(self, kind: str, /, **data: Any) -> None:
         """Log an event, and audit it if it is of such a kind."""
+        self.split_count += kind == "request_disputed"
         self.audit.note(kind, data)
         self.events.record(kind, **data)
 

@@ -66,6 +66,9 @@ class StatusSource:
         health = Health(health.state, health.faults_tolerated_now, (*health.conditions, *self._warnings()))
         status = self._server.core.status()
         with_state = [one.domain for one in status.domains if status.has_state and one.role != "starting"]
+        health = self._server.service_watch.judge(
+            health, with_state, status.executed_sequence, self._server.split_count
+        )
         if not self._server.domains.has_unapplied_update(with_state):
             return health
         state = "degraded" if health.state == "serving" else health.state

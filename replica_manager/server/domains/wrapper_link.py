@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol, cast
 
-from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
+from exec_wrapper.protocol.wire import FromWrapper, Notice, ToWrapper, WrapperHello
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
@@ -152,6 +152,9 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._finish(LinkEnd(LinkEndReason.CLOSED, str(error) if error else "the other end closed it"))
 
+    def ask_for_notices(self, on_notice: Callable[[Notice], None]) -> None:
+        self.send_frames(self._session.ask_for_notices(on_notice))
+
     def send_frames(self, frames: bytes) -> None:
         if self.end is not None:
             return
@@ -254,6 +257,11 @@ class _StreamLink:
             connection.close()
             raise
         return connection
+
+    def ask_for_notices(self, on_notice: Callable[[Notice], None]) -> None:
+        """Pass the notices of the wrapper on this connection to `on_notice`."""
+        if self._connection is not None:
+            self._connection.ask_for_notices(on_notice)
 
     def send(self, message: ToWrapper) -> None:
         """See `WrapperLink`."""

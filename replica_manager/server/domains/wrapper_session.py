@@ -8,6 +8,7 @@ Source: docs/reference/wrapper-protocol.md.
 """
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,11 +16,15 @@ from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
 from exec_wrapper.protocol.layout import KIND_WRAPPER_HELLO, LENGTH_BYTES, WRAPPER_HELLO_BYTES_MAX
 from exec_wrapper.protocol.wire import (
     EPOCH_BYTES,
+    NOTICES_TOKEN,
     PROTOCOL_VERSION,
     Executed,
     Failed,
     FromWrapper,
     Hello,
+    Notice,
+    Ping,
+    Pong,
     StatePart,
     WireError,
     WrapperHello,
@@ -93,6 +98,13 @@ class WrapperSession:
         self._decoder = LargeFrameDecoder(decode_from_wrapper(limits.frame_bytes_max), new_buffer)
         self._is_echo_found = False
         self._before_echo = b""
+        self._on_notice: Callable[[Notice], None] | None = None
+        self._owes_pong = False
+
+    def ask_for_notices(self, on_notice: Callable[[Notice], None]) -> bytes:
+        """Return the frame to send. `receive` returns neither its answer nor the notices."""
+        self._on_notice, self._owes_pong = on_notice, True
+        return encode_frame(Ping(NOTICES_TOKEN))
 
     def opening_frame(self) -> bytes:
         """Return the first frame of the connection. The caller must send nothing else until `hello` is set."""
@@ -143,9 +155,11 @@ class WrapperSession:
 
     def _checked(self, messages: list[FromWrapper]) -> list[FromWrapper]:
         """Return the messages before the first invalid one, or up to and including `Failed`."""
+        has_notices = False
         for position, message in enumerate(messages):
             if type(message) is Executed:  # the common case
                 continue
+            has_notices |= self._owes_pong or type(message) is Notice
             fault = self._fault_of(message)
             if fault is not None:
                 self._misbehave(*fault)
@@ -157,7 +171,15 @@ class WrapperSession:
                 break
         if messages and type(messages[0]) is WrapperHello:
             del messages[0]
-        return messages
+        return [one for one in messages if not self._take_notice(one)] if has_notices else messages
+
+    def _take_notice(self, message: FromWrapper) -> bool:
+        if type(message) is Notice and self._on_notice is not None:
+            self._on_notice(message)
+            return True
+        is_answer = self._owes_pong and type(message) is Pong and message.token == NOTICES_TOKEN
+        self._owes_pong &= not is_answer
+        return is_answer
 
     def _fault_of(self, message: FromWrapper) -> tuple[MisbehaviourKind, str] | None:
         if isinstance(message, WrapperHello):
@@ -169,6 +191,8 @@ class WrapperSession:
             if message.cursor < 1:
                 return MisbehaviourKind.UNEXPECTED_FRAME, "a cursor of 0"
             self.hello = message
+        elif isinstance(message, Notice) and self._on_notice is None:
+            return MisbehaviourKind.UNEXPECTED_FRAME, "a Notice that was not asked for"
         elif isinstance(message, StatePart) and len(message.data) > self._limits.state_part_bytes_max:
             text = f"a state part of {len(message.data)} bytes exceeds the limit of {self._limits.state_part_bytes_max}"
             return MisbehaviourKind.UNEXPECTED_FRAME, text

@@ -5,7 +5,19 @@ from hypothesis import strategies as st
 
 from exec_wrapper.protocol.framing import decode_to_wrapper, encode_frame
 from exec_wrapper.protocol.layout import KIND_WRAPPER_HELLO
-from exec_wrapper.protocol.wire import Applied, Executed, Failed, FromWrapper, Hello, Pong, StatePart, WrapperHello
+from exec_wrapper.protocol.wire import (
+    NOTICES_TOKEN,
+    Applied,
+    Executed,
+    Failed,
+    FromWrapper,
+    Hello,
+    Notice,
+    Ping,
+    Pong,
+    StatePart,
+    WrapperHello,
+)
 from replica_manager.server.domains import wrapper_session
 from replica_manager.server.domains.wrapper_session import MisbehaviourKind, WrapperLimits, WrapperSession
 from tests.exec_wrapper.message_strategies import from_wrapper
@@ -173,3 +185,17 @@ def test_hostile_bytes_after_the_echo_lead_to_the_same_end_however_they_are_cut(
     cut.receive(frames(ECHO))
     assert receive_in_pieces(cut, data, cuts) == whole.receive(data)
     assert cut.misbehaviour == whole.misbehaviour
+
+
+def test_notices_and_one_answer_to_the_question_for_them_do_not_reach_the_core() -> None:
+    receiver, notices, notice, pong = session(), [], Notice("kind", "text"), Pong(NOTICES_TOKEN)
+    receiver.receive(frames(ECHO))
+    assert decode_to_wrapper().feed(receiver.ask_for_notices(notices.append)) == [Ping(NOTICES_TOKEN)]
+    assert receiver.receive(frames(Pong(1), pong, notice, Applied(1), pong)) == [Pong(1), Applied(1), pong]
+    assert (receiver.receive(frames(notice)), notices) == ([], [notice] * 2)
+
+
+def test_a_notice_that_was_not_asked_for_is_misbehaviour() -> None:
+    receiver = session()
+    assert receiver.receive(frames(ECHO, Notice("kind", "text"))) == []
+    assert misbehaviour(receiver)[0] is MisbehaviourKind.UNEXPECTED_FRAME

@@ -1,0 +1,111 @@
+"""Judges the health of the service itself, from its wrappers' notices and the share of disputed requests. No I/O.
+
+A notice is only a domain's claim. It changes the health and can halt a roll-out, but never affects a reply.
+"""
+
+import re
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
+from replica_manager.protocol.health import Condition, Effect, Health, Kind
+
+MEMORY_S: Final = 300.0
+"""Failed and disputed requests count for this long."""
+DISPUTES_MIN: Final = 5
+DISPUTED_SHARE_MIN: Final = 0.25
+STRAY_MEMORY_S: Final = 3600.0
+"""A stray change raises no alarm if one of its kind has done so within this time."""
+_STRAYS_MAX: Final = 16
+_DOMAINS_MAX: Final = 16
+_TEXT_CHARACTERS_MAX: Final = 300
+
+
+@dataclass(slots=True)
+class _Claims:
+    """What one domain has reported."""
+
+    warm_up_count: int = 0
+    warm_up_failure: str = ""
+    failure: str = ""
+    failure_s: float = 0.0
+
+
+class ServiceWatch:
+    """The service on one server."""
+
+    def __init__(self, record: Callable[..., None], clock: Callable[[], float] = time.monotonic) -> None:
+        """`record` logs an event."""
+        self.on_failed_fill: Callable[[str], None] = lambda _reason: None
+        """Called when a domain's warm-up fails after it has loaded the state."""
+        self._record = record
+        self._clock = clock
+        self._claims: OrderedDict[str, _Claims] = OrderedDict()
+        self._strays: dict[str, float] = {}
+        self._samples: deque[tuple[float, int, int]] = deque()
+
+    def listener(self, domain: str) -> Callable[[Notice], None]:
+        """Return the receiver for the notices of a domain that has just booted."""
+        self._claims.pop(domain, None)
+        self._claims[domain] = claims = _Claims()
+        if len(self._claims) > _DOMAINS_MAX:
+            self._claims.popitem(last=False)
+        return partial(self._on_notice, domain, claims)
+
+    def _on_notice(self, domain: str, claims: _Claims, notice: Notice) -> None:
+        text = "".join(one if one.isprintable() else "?" for one in notice.text[:_TEXT_CHARACTERS_MAX])
+        if notice.kind == STRAY_CHANGE:
+            self._on_stray(domain, text)
+        elif notice.kind == REQUESTS_FAILING:
+            claims.failure, claims.failure_s = text, self._clock()
+        elif notice.kind == WARM_UP_FAILED:
+            claims.warm_up_count += 1
+            claims.warm_up_failure = text
+            # The first warm-up of a fresh domain has only the image's initial state, which may be empty.
+            if text and claims.warm_up_count == 2:
+                self._record("warm_up_failed", domain=domain, reason=text)
+                self.on_failed_fill(f"on {domain}, {text}")
+
+    def _on_stray(self, domain: str, text: str) -> None:
+        now_s, kind = self._clock(), re.sub(r"\d+", "", text)
+        self._strays = {known: at_s for known, at_s in self._strays.items() if now_s < at_s + STRAY_MEMORY_S}
+        if kind not in self._strays and len(self._strays) < _STRAYS_MAX:
+            self._strays[kind] = now_s
+            self._record("stray_change", domain=domain, reason=text)
+
+    def judge(self, health: Health, with_state: Collection[str], request_count: int, dispute_count: int) -> Health:
+        """Add the service's conditions to a server's health.
+
+        Args:
+            health: the health of the replication.
+            with_state: the local domains that hold the state.
+            request_count, dispute_count: totals that never decrease.
+        """
+        claims = [self._claims[domain] for domain in with_state if domain in self._claims]
+        texts = {one.warm_up_failure: Kind.WARM_UP_FAILED for one in claims if one.warm_up_failure}
+        for one in claims:
+            if one.failure and self._clock() < one.failure_s + MEMORY_S:
+                texts[f"the service fails on a high share of requests, most recently with {one.failure}"] = (
+                    Kind.REQUESTS_FAILING
+                )
+        if self._is_often_disputed(request_count, dispute_count):
+            texts["the replicas differ on a high share of requests; see `spare explain`"] = Kind.REQUESTS_FAILING
+        if not texts:
+            return health
+        conditions = (*health.conditions, *(Condition(Effect.DEGRADED, kind, text) for text, kind in texts.items()))
+        state = "degraded" if health.state == "serving" else health.state
+        return Health(state, health.faults_tolerated_now, conditions)
+
+    def _is_often_disputed(self, request_count: int, dispute_count: int) -> bool:
+        samples, now_s = self._samples, self._clock()
+        if not samples or now_s >= samples[-1][0] + 1:
+            samples.append((now_s, request_count, dispute_count))
+        while samples[0][0] < now_s - MEMORY_S:
+            samples.popleft()
+        _, earlier_requests, earlier_disputes = samples[0]
+        disputes = dispute_count - earlier_disputes
+        return disputes >= max(DISPUTES_MIN, DISPUTED_SHARE_MIN * (request_count - earlier_requests))

@@ -1,0 +1,65 @@
+"""The service's part of a server's health."""
+
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
+from replica_manager.protocol.health import Health
+from replica_manager.server.domains.service_watch import MEMORY_S, STRAY_MEMORY_S, ServiceWatch
+
+
+class Watched:
+    def __init__(self) -> None:
+        self.now_s, self.events, self.halts = 0.0, [], []
+        self.watch = ServiceWatch(lambda kind, **data: self.events.append((kind, data["reason"])), lambda: self.now_s)
+        self.watch.on_failed_fill = self.halts.append
+        self.first, self.second = self.watch.listener("s0.g1"), self.watch.listener("s0.g2")
+
+    def kinds(self, request_count: int = 0, dispute_count: int = 0) -> list[str]:
+        health = self.watch.judge(Health("serving", 1), ["s0.g1"], request_count, dispute_count)
+        assert (health.state, health.faults_tolerated_now) == ("degraded" if health.conditions else "serving", 1)
+        return [one.kind for one in health.conditions]
+
+
+def test_only_the_latest_warm_up_of_a_domain_with_state_counts() -> None:
+    watched = Watched()
+    watched.second(Notice(WARM_UP_FAILED, "it failed"))
+    assert watched.kinds() == []
+    watched.first(Notice(WARM_UP_FAILED, "it failed"))
+    assert watched.kinds() == ["warm_up_failed"]
+    watched.first(Notice(WARM_UP_FAILED, ""))
+    assert (watched.kinds(), watched.halts) == ([], [])
+
+
+def test_a_warm_up_that_fails_with_the_loaded_state_halts_a_roll_out_once() -> None:
+    watched = Watched()
+    for text in ("", "it failed\x1b", "again"):
+        watched.second(Notice(WARM_UP_FAILED, text))
+    assert (watched.halts, watched.events) == (["on s0.g2, it failed?"], [("warm_up_failed", "it failed?")])
+
+
+def test_failing_requests_degrade_the_health_until_they_stop() -> None:
+    watched = Watched()
+    for end in (lambda: watched.first(Notice(REQUESTS_FAILING, "")), lambda: setattr(watched, "now_s", MEMORY_S)):
+        watched.first(Notice(REQUESTS_FAILING, "service-crashed"))
+        assert watched.kinds() == ["requests_failing"]
+        end()
+        assert watched.kinds() == []
+
+
+def test_a_high_share_of_disputes_degrades_the_health_for_a_while() -> None:
+    watched = Watched()
+    shown = [bool(watched.kinds(*counts)) for counts in ((100, 7), (104, 11), (120, 12), (121, 12))]
+    assert shown == [False, False, True, False]
+    watched.now_s = MEMORY_S + 1
+    assert watched.kinds(120, 12) == []
+
+
+def test_stray_changes_of_one_kind_raise_one_alarm_and_a_flood_is_bounded() -> None:
+    watched = Watched()
+    watched.first(Notice(STRAY_CHANGE, "cron (pid 5) changed file 1"))
+    watched.second(Notice(STRAY_CHANGE, "cron (pid 6) changed file 2"))
+    assert watched.events == [("stray_change", "cron (pid 5) changed file 1")]
+    for length in range(100):
+        watched.first(Notice(STRAY_CHANGE, "x" * length))
+    assert len(watched.events) == 16
+    watched.now_s = STRAY_MEMORY_S
+    watched.first(Notice(STRAY_CHANGE, "cron (pid 5) changed file 1"))
+    assert len(watched.events) == 17
