@@ -1,9 +1,6 @@
 """Wrapped services with `pbft` and `rebft`, in containers and behind the proxy. Their determinism is best-effort."""
 
-import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,46 +9,15 @@ from benchmarks.sites.client import Client, Send, send_to
 from benchmarks.sites.flows import DokuWiki, run_flow
 from images.catalog import Catalog
 from replica_manager.admin.checkpoint import take_checkpoint
-from replica_manager.admin.services.site import Site, open_site
-from replica_manager.lab.cell import LocalCell, byzantine_members, kill_and_wait, write_config
+from replica_manager.admin.services.site import open_site
+from replica_manager.lab.cell import LocalCell, kill_and_wait
 from tests.vm.probe_cell import PROBE_SITE, ProbeCell, Writers, repeating
+from tests.vm.site_cell import site_cell
 from tests.vm.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 TIMEOUT_S = 600.0
-CELL = """\
-[cell]
-name = "t-bft-site"
-mode = "{mode}"
-network = "loopback"
-state_dir = "state"
-restart = "never"
-[service]
-image = "{image}"
-listen = "http"
-[hypervisor]
-driver = "lxc"
-image_dir = "{images}"
-cpu_weight_background = 1.0
-[limits]
-request_bytes_max = 6_000_000
-[timeouts]
-boot_ms = 600_000
-"""
-
-
-@contextmanager
-def site_cell(directory: Path, catalog: Catalog, site: Site, mode: str) -> Iterator[LocalCell]:
-    place = directory / str(time.monotonic_ns())
-    place.mkdir()
-    text = CELL.format(mode=mode, image=site.build(catalog).image_id, images=catalog.directory)
-    cell = LocalCell(write_config(place / "cell.toml", text + byzantine_members(is_http=True, checkpoint_slots=10)))
-    try:
-        cell.up()
-        yield cell
-    finally:
-        cell.down(purge=True)
 
 
 def sender(cell: LocalCell) -> Send:

@@ -96,11 +96,27 @@ def test_a_request_that_hangs_is_undone_and_a_server_crash_is_invisible(director
 
 
 @pytest.mark.long
-def test_a_falsified_row_or_file_is_found_and_repaired(directory, catalog):
+def test_a_falsified_file_is_restored_and_an_alarm_names_it(directory, catalog):
+    with probe_cell(directory, catalog, passive_mode="running") as cell:
+        writers, domains = Writers(cell), cell.in_use()
+        for store, role, name in (("files", "active", "tokens"), ("sqlite", "passive", "site.db")):
+            victim = cell.domains(role)[0]
+            cell.intrude(victim, FALSIFY[store])
+            with repeating(*writers.actions):
+                writers.wait_for_more()
+            cell.require_whole_and_equal()
+            alarms = [event["data"] for event in cell.events("stray_change")]
+            assert any(one["domain"] == victim and f"file {name}" in one["reason"] for one in alarms), alarms
+        assert (writers.errors, cell.in_use()) == ([], domains)
+        writers.require_exactly_what_was_acknowledged()
+
+
+@pytest.mark.long
+def test_a_falsified_row_is_found_and_repaired(directory, catalog):
     """Passive domains keep running, so that the intruder can reach their databases."""
     with probe_cell(directory, catalog, passive_mode="running", dissent_interval_s=1) as cell:
         writers = Writers(cell)
-        for store in STORES:
+        for store in ("mariadb", "postgresql"):
             for role in ("active", "passive"):
                 with repeating(*writers.actions):
                     victim = cell.domains(role)[0]
@@ -110,7 +126,7 @@ def test_a_falsified_row_or_file_is_found_and_repaired(directory, catalog):
                         cell.spare("recover", "--resilient")
                     until(lambda victim=victim: victim not in cell.in_use(), f"{victim} is replaced", BOOT_S)
                 changes = [event["data"] for event in cell.events("role_changed") if event["data"]["domain"] == victim]
-                found = ("convicted: its state", "changed between requests", DISSENT)
+                found = ("convicted: its state", DISSENT)
                 assert any(text in changes[-1]["reason"] for text in found), (store, role, changes)
                 cell.require_whole_and_equal()
         assert writers.errors == []

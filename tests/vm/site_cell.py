@@ -1,0 +1,71 @@
+"""A cell of containers for a wrapped site, in any mode."""
+
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from images.catalog import Catalog
+from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.services.site import Site
+from replica_manager.lab.cell import LocalCell, byzantine_members, loopback_members, spare_command, write_config
+from tests.vm.waiting import BOOT_PATIENCE_S
+
+CELL = """\
+[cell]
+name = "t-site"
+mode = "{mode}"
+network = "loopback"
+state_dir = "state"
+restart = "never"
+[service]
+image = "{image}"
+listen = "http"
+[hypervisor]
+driver = "lxc"
+image_dir = "{images}"
+cpu_weight_background = 1.0
+[limits]
+request_bytes_max = {request_bytes_max}
+[timeouts]
+boot_ms = 600_000
+stall_start_ms = 2000
+"""
+
+
+@contextmanager
+def site_cell(directory: Path, catalog: Catalog, site: Site, mode: str = "spare") -> Iterator[LocalCell]:
+    place = directory / str(time.monotonic_ns())
+    place.mkdir()
+    if mode == "spare":
+        bytes_max, members = 64 << 20, "[drills]\nenabled = true\n" + loopback_members(is_http=True)
+    else:
+        bytes_max, members = 6_000_000, byzantine_members(is_http=True, checkpoint_slots=10)
+    image = site.build(catalog).image_id
+    text = CELL.format(mode=mode, image=image, images=catalog.directory, request_bytes_max=bytes_max)
+    cell = LocalCell(write_config(place / "cell.toml", text + members))
+    try:
+        cell.up()
+        yield cell
+    finally:
+        cell.down(purge=True)
+
+
+def address_of(cell: LocalCell) -> str:
+    return cell.client_addresses[0].text
+
+
+def spare(cell: LocalCell, *words: str) -> str:
+    done = subprocess.run(
+        spare_command(*words, "-c", str(cell.file)), capture_output=True, text=True, timeout=BOOT_PATIENCE_S
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def require_undisturbed(cell: LocalCell) -> None:
+    """No replica has differed or been lost, and all four have equal states."""
+    digests = take_checkpoint(cell.config, BOOT_PATIENCE_S).digests
+    assert cell.events("request_disputed", "domain_gone", "domain_suspected", "internal_error") == []
+    assert (len(digests), len(set(digests.values()))) == (4, 1)
