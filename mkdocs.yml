@@ -27,6 +27,7 @@ nav:
       - byzantine.md
   - Your service:
       - wrap-your-service.md
+      - service-environment.md
       - rehearsal.md
       - best-effort.md
       - front-door.md
