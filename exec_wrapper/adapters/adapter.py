@@ -64,9 +64,10 @@ class GenericAdapter:
         self.state_format = description.state_format
         self._description = description
         self._result_bytes_max = 2**31
-        self._are_caches_stale = False
+        self._are_caches_stale = self._is_snapshot_open = False
         self._last_write: Optional[RequestContext] = None
         self._state = make_state(description, live_directories(description))
+        self._state.without_writers = self._paused
         self._service = Service(description)
         self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
@@ -116,7 +117,7 @@ class GenericAdapter:
         Calling this is optional.
         """
         context, self._last_write = self._last_write, None
-        if self._service.is_paused or self._lanes.is_read_only or not self._service.are_databases_running():
+        if self._is_snapshot_open or self._lanes.is_read_only or not self._service.are_databases_running():
             return
         if context is not None:
             self._undo_strays()
@@ -161,12 +162,13 @@ class GenericAdapter:
         return lambda context: self._service.request(request, context, self._result_bytes_max)
 
     def _perform(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
-        disturbed = b""
+        disturbed, patience_ends_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
         for attempts_left in reversed(range(_ATTEMPTS_MAX)):
             with self._strays.held():
                 self._prepare_service()
                 reply, update = self._attempt(work, context)
-                if not (self._strays.remember_writer() and update and attempts_left):
+                may_repeat = attempts_left and time.monotonic() < patience_ends_s  # The cell limits the total time.
+                if not (self._strays.remember_writer() and update and may_repeat):
                     break
                 # The update may include a timer's write, which other replicas make at another time.
                 _logger.info("repeating request %d, because a timer has written during it", context.sequence)
@@ -209,6 +211,7 @@ class GenericAdapter:
 
     def _prepare_service(self) -> None:
         """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
+        self._service.resume_application()  # In case a snapshot was abandoned.
         self._prepare_stores()
         self._undo_strays()
         if not self._service.is_application_running():
@@ -225,14 +228,15 @@ class GenericAdapter:
 
     def _undo_start(self) -> None:
         """What an application writes while it starts belongs to no request either."""
+        self._service.shim.take_stray_writer()
         try:
             self._state.check_unchanged()
         except StrayChange as error:
             _logger.warning("undoing what the service wrote while it started: %s", error.places)
             with self._paused():
                 self._discard()
+                self._service.shim.take_stray_writer()
             self._service.start_application()  # A rebuild of a database stops it.
-        self._service.shim.take_stray_writer()
 
     def _undo_strays(self) -> None:
         self._despite_strays(self._state.check_unchanged)
@@ -293,7 +297,6 @@ class GenericAdapter:
             self._service.kill_databases()
 
     def _prepare_stores(self) -> None:
-        self._service.resume_application()  # In case a snapshot was abandoned.
         self._lanes.allow_writes()
         self._revive_databases()
 
@@ -392,13 +395,21 @@ class GenericAdapter:
         """See `ServiceAdapter`. The application is paused until the last part has been read."""
         self._require_format(state_format)
         self._prepare_stores()
-        self._service.pause_application()
-        self._undo_strays()
-        return self._then_resume(self._state.take_state(part_bytes_max))
+        parts = self._snapshot_parts(part_bytes_max)
+        next(parts)
+        return parts
 
-    def _then_resume(self, parts: Iterator[bytes]) -> Iterator[bytes]:
-        yield from parts
-        self._service.resume_application()
+    def _snapshot_parts(self, part_bytes_max: int) -> Iterator[bytes]:
+        """Yield nothing of the snapshot first, so that the pause also ends if no part is ever read."""
+        with self._paused():
+            self._undo_strays()
+            self._is_snapshot_open = True
+            try:
+                parts = self._state.take_state(part_bytes_max)
+                yield b""
+                yield from parts
+            finally:
+                self._is_snapshot_open = False
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """See `ServiceAdapter`."""

@@ -15,6 +15,7 @@ QUIET_S = 1.0
 """A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
 DATABASE_PATIENCE_S = 5.0
 """For this long, a busy database may be answering a thread that looks idle. Afterwards it counts as maintenance."""
+PROCESSES_MAX = 64
 _POLL_S_MAX = 0.02
 _RESCANS_MAX = 8
 """Outside a domain, other programs may start processes all the time."""
@@ -57,14 +58,24 @@ class LateWork:
             if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
                 if sleeps or not children.keys().isdisjoint(self._shim.writers()):
                     raise WorkNotFinished("work in %s waits and would not end in time" % ", ".join(names))
-                table.kill_all(list(children))
-                return names if children else []
+                return self._kill_daemons(children)
             if now_s > deadline_s:
                 raise WorkNotFinished("work in %s has not ended in time" % ", ".join(names))
             if is_busy or threads == earlier:
                 on_wait()
                 time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))
             earlier, earlier_own = threads, own
+
+    def _kill_daemons(self, children: Dict[int, table.ProcessInfo]) -> List[str]:
+        """A helper stays, because the worker that has started it may use it again."""
+        owners = self._shim.members()
+        for owner in owners if children else ():
+            owners += [one for one, info in children.items() if info.parent == owner and one not in owners]
+        daemons = {one: info.name for one, info in children.items() if one not in owners}
+        table.kill_all(list(daemons))
+        if len(daemons) < len(children) and len(table.tagged(self._tag)) > PROCESSES_MAX:
+            raise WorkNotFinished("the service has more than %d processes" % PROCESSES_MAX)
+        return sorted(set(daemons.values()))
 
     def _children(self) -> Dict[int, table.ProcessInfo]:
         """Return the live processes that the request has started."""

@@ -1,11 +1,10 @@
 // Makes Node.js follow the request's random stream, and includes short timers in the request that sets them.
 // The adapter loads this file through NODE_OPTIONS.
 "use strict";
-const { AsyncLocalStorage } = require("async_hooks");
+const { AsyncLocalStorage, createHook } = require("async_hooks");
 const crypto = require("crypto");
 const fs = require("fs");
 const net = require("net");
-const timers = require("timers");
 
 // Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one.
 const POOL_BYTES = 6 * 37;
@@ -43,25 +42,28 @@ crypto.randomInt = (...given) => {
 // ---- Timers ----
 
 const requests = new AsyncLocalStorage();
-const realSetTimeout = timers.setTimeout;
 
-function trackedSetTimeout(callback, delayMs, ...rest) {
-  const timer = realSetTimeout(callback, delayMs, ...rest);
-  const request = requests.getStore();
-  if (request?.timers && !(performance.now() + delayMs > request.startMs + PATIENCE_MS)) request.timers.push(timer);
-  return timer;
+// This also sees the timers of `timers/promises`. Intervals never end, so they are not waited for.
+createHook({
+  init(_id, type, _trigger, timer) {
+    const request = type === "Timeout" && !timer._repeat && requests.getStore();
+    if (request?.timers && performance.now() + timer._idleTimeout <= request.endMs) request.timers.push(timer);
+  },
+}).enable();
+
+function isBusy(request) {
+  if (!request.timers || performance.now() > request.endMs) return false;
+  if (request.timers.some((timer) => timer.hasRef() && !timer._destroyed)) return true;
+  return process.getActiveResourcesInfo().some((name) => /^(FSReq|CloseReq)/.test(name)); // It may set a timer next.
 }
-Object.defineProperties(trackedSetTimeout, Object.getOwnPropertyDescriptors(realSetTimeout));
-globalThis.setTimeout = timers.setTimeout = trackedSetTimeout;
 
 // The barrier probe is a connection without data. Close it only when the request's timers have fired.
 function delayBarrier(socket, request) {
   const end = socket.end;
-  socket.end = function endAfterTimers(...given) {
-    if (socket.bytesRead || !request.timers) return end.apply(socket, given);
-    const isPatient = performance.now() < request.startMs + PATIENCE_MS;
-    if (isPatient && request.timers.some((timer) => timer.hasRef() && !timer._destroyed)) {
-      realSetTimeout(endAfterTimers, 5, ...given);
+  socket.end = function endWhenIdle(...given) {
+    if (socket.bytesRead) return end.apply(socket, given);
+    if (isBusy(request)) {
+      requests.run({}, () => setTimeout(endWhenIdle, 5, ...given));
       return socket;
     }
     request.timers = undefined;
@@ -90,7 +92,7 @@ net.Server.prototype.emit = function (name, ...given) {
   } else {
     pool = Buffer.alloc(0);
     current.timers = undefined;
-    current = { generation, startMs: performance.now(), timers: [] };
+    current = { generation, endMs: performance.now() + PATIENCE_MS, timers: [] };
   }
   return requests.run(current, () => emit.call(this, name, ...given));
 };

@@ -4,7 +4,9 @@
  * request is not the request's own.
  */
 
-static bool is_stray(void) { return is_application() && (!in_request() || (self.is_timer && !has_accepted())); }
+static bool is_stray(void) {
+    return is_application() && (!open_generation() || (self.is_timer && !has_accepted()));
+}
 
 static void report_stray(void) {
     snprintf(page->stray_program, sizeof page->stray_program, "%s", program_invocation_short_name);
@@ -30,6 +32,7 @@ static bool leads_to_store(int fd) {
 static void note_write(int fd) {
     if (!is_application() || has_accepted()) return;
     bool stray = is_stray();
+    if (!stray && !in_request()) return; /* a helper that gets its work through a pipe */
     if ((self.has_written && !stray) || !leads_to_store(fd)) return;
     self.has_written = true;
     if (stray) report_stray();

@@ -7,18 +7,21 @@
 
 #define WALL_DEADLINE_MIN_S 400000000 /* later deadlines are wall-clock times, earlier ones monotonic */
 #define PATIENCE_NS (5 * SECOND_NS)
+#define HOLD_STEP_NS 20000000
+#define EMPTY_WAITS 100
 #define LOCK_WAIT_NS_MAX 10000000 /* Python waits 5 ms at a time for its interpreter lock */
 
 enum wait_kind {
-    FOR_TIME,   /* a sleep */
-    FOR_THREAD, /* a lock, a condition or a semaphore */
-    FOR_EVENTS, /* descriptors or signals */
+    FOR_TIME,      /* a sleep */
+    FOR_LOCK,      /* a lock or a semaphore */
+    FOR_CONDITION, /* a condition or a futex */
+    FOR_EVENTS,    /* descriptors or signals */
 };
 
 struct wait {
     enum wait_kind kind;
     int64_t length_ns; /* negative if there is no timeout */
-    int64_t start_ns;
+    int64_t start_ns, held_until_ns;
     uint64_t generation;
     struct sleep *sleep;
     int64_t thread;
@@ -52,9 +55,11 @@ static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
     return wait;
 }
 
+static bool is_wall_time(const struct timespec *deadline) { return deadline->tv_sec >= WALL_DEADLINE_MIN_S; }
+
 /* The caller has computed the deadline from the shim's clocks, so convert it to real time. */
 static struct wait begin_wait_until(enum wait_kind kind, const struct timespec *deadline) {
-    bool is_wall = deadline->tv_sec >= WALL_DEADLINE_MIN_S;
+    bool is_wall = is_wall_time(deadline);
     bool is_real = is_wall ? !self.last_wall_ns : !in_application();
     if (is_real && !is_application()) return (struct wait){kind, -1, .deadline = *deadline};
     int64_t now_ns = real_ns(is_wall ? CLOCK_REALTIME : CLOCK_MONOTONIC);
@@ -64,58 +69,80 @@ static struct wait begin_wait_until(enum wait_kind kind, const struct timespec *
     return wait;
 }
 
-/* After a timer has disturbed a request, the adapter has timers fire late, so that the next attempt succeeds. A mutex
- * that the wait has reacquired is released meanwhile. The delay is limited: the request may need the timer. */
-static void hold_timer(pthread_mutex_t *mutex) {
-    if (!page->holds_timers) return;
-    int64_t end_ns = real_ns(CLOCK_MONOTONIC) + PATIENCE_NS;
-    if (mutex) pthread_mutex_unlock(mutex);
-    while (__atomic_load_n(&page->holds_timers, __ATOMIC_SEQ_CST) && real_ns(CLOCK_MONOTONIC) < end_ns)
-        REAL(nanosleep)(&(struct timespec){0, 20000000}, NULL);
-    if (mutex) pthread_mutex_lock(mutex);
+/* Loops such as `while now() <= deadline: poll(0)` need the clock to advance, whatever else the thread reads it for. */
+static void count_empty_wait(void) {
+    if (in_application() && ++self.empty_wait_count % EMPTY_WAITS == 0) advance_to(monotonic_ns() + 1000);
 }
 
-static void end_wait(const struct wait *wait, bool has_expired, pthread_mutex_t *mutex) {
+static void end_wait(const struct wait *wait, bool has_expired) {
     if (wait->sleep) __sync_bool_compare_and_swap(&wait->sleep->thread, wait->thread, 0);
+    if (!wait->length_ns && has_expired) count_empty_wait();
     if (wait->length_ns <= 0 || !page) return;
     bool is_same_request = in_request() && wait->generation == self.generation;
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;
     if (is_database) return;
     if (has_expired) advance_to(wait->start_ns + wait->length_ns);
-    if (mutex && wait->length_ns <= LOCK_WAIT_NS_MAX) return;
+    if (wait->kind == FOR_CONDITION && wait->length_ns <= LOCK_WAIT_NS_MAX) return;
     self.is_timer = has_expired && (self.is_timer || !is_same_request);
-    int saved = errno;
-    if (self.is_timer && wait->kind != FOR_EVENTS && !has_accepted()) hold_timer(mutex);
-    errno = saved;
 }
 
-/* The body of a function that waits. `call` may use `&wait.deadline`, and `has_expired` may use `result`. */
-#define WAIT(begin, call, has_expired, mutex) { \
+/* After a timer has disturbed a request, the adapter has timers fire late, so that the next attempt succeeds. Returns
+ * whether a wait that has expired goes on until its new deadline. The delay is limited: a request may need it. */
+static bool is_held(struct wait *wait) {
+    if (!is_application() || wait->length_ns <= 0) return false;
+    if (!__atomic_load_n(&page->holds_timers, __ATOMIC_SEQ_CST)) return false;
+    bool is_for_request = !self.is_timer && wait->generation && wait->generation == open_generation();
+    int64_t now_ns = real_ns(CLOCK_MONOTONIC);
+    if (!wait->held_until_ns) wait->held_until_ns = now_ns + PATIENCE_NS;
+    if (is_for_request || has_accepted() || now_ns > wait->held_until_ns) return false;
+    wait->deadline = from_ns((is_wall_time(&wait->deadline) ? real_ns(CLOCK_REALTIME) : now_ns) + HOLD_STEP_NS);
+    return true;
+}
+
+/* The body of a function that waits. `call` may use `&wait.deadline`, and `has_expired` may use `result`.
+ *
+ * A held wait for a lock or a semaphore is repeated, so that the request can still wake the thread. One for a condition
+ * or for events is not held, because the thread could miss what it waits for. */
+#define WAIT(begin, call, has_expired) { \
     struct wait wait = begin; \
     long result = call; \
-    end_wait(&wait, has_expired, mutex); \
+    while (wait.kind == FOR_LOCK && (has_expired) && is_held(&wait)) result = call; \
+    while (wait.kind == FOR_TIME && (has_expired) && is_held(&wait)) \
+        REAL(nanosleep)(&(struct timespec){0, HOLD_STEP_NS}, NULL); \
+    end_wait(&wait, has_expired); \
     return result; }
-#define WAIT_UNTIL(call, has_expired) WAIT(begin_wait_until(FOR_THREAD, deadline), call, has_expired, NULL)
-#define WAIT_FOR(kind, length_ns, call) WAIT(begin_wait(kind, length_ns), call, result == 0, NULL)
+#define WAIT_UNTIL(kind, call, has_expired) WAIT(begin_wait_until(kind, deadline), call, has_expired)
+#define WAIT_FOR(kind, length_ns, call) WAIT(begin_wait(kind, length_ns), call, result == 0)
+
+/* The body of a function that waits without a timeout. An idle thread that a request wakes is working for it. */
+#define WAIT_UNTIMED(call) { \
+    uint64_t generation = open_generation(); \
+    long result = call; \
+    if (self.is_timer && in_request() && self.generation != generation) self.is_timer = false; \
+    return result; }
 #define TIMED_OUT (result && errno == ETIMEDOUT)
 
 static int64_t length_of(const struct timespec *length) { return length ? to_ns(length) : -1; }
 
-int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline) {
-    /* Before glibc 2.36, dlsym returns the version for an older layout of pthread_cond_t. */
-    static __typeof__(&pthread_cond_timedwait) next;
-    if (!next) next = dlvsym(RTLD_NEXT, "pthread_cond_timedwait", "GLIBC_2.3.2");
-    if (!next) next = REAL(pthread_cond_timedwait);
-    WAIT(begin_wait_until(FOR_THREAD, deadline), next(condition, mutex, &wait.deadline), result == ETIMEDOUT, mutex)
-}
+/* Before glibc 2.36, dlsym returns the version for an older layout of pthread_cond_t. */
+#define REAL_FOR_CONDITION(name) ({ \
+    static void *next; \
+    if (!next) next = dlvsym(RTLD_NEXT, #name, "GLIBC_2.3.2"); \
+    next ? (__typeof__(&name))next : REAL(name); })
+
+int pthread_cond_wait(pthread_cond_t *condition, pthread_mutex_t *mutex)
+    WAIT_UNTIMED(REAL_FOR_CONDITION(pthread_cond_wait)(condition, mutex))
+int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline)
+    WAIT_UNTIL(FOR_CONDITION, REAL_FOR_CONDITION(pthread_cond_timedwait)(condition, mutex, &wait.deadline),
+               result == ETIMEDOUT)
 int pthread_cond_clockwait(pthread_cond_t *condition, pthread_mutex_t *mutex, clockid_t clock,
                            const struct timespec *deadline)
-    WAIT(begin_wait_until(FOR_THREAD, deadline), REAL(pthread_cond_clockwait)(condition, mutex, clock, &wait.deadline),
-         result == ETIMEDOUT, mutex)
+    WAIT_UNTIL(FOR_CONDITION, REAL(pthread_cond_clockwait)(condition, mutex, clock, &wait.deadline),
+               result == ETIMEDOUT)
 
 /* Overrides a function whose last argument is a deadline, and which returns an error number. */
 #define TIMED(name, parameters, ...) \
-    int name parameters WAIT_UNTIL(REAL(name)(__VA_ARGS__, &wait.deadline), result == ETIMEDOUT)
+    int name parameters WAIT_UNTIL(FOR_LOCK, REAL(name)(__VA_ARGS__, &wait.deadline), result == ETIMEDOUT)
 #define DEADLINE const struct timespec *deadline
 TIMED(pthread_mutex_timedlock, (pthread_mutex_t *lock, DEADLINE), lock)
 TIMED(pthread_mutex_clocklock, (pthread_mutex_t *lock, clockid_t clock, DEADLINE), lock, clock)
@@ -123,14 +150,16 @@ TIMED(pthread_rwlock_timedrdlock, (pthread_rwlock_t *lock, DEADLINE), lock)
 TIMED(pthread_rwlock_timedwrlock, (pthread_rwlock_t *lock, DEADLINE), lock)
 TIMED(pthread_rwlock_clockrdlock, (pthread_rwlock_t *lock, clockid_t clock, DEADLINE), lock, clock)
 TIMED(pthread_rwlock_clockwrlock, (pthread_rwlock_t *lock, clockid_t clock, DEADLINE), lock, clock)
-int sem_timedwait(sem_t *semaphore, DEADLINE) WAIT_UNTIL(REAL(sem_timedwait)(semaphore, &wait.deadline), TIMED_OUT)
+int sem_wait(sem_t *semaphore) WAIT_UNTIMED(REAL(sem_wait)(semaphore))
+int sem_timedwait(sem_t *semaphore, DEADLINE)
+    WAIT_UNTIL(FOR_LOCK, REAL(sem_timedwait)(semaphore, &wait.deadline), TIMED_OUT)
 int sem_clockwait(sem_t *semaphore, clockid_t clock, DEADLINE)
-    WAIT_UNTIL(REAL(sem_clockwait)(semaphore, clock, &wait.deadline), TIMED_OUT)
+    WAIT_UNTIL(FOR_LOCK, REAL(sem_clockwait)(semaphore, clock, &wait.deadline), TIMED_OUT)
 
 int clock_nanosleep(clockid_t clock, int flags, const struct timespec *time, struct timespec *left) {
     if (!(flags & TIMER_ABSTIME)) WAIT_FOR(FOR_TIME, length_of(time), REAL(clock_nanosleep)(clock, flags, time, left))
     if (kind_of(clock) == MONOTONIC && is_application()) clock = CLOCK_MONOTONIC; /* as in read_clock */
-    WAIT(begin_wait_until(FOR_TIME, time), REAL(clock_nanosleep)(clock, flags, &wait.deadline, left), result == 0, NULL)
+    WAIT(begin_wait_until(FOR_TIME, time), REAL(clock_nanosleep)(clock, flags, &wait.deadline, left), result == 0)
 }
 int nanosleep(const struct timespec *length, struct timespec *left)
     WAIT_FOR(FOR_TIME, length_of(length), REAL(nanosleep)(length, left))
@@ -166,12 +195,13 @@ int epoll_pwait2(int fd, struct epoll_event *events, int size, const struct time
 #endif
 int sigtimedwait(const sigset_t *signals, siginfo_t *signal, const struct timespec *length)
     WAIT(begin_wait(FOR_EVENTS, length_of(length)), REAL(sigtimedwait)(signals, signal, length),
-         result < 0 && errno == EAGAIN, NULL)
+         result < 0 && errno == EAGAIN)
 
-/* futex(2) with a timeout, as C++ and Rust call it. */
+/* futex(2), as C++ and Rust call it. */
 static long wait_on_futex(const long a[6]) {
     const struct timespec *deadline = (void *)a[3];
+    if (!deadline) WAIT_UNTIMED(REAL(syscall)(SYS_futex, a[0], a[1], a[2], a[3], a[4], a[5]))
     if ((a[1] & FUTEX_CMD_MASK) == FUTEX_WAIT_BITSET)
-        WAIT_UNTIL(REAL(syscall)(SYS_futex, a[0], a[1], a[2], &wait.deadline, a[4], a[5]), TIMED_OUT)
-    WAIT(begin_wait(FOR_THREAD, to_ns(deadline)), REAL(syscall)(SYS_futex, a[0], a[1], a[2], a[3]), TIMED_OUT, NULL)
+        WAIT_UNTIL(FOR_CONDITION, REAL(syscall)(SYS_futex, a[0], a[1], a[2], &wait.deadline, a[4], a[5]), TIMED_OUT)
+    WAIT(begin_wait(FOR_CONDITION, to_ns(deadline)), REAL(syscall)(SYS_futex, a[0], a[1], a[2], a[3]), TIMED_OUT)
 }

@@ -14,10 +14,23 @@ The package's docstring gives the reasons.
 
 import errno
 import importlib
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional, Sequence, Set, Tuple
+from typing import (
+    Any,
+    Callable,
+    ContextManager,
+    Dict,
+    Iterable,
+    Iterator,
+    List,
+    Mapping,
+    Optional,
+    Sequence,
+    Set,
+    Tuple,
+)
 
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
 from exec_wrapper.adapters.stores.journal import Journal, JournalError, sync_directory
@@ -121,6 +134,8 @@ class ServiceState:
         self._copies = LiveCopies(directory, live_directories or {})
         self._unflushed: Set[str] = set()
         self._cursor = 0
+        self.without_writers: Callable[[], ContextManager[None]] = nullcontext
+        """Keeps the service from writing while a compaction reads the stores."""
 
     # ── start and stop ──
 
@@ -325,8 +340,9 @@ class ServiceState:
         is_due = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
         try:
             if is_due and self._next_journal is None and not self._unknown and not self._rejected:
-                self._next_journal = self._write_snapshot(self._cursor, state_fields(self.stores))
-                self.check_unchanged()  # A stray change must not become durable.
+                with self.without_writers():
+                    self._next_journal = self._write_snapshot(self._cursor, state_fields(self.stores))
+                    self.check_unchanged()  # A stray change must not become durable.
             if self._next_journal is None or self._next_journal.cursor > cursor:
                 return
             self._next_journal.append(self._open_pending.updates(self._next_journal.cursor, cursor), cursor)

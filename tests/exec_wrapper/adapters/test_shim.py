@@ -55,6 +55,13 @@ def test_a_long_busy_wait_ends(run: Run) -> None:
     assert run("end = time.monotonic() + 0.02\nwhile time.monotonic() < end: pass\nresult = time.time() // 1") == NOW_S
 
 
+def test_a_loop_of_polls_that_do_not_wait_ends(run: Run) -> None:
+    code = (
+        "end = time.monotonic()\nwhile time.monotonic() <= end: select.select([], [], [], 0), c.time(None)\nresult = 1"
+    )
+    assert run(code) == 1
+
+
 def test_a_loop_that_waits_for_the_clock_to_tick_ends(run: Run) -> None:
     code = "first = time.time_ns()\nwhile (now := time.time_ns()) == first: pass\nresult = now - first"
     assert run(code) == 1000

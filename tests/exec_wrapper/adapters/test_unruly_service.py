@@ -76,6 +76,50 @@ def test_a_thread_that_only_polls_is_left_running(sites: Sites) -> None:
         assert execute(adapter, get(path)).reply.startswith(b"HTTP/1.1 200 ")
 
 
+def test_the_job_of_a_worker_thread_belongs_to_the_request_even_while_timers_are_held(sites: Sites) -> None:
+    description = unruly(sites, {"WORKERS": "1"})
+    adapter = sites.start(description)
+    Path(description.environment["NOTES"], "stray").touch()
+    for number in range(2):
+        for page in ("job", "polled-job"):
+            assert f"{page}-{number}".encode() in execute(adapter, get(f"/{page}?{page}-{number}")).update
+    assert len(notices(adapter, STRAY_CHANGE)) == 1
+
+
+def test_a_helper_process_stays_and_its_writes_belong_to_the_request(adapter: GenericAdapter, caplog: Any) -> None:
+    caplog.set_level("INFO")
+    assert execute(adapter, get("/helper")).reply.startswith(b"HTTP/1.1 200 ")
+    assert b"by-helper" in execute(adapter, get("/helper?by-helper")).update
+    assert "repeating" not in caplog.text
+
+
+def test_a_sync_during_a_snapshot_does_not_let_a_timer_run(sites: Sites) -> None:
+    ticking, quiet = sites.start(unruly(sites, {"TICKING": "1"})), sites.start(unruly(sites))
+    parts = ticking.take_state(1, 1, 1 << 20)
+    ticking.sync()
+    ticking.prepare_next_request()
+    execute(quiet, get("/slow-write?takes-longer-than-a-tick"))
+    quiet.rewind(1)
+    assert b"".join(parts) == b"".join(state_parts(quiet))
+    ticking.take_state(1, 1, 1 << 20)  # Abandoned.
+    assert execute(ticking, get("/")).reply.startswith(b"HTTP/1.1 200 ")
+
+
+def test_node_timers_after_the_reply_belong_to_the_request(sites: Sites) -> None:
+    description = sites.describe()
+    script = """
+    const fs = require("fs").promises, { setTimeout: sleep } = require("timers/promises");
+    require("http").createServer(async (request, reply) => {
+      reply.end();
+      await fs.readdir("/"), await sleep(100), await fs.writeFile(process.env.NOTES + request.url, `${Math.random()}`);
+    }).listen(process.argv[1]);"""
+    command = ["node", "-e", script, description.http_address.removeprefix("unix:")]
+    adapter = sites.start(replace(description, processes=[replace(description.processes[0], command=command)]))
+    first = execute(adapter, get("/by-node"))
+    adapter.rewind(1)
+    assert (b"by-node" in first.update, execute(adapter, get("/by-node"))) == (True, first)
+
+
 def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> None:
     adapter = sites.start(unruly(sites, request_timeout_ms=1500))
     for page, cause in (("deadlock", b"service-timeout"), ("busy-daemon", b"work-not-finished")):

@@ -1,6 +1,7 @@
 """A WSGI site that misbehaves on request.  It keeps files in the directory `$NOTES`."""
 
 import os
+import queue
 import subprocess
 import threading
 import time
@@ -51,6 +52,25 @@ def in_thread(*steps: Callable[[str], object]) -> Callable[[str], None]:
     return lambda name: threading.Thread(target=lambda: [step(name) for step in steps], daemon=True).start()
 
 
+jobs: dict[float | None, queue.Queue[str]] = {None: queue.Queue(), 0.05: queue.Queue()}
+helpers: list[subprocess.Popen[str]] = []
+
+
+def work_on_jobs(timeout_s: float | None) -> None:
+    time.sleep(0.02)
+    while True:
+        with suppress(queue.Empty):
+            write_later(jobs[timeout_s].get(timeout=timeout_s))
+
+
+def ask_helper(name: str) -> None:
+    if not helpers:
+        script = ["sh", "-c", 'while read -r name; do echo written >>"$NOTES/$name"; echo; done']
+        helpers.append(subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
+    print(name or "../ignored", file=helpers[0].stdin, flush=True)
+    assert helpers[0].stdout.readline()
+
+
 PAGES: dict[str, Callable[[str], object]] = {
     "/write": lambda name: (NOTES / name).write_text("written"),
     "/slow-write": write_later,
@@ -59,6 +79,9 @@ PAGES: dict[str, Callable[[str], object]] = {
     "/thread": in_thread(write_later),
     "/pool": lambda name: pool.submit(write_later, name),
     "/short-timer": lambda name: threading.Timer(0.1, write_later, [name]).start(),
+    "/job": lambda name: jobs[None].put(name),
+    "/polled-job": lambda name: (time.sleep(0.1), jobs[0.05].put(name)),
+    "/helper": ask_helper,
     "/idle-daemon": lambda name: detach('exec python3 -Sc "import signal; signal.pause()" "$1"', name),
     "/daemon": lambda name: detach('echo half >"$1"; sleep 1000; echo whole >"$1"', name),
     "/busy-daemon": lambda name: detach('while :; do date >>"$1"; sleep 0.1; done', name),
@@ -69,6 +92,8 @@ PAGES: dict[str, Callable[[str], object]] = {
     "/fill-store": lambda name: fill(NOTES / name),
     "/fill-scratch": lambda name: fill(Path(os.environ.get("SCRATCH", "/var/tmp"), name)),
 }
+for timeout_s in jobs if os.environ.get("WORKERS") else ():
+    in_thread(work_on_jobs)(timeout_s)
 if os.environ.get("TICKING"):
     in_thread(tick)("ticks")
 
