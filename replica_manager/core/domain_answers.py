@@ -13,6 +13,7 @@ from exec_wrapper.protocol.wire import (
     Failed,
     FromWrapper,
     NextPart,
+    Notice,
     Pong,
     Readable,
     ReadDone,
@@ -140,7 +141,7 @@ class DomainAnswers:
                 feed.owes_readable = False  # the wrapper has no reads
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
-            case WrapperHello() | Readable() | ReadDone():
+            case WrapperHello() | Readable() | ReadDone() | Notice():
                 raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
 
     def _on_executed(self, feed: Feed, answer: Executed, output: CoreOutput) -> None:

@@ -18,6 +18,7 @@ from exec_wrapper.protocol.wire import (
     Failed,
     Hello,
     NextPart,
+    Notice,
     OmitUpdates,
     Ping,
     Read,
@@ -280,7 +281,7 @@ def from_wrapper_stream() -> list[bytes]:
     answers: list[bytes] = []
     while session.step():
         answers.append(session.take_output())
-    answers = [answer for answer in answers if answer] + [encode_frame(Rewound(1))]
+    answers = [answer for answer in answers if answer] + [encode_frame(Rewound(1)), encode_frame(Notice("a", "b"))]
     failed = encode_frame(Failed("the service broke"))
     hello = answers[0]
     return [*answers, *(hello + answer for answer in answers[1:]), hello + b"".join(answers[1:]), hello + failed]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.protocol.health import Condition, Kind, takes_commands
@@ -16,6 +17,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
+from replica_manager.server.domains.service_watch import ServiceWatch
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 
@@ -123,6 +125,10 @@ def test_a_cell_that_tolerates_less_than_f_is_never_called_serving() -> None:
 
 def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None:
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
+    watch = ServiceWatch(print)
+    for kind in (WARM_UP_FAILED, REQUESTS_FAILING):
+        watch.listener(kind)(Notice(kind, "failed"))
+        judged |= {(one.kind.value, one.effect.value) for one in watch.judge(judge(cell()), [kind], 0, 0).conditions}
     manual = (Path(__file__).parents[4] / "docs/health.md").read_text().split("## Conditions")[1]
     rows = re.findall(r"(?m)^\| (`.*?`) \| `(\w+)` \|", manual)
     assert {kind for kind, _ in judged} == set(Kind)
