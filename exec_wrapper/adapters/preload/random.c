@@ -81,16 +81,21 @@ static bool is_random_device(int fd) {
     return status.st_rdev == makedev(1, 8) || status.st_rdev == makedev(1, 9);
 }
 
-static bool is_socket(int fd) {
-    struct stat status;
-    return !REAL(syscall)(SYS_fstat, fd, &status) && S_ISSOCK(status.st_mode);
+/* Not a pair of sockets: through one, php-fpm's master gets its signals. It exits if it sees another process id. */
+static bool is_named_socket(int fd) {
+    struct sockaddr_storage address;
+    socklen_t size = sizeof address;
+    int saved = errno;
+    bool is_named = !getsockname(fd, (struct sockaddr *)&address, &size) && size > sizeof(sa_family_t);
+    errno = saved;
+    return is_named;
 }
 
 ssize_t read(int fd, void *data, size_t size) {
     ssize_t result = REAL(read)(fd, data, size);
     if (result <= 0 || !open_generation()) return result;
     if (in_request()) return is_random_device(fd) ? draw(data, size) : result;
-    if (!is_database && is_socket(fd)) join();
+    if (!is_database && is_named_socket(fd)) join();
     return result;
 }
 

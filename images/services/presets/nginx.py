@@ -16,7 +16,7 @@ _NGINX: Final = """\
 daemon off;
 user {user};
 worker_processes 1;
-pid /run/nginx.pid;
+pid {directory}/nginx.pid;
 error_log stderr error;
 events {{}}
 http {{
@@ -83,7 +83,14 @@ def quoted(text: str) -> str:
 def nginx_configuration(service: ServiceDescription, directives: Iterable[str], more: str = "") -> str:
     """Return `nginx.conf`, with `directives` in its `server` block and `more` after that."""
     server = "\n".join(f"    {directive}" for directive in directives if directive)
-    return _NGINX.format(user=SERVICE_USER, body_mib=service.body_mib_max, socket=HTTP_SOCKET, server=server, more=more)
+    return _NGINX.format(
+        user=SERVICE_USER,
+        body_mib=service.body_mib_max,
+        directory=SOCKETS.path,
+        socket=HTTP_SOCKET,
+        server=server,
+        more=more,
+    )
 
 
 def nginx_process() -> Process:

@@ -204,3 +204,12 @@ def test_between_requests_the_clock_is_real(shim: Shim) -> None:
         assert child.stdout is not None
         assert float(child.stdout.readline()) == NOW_S
     assert float(child.communicate(b"\n")[0]) > time.time() - 3600
+
+
+def test_a_master_that_reads_its_signals_from_a_socket_pair_does_not_join_the_request(shim: Shim) -> None:
+    code = "a, b = socket.socketpair(); print(); input(); a.send(b'x'); os.read(b.fileno(), 1); print(os.getpid())"
+    command = [sys.executable, "-S", "-uc", PRELUDE + code]
+    with subprocess.Popen(command, env=shim.preloaded({}), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout.readline() == b"\n"
+        with shim.request(NOW_S * 1_000_000, SEED):
+            assert int(child.communicate(b"\n")[0]) == child.pid
