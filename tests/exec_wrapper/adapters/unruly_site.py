@@ -94,6 +94,8 @@ PAGES: dict[str, Callable[[str], object]] = {
 }
 for timeout_s in jobs if os.environ.get("WORKERS") else ():
     in_thread(work_on_jobs)(timeout_s)
+    while not jobs[timeout_s].not_empty._waiters:  # The first request must find it waiting for a job.
+        time.sleep(0.01)
 if os.environ.get("TICKING"):
     in_thread(tick)("ticks")
 
