@@ -30,12 +30,12 @@ from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 
 RECORD_BYTES = 1 << 20
 """Maximum file content in one record of a snapshot."""
-WAL_SUFFIX = b"-wal"
+WAL_SUFFIX, INDEX_SUFFIX = b"-wal", b"-shm"
 _WAL_STARTS = (b"", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
 """An empty log, or its magic number. Source: SQLite, "Database File Format", 4.1."""
 _OPEN_WAL = (
-    b"is the write-ahead log of an SQLite database that is still open; "
-    b"close the connection after each request, or use journal_mode=DELETE"
+    b"is the write-ahead log of an SQLite database that is locked or missing; "
+    b"end each transaction within its request, and do not use locking_mode=EXCLUSIVE"
 )
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _FILE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -74,6 +74,8 @@ class FileTree:
         self.exclusions = exclusions
         self._prefix = os.fsencode(root) + b"/"
         self._is_import = is_import
+        self.logged: Set[bytes] = set()
+        """The SQLite databases whose logs are empty. Those logs and their indexes read as absent."""
 
     # ── reading: the caller guarantees that no directory in `path` is a symbolic link ──
 
@@ -84,10 +86,15 @@ class FileTree:
     def children(self, directory: bytes) -> List[bytes]:
         """Return the paths in a directory, sorted."""
         paths = (join(directory, name) for name in sorted(os.listdir(self._prefix + directory)))
-        return [path for path in paths if not self.exclusions.matches(path)]
+        return [path for path in paths if not self.exclusions.matches(path) and not self._is_merged(path)]
+
+    def _is_merged(self, path: bytes) -> bool:
+        return path.endswith((WAL_SUFFIX, INDEX_SUFFIX)) and path[: -len(WAL_SUFFIX)] in self.logged
 
     def entry(self, path: bytes) -> Entry:
         """Return the current entry of a path."""
+        if self._is_merged(path):
+            return NO_ENTRY
         try:
             status = os.lstat(self._prefix + path)
         except FileNotFoundError:
@@ -122,6 +129,18 @@ class FileTree:
         """Return a descriptor for reading."""
         return os.open(self._prefix + path, os.O_RDONLY | _FILE_FLAGS)
 
+    def is_plain_file(self, path: bytes) -> bool:
+        """Return whether a path is a regular file that no symbolic link leads to. Any path is allowed."""
+        return os.path.isfile(self._prefix + path) and os.path.realpath(self._prefix + path) == os.path.join(
+            os.path.realpath(self._prefix), path
+        )
+
+    def is_empty(self, path: bytes) -> bool:
+        """Return whether a path exists and has no content."""
+        with suppress(FileNotFoundError, NotADirectoryError):
+            return not os.lstat(self._prefix + path).st_size
+        return False
+
     def head(self, path: bytes, size: int) -> bytes:
         """Return the first bytes of a file."""
         with closing_descriptor(self.open_file(path)) as descriptor:
@@ -136,6 +155,12 @@ class FileTree:
             yield path, entry
             if entry.kind == DIRECTORY:
                 stack += self.children(path)[::-1]
+
+    def find_logs(self) -> List[bytes]:
+        """Return the paths that are named like the log of an SQLite database."""
+        paths = (os.path.join(directory, name) for directory, _, names in os.walk(self._prefix) for name in names)
+        logs = [path[len(self._prefix) :] for path in paths if path.endswith(WAL_SUFFIX)]
+        return [path for path in logs if not self.exclusions.covers(path)]
 
     def read_edits(self) -> Iterator[Edit]:
         """Yield the edits that turn an empty directory into this one."""
@@ -157,6 +182,11 @@ class FileTree:
         """Apply an edit without a `source`. Unless `is_fresh`, an existing file is changed in place."""
         name, entry = edit.path.rpartition(b"/")[2], edit.entry
         with closing_descriptor(self._open_parent(edit.path)) as parent:
+            if edit.path in self.logged and (is_fresh or entry.kind != FILE):
+                self.logged.remove(edit.path)
+                for suffix in (WAL_SUFFIX, INDEX_SUFFIX):
+                    with suppress(FileNotFoundError):
+                        os.unlink(name + suffix, dir_fd=parent)
             is_kept = self._keep_or_remove(parent, name, edit, is_fresh)
             if entry.kind == FILE:
                 _write_file(parent, name, edit)
@@ -173,6 +203,7 @@ class FileTree:
 
     def replace(self, edits: Iterable[Edit]) -> None:
         """Make the tree equal to a snapshot. Excluded paths stay, unless their directory is removed."""
+        self.logged.clear()
         written: Set[bytes] = set()
         directories = [b""]
         for edit in edits:

@@ -6,7 +6,7 @@ write through a memory mapping is seen only when the file is closed, and a chang
 
 import os
 import shutil
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, NoReturn, Optional, Sequence, Set, Tuple
 from urllib.parse import quote
@@ -29,14 +29,14 @@ from exec_wrapper.adapters.stores.file_edits import (
     parent_of,
 )
 from exec_wrapper.adapters.stores.file_shadow import Shadow
-from exec_wrapper.adapters.stores.file_tree import WAL_SUFFIX, Exclusions, FileTree, content_edits
+from exec_wrapper.adapters.stores.file_tree import INDEX_SUFFIX, WAL_SUFFIX, Exclusions, FileTree, content_edits
 from exec_wrapper.adapters.stores.file_watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.adapters.stores.journal import sync_directory
+from exec_wrapper.adapters.stores.sqlite_logs import expire_caches, is_database, merge_log
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
 CHANGE_BYTES_MAX = 256 << 20
 """Limit on the content that one request may write, because it is held in memory. Above any limit on updates."""
-_SQLITE_MAGIC = b"SQLite format 3\0"
 _NO_CHANGE = Change(b"", b"")
 
 
@@ -92,6 +92,7 @@ class FileStore:
             self._doubts = {}
             self._unsynced = {b""}
             self._watch.add(b"")
+            self._merge_logs(self._tree.find_logs())
             for path, entry in self._tree.walk():
                 self._unsynced.add(path)
                 self._watch_path(path, entry)
@@ -139,6 +140,8 @@ class FileStore:
                     self._restore(edit.path, edit.entry, edit.source)
                 else:
                     self._tree.write(edit)
+                if edit.path in self._tree.logged:
+                    expire_caches(self._tree, edit.path)
                 self._watch_path(edit.path, edit.entry)
             self._shadow.apply(edits)
         self._doubts = self._watch.read()
@@ -196,8 +199,9 @@ class FileStore:
         with self._replacing():
             self._tree.replace(self._with_local_owners(source.read_edits()))
             for name, entry in source.walk():
-                if entry.kind == FILE and name.endswith(WAL_SUFFIX):
-                    self._merge_sqlite_log(name[: -len(WAL_SUFFIX)])
+                database = name.removesuffix(WAL_SUFFIX)
+                if entry.kind == FILE and database != name and is_database(self._tree, database):
+                    merge_log(self._tree, database)
 
     # ── capturing ──
 
@@ -208,6 +212,13 @@ class FileStore:
 
     def _compare(self, doubts: Mapping[bytes, int]) -> _Difference:
         live, suspects = self._read_entries(doubts)
+        # The logs of new directories are known only now. A log that was merged earlier reads as absent.
+        logs = [path for path in (*doubts, *live) if path.endswith(WAL_SUFFIX)]
+        if b"" in doubts:
+            logs += [database + WAL_SUFFIX for database in self._tree.logged]
+        merged = self._merge_logs(sorted(set(logs)))
+        if merged:
+            live, suspects = self._read_entries({**doubts, **dict.fromkeys(merged, CONTENT)})
         self._unsynced.update(live)  # Even a path that looks unchanged may be a new file.
         difference = _Difference({}, {})
         for path, entry in live.items():
@@ -217,6 +228,24 @@ class FileStore:
             if entry != old or difference.ranges.get(path):
                 difference.entries[path] = entry
         return difference
+
+    def _merge_logs(self, logs: Iterable[bytes]) -> List[bytes]:
+        """Merge the logs that SQLite has written into their databases; return the paths that this affects."""
+        tree, affected = self._tree, []
+        for log in logs:
+            database = log.removesuffix(WAL_SUFFIX)
+            index = database + INDEX_SUFFIX
+            was_logged = database in tree.logged
+            if was_logged and tree.is_empty(log):
+                continue
+            tree.logged.discard(database)
+            # An index in the shadow is an ordinary file, for example one that a client has uploaded.
+            is_live = tree.is_plain_file(log) and tree.is_plain_file(index) and self._shadow.entry(index) == NO_ENTRY
+            if is_live and is_database(tree, database) and merge_log(tree, database):
+                tree.logged.add(database)
+            if was_logged or database in tree.logged:
+                affected += [database, log, index]
+        return [path for path in affected if not tree.exclusions.matches(path)]
 
     def _read_entries(self, doubts: Mapping[bytes, int]) -> Tuple[Dict[bytes, Entry], Set[bytes]]:
         """Return the live entries of all paths that may have changed, and the paths whose content must be compared."""
@@ -233,7 +262,7 @@ class FileStore:
                 live[path] = entry
                 # SQLite opens its files for writing even to read them, and never writes through a mapping, so skip
                 # them.
-                if doubts[path] == CLOSED and entry.kind == FILE and not self._is_sqlite(path):
+                if doubts[path] == CLOSED and entry.kind == FILE and not is_database(self._tree, path):
                     suspects.add(path)
         live.pop(b"", None)
         return live, suspects
@@ -307,19 +336,6 @@ class FileStore:
             uid, gid = owners.setdefault(edit.path, owners[parent_of(edit.path)])
             yield edit._replace(entry=edit.entry._replace(uid=uid, gid=gid))
 
-    def _merge_sqlite_log(self, path: bytes) -> None:
-        import sqlite3  # Only `load` needs it, and a minimal Python lacks it.
-
-        entry = self._tree.entry(path)
-        if entry.kind != FILE or not self._is_sqlite(path):
-            return
-        try:
-            with closing(sqlite3.connect(os.fsdecode(self._tree.absolute(path)))) as database:
-                database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        except sqlite3.Error as error:
-            raise StoreError("cannot merge the log of %s: %s" % (display(path), error)) from error
-        os.utime(self._tree.absolute(path), ns=(entry.mtime_ns, entry.mtime_ns))
-
     # ── internals ──
 
     @property
@@ -339,9 +355,6 @@ class FileStore:
         self._watch.remove_file(path)
         if entry.kind == DIRECTORY:
             self._watch.add(path)
-
-    def _is_sqlite(self, path: bytes) -> bool:
-        return self._tree.head(path, len(_SQLITE_MAGIC)) == _SQLITE_MAGIC
 
     @contextmanager
     def _replacing(self) -> Iterator[None]:

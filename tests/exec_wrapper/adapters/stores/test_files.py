@@ -1,13 +1,16 @@
 """The file store: the contract, and what only files can do."""
 
+import ast
 import itertools
 import mmap
 import os
 import random
 import shutil
 import sqlite3
-from collections.abc import Iterator
-from contextlib import closing
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -244,9 +247,105 @@ def test_a_kept_sqlite_connection_sees_applied_updates(pair) -> None:
                 assert passive.execute("SELECT count(*) FROM t").fetchall() == [(count,)]
 
 
-def test_a_kept_sqlite_connection_in_wal_mode_is_named_even_if_its_log_is_excluded(pair) -> None:
-    with connect(pair[0], "WAL"), pytest.raises(UndoneChange, match=r"site\.db-wal .* close the connection"):
+_SQL_SERVER = """
+import sqlite3, sys
+database = sqlite3.connect(sys.argv[1], isolation_level=None)
+for line in sys.stdin:
+    print(database.execute(line).fetchall(), flush=True)
+"""
+
+
+@contextmanager
+def kept_connection(path: Path) -> Iterator[Callable[[str], list]]:
+    """A connection in WAL mode that is never closed. SQLite's locks need it to be in another process."""
+    command = [sys.executable, "-c", _SQL_SERVER, str(path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+
+        def run(statement: str) -> list:
+            print(statement, file=server.stdin, flush=True)
+            return ast.literal_eval(server.stdout.readline())
+
+        try:
+            assert run("PRAGMA journal_mode = WAL") == [("wal",)]
+            run("CREATE TABLE IF NOT EXISTS t (x)")
+            yield run
+        finally:
+            server.kill()
+
+
+def test_kept_connections_in_wal_mode_agree_whatever_their_history(pair) -> None:
+    source, count = random.Random(1), 0
+    with ExitStack() as stack:
+        runs = [stack.enter_context(kept_connection(pair[0].root / "site.db"))]
+        replicate(*pair)
+        runs.append(stack.enter_context(kept_connection(pair[1].root / "site.db")))
+        for number in range(60):
+            statement = f"INSERT INTO t VALUES (printf('%.{source.choice([1, 9000])}c', 'x'))"
+            side, way = source.randrange(2), source.choice(["both", "one", "undone"])
+            changes = []
+            for index in (0, 1) if way == "both" else (side,):
+                runs[index](statement)
+                stamp(pair[index].root / "site.db-wal", number)
+                changes.append(pair[index].store.capture())
+            assert changes[0] == changes[-1]
+            assert b"site.db-" not in changes[0].update
+            if way != "both":
+                pair[side if way == "undone" else 1 - side].store.apply(changes[0][way == "undone"])
+            count += way != "undone"
+            assert runs[source.randrange(2)]("SELECT count(*) FROM t") == [(count,)]
+            assert [subject.store.capture().update for subject in pair] == [b"", b""]
+            assert content(pair[0]) == content(pair[1])
+        assert [run("PRAGMA integrity_check") for run in runs] == [[("ok",)]] * 2
+
+
+def test_a_log_that_a_killed_process_has_left_is_merged_at_the_start(pair) -> None:
+    subject = pair[0]
+    subject.store.close()
+    (subject.root / "directory").mkdir()
+    with kept_connection(subject.root / "directory/site.db") as run:
+        run("INSERT INTO t VALUES (7)")
+    subject.store.open()
+    pair[1].store.take_state(subject.store.snapshot_records())
+    with kept_connection(pair[1].root / "directory/site.db") as run:
+        assert run("SELECT x FROM t") == [(7,)]
+
+
+def test_a_snapshot_is_loaded_without_the_log_of_the_earlier_database(pair) -> None:
+    subject = pair[0]
+    with kept_connection(subject.root / "site.db") as run:
+        subject.store.capture()
+        records = list(subject.store.snapshot_records())
+        run("INSERT INTO t VALUES (7)")
+        subject.store.take_state(iter(records))
+    assert [path.name for path in subject.root.iterdir()] == ["site.db"]
+    assert list(subject.store.snapshot_records()) == records
+
+
+@pytest.mark.parametrize("statement", ["BEGIN IMMEDIATE", "PRAGMA locking_mode = EXCLUSIVE"])
+def test_a_request_that_keeps_a_database_in_wal_mode_locked_is_undone(pair, statement: str) -> None:
+    subject = pair[0]
+    with kept_connection(subject.root / "site.db") as run:
+        subject.store.capture()
+        before = content(subject)
+        for line in ("INSERT INTO t VALUES (1)", statement, "INSERT INTO t VALUES (2)"):
+            run(line)
+        with pytest.raises(UndoneChange, match=r"site\.db-wal .* end each transaction"):
+            subject.store.capture()
+    assert content(subject) == before
+    with kept_connection(subject.root / "site.db") as run:
+        assert run("SELECT x FROM t") == []
+
+
+def test_an_uploaded_log_is_refused_and_not_merged(pair, tmp_path: Path) -> None:
+    with kept_connection(tmp_path / "site.db"):
+        pass
+    for name in ("site.db", "site.db-shm"):
+        shutil.copy(tmp_path / name, pair[0].root)
+        replicate(*pair)
+    shutil.copy(tmp_path / "site.db-wal", pair[0].root)
+    with pytest.raises(UndoneChange, match=r"site\.db-wal"):
         pair[0].store.capture()
+    assert content(pair[0]) == content(pair[1])
 
 
 def test_loading_merges_sqlite_logs_copies_hard_links_and_uses_local_owners(pair, tmp_path: Path) -> None:
