@@ -66,6 +66,8 @@ class GenericAdapter:
         self._result_bytes_max = 2**31
         self._are_caches_stale = self._is_snapshot_open = False
         self._last_write: Optional[RequestContext] = None
+        self._captured_messages = 0
+        """`Shim.database_messages` just before the last capture; 0 if unknown."""
         self._state = make_state(description, live_directories(description))
         self._state.without_writers = self._paused
         self._service = Service(description)
@@ -188,7 +190,9 @@ class GenericAdapter:
         self._begin_request(context)
         try:
             reply = work(context)
+            messages = self._service.shim.database_messages
             update = self._state.capture(context.sequence)
+            self._captured_messages = messages
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
             return self._undo(error), b""
@@ -213,12 +217,13 @@ class GenericAdapter:
         """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
         self._service.resume_application()  # In case a snapshot was abandoned.
         self._prepare_stores()
-        self._undo_strays()
+        are_databases_quiet = 0 != self._captured_messages == self._service.shim.database_messages
+        self._undo_strays(are_databases_quiet and not self._are_caches_stale)
         if not self._service.is_application_running():
             _logger.warning("a process of the service is not running; restarting the application")
             self._service.kill_application()
             self._start_application()
-        elif self._are_caches_stale and self._service.drop_caches():
+        elif self._are_caches_stale and self._service.drop_caches(everywhere=self._service.has_deleted_file_open()):
             self._undo_start()
         self._are_caches_stale = False
 
@@ -238,8 +243,8 @@ class GenericAdapter:
                 self._service.shim.take_stray_writer()
             self._service.start_application()  # A rebuild of a database stops it.
 
-    def _undo_strays(self) -> None:
-        self._despite_strays(self._state.check_unchanged)
+    def _undo_strays(self, skips_databases: bool = False) -> None:
+        self._despite_strays(lambda: self._state.check_unchanged(skips_databases))
 
     def _despite_strays(self, operation: Callable[[], Result]) -> Result:
         """Run an operation of the state. If it finds a stray change, undo that and run it again."""

@@ -64,6 +64,8 @@ class Barrier:
     """If empty, the service's HTTP address is used."""
     path: str = ""
     """The probe sends `GET path` and reads the reply. If empty, it only connects and waits for the worker to close."""
+    accepts_when_idle: bool = False
+    """The worker is behind a web server and accepts only between requests. Once it does, no probe is needed."""
 
 
 @dataclass(frozen=True)

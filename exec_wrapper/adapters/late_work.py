@@ -42,9 +42,9 @@ class LateWork:
         databases = None
         while True:
             children = self._children()
-            members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
-            if not children and all(info.thread_count == 1 for info in members.values()):
+            if not children and not any(map(table.has_threads, self._shim.members())):
                 return []  # The barrier has already waited for these.
+            members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
             now_s = time.monotonic()
             databases = self._database_ids() if databases is None or children else databases
             watched = databases if children or now_s < started_s + DATABASE_PATIENCE_S else []

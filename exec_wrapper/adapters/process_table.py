@@ -28,7 +28,6 @@ class ProcessInfo(NamedTuple):
 
     name: str
     parent: int
-    thread_count: int
 
 
 class ThreadInfo(NamedTuple):
@@ -89,7 +88,15 @@ def inspect(process_id: int) -> Optional[ProcessInfo]:
     fields = rest.split(None, 36)
     if not fields or (fields[0] in (b"Z", b"X") and int(fields[17]) <= 1) or fields[35] == b"-1":
         return None
-    return ProcessInfo(head.partition(b" (")[2].decode(errors="replace"), int(fields[1]), int(fields[17]))
+    return ProcessInfo(head.partition(b" (")[2].decode(errors="replace"), int(fields[1]))
+
+
+def has_threads(process_id: int) -> bool:
+    """Return whether a process has more than one thread."""
+    try:
+        return os.stat("/proc/%d/task" % process_id).st_nlink > 3
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def threads(process_id: int) -> Dict[int, ThreadInfo]:

@@ -44,8 +44,8 @@ class Service:
     def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
         """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
         self._description = description
-        store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
-        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, store_paths)
+        self._store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, self._store_paths)
         self._tag = process_table.new_tag()
         self._paused: List[int] = []
         processes = [self._make_process(spec) for spec in description.processes]
@@ -153,6 +153,11 @@ class Service:
     def open_paths(self) -> List[str]:
         """Return the files and directories that the application has open."""
         return [path for process in self._application for path in process.open_paths()]
+
+    def has_deleted_file_open(self) -> bool:
+        """Return whether the application still uses a file of a store that an update or an undo has replaced."""
+        stores = tuple(os.path.realpath(path) + "/" for path in self._store_paths)
+        return any(path.startswith(stores) and path.endswith(" (deleted)") for path in self.open_paths())
 
     def stop_application(self) -> None:
         """Stop the application gracefully."""
@@ -264,7 +269,9 @@ class Service:
         return [one for server in self._databases if self.shim.access == READ_WRITE for one in server.process_ids()]
 
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
-        self._await_barrier(deadline_s, on_wait)
+        barrier = self._description.barrier
+        if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
+            self._await_barrier(deadline_s, on_wait)
         for name in late_work.await_end(deadline_s, on_wait):
             _logger.warning("killed the idle process %s, which a request had left behind", name)
         if not (self.is_application_running() and self.are_databases_running()):

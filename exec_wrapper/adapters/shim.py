@@ -5,6 +5,7 @@ import hashlib
 import mmap
 import os
 import re
+import time
 from contextlib import contextmanager
 from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint32, c_uint64
 from pathlib import Path
@@ -14,6 +15,8 @@ SOURCE = Path(__file__).with_name("shim.c")
 PYTHON_HOOK = Path(__file__).with_name("python_hook")
 _HOOKS = Path(__file__).with_name("hooks")
 _PAGE_BYTES = 8192
+_WORKER_WAIT_S = 0.0005
+"""About the cost of a barrier probe."""
 
 LANES_MAX = 16
 READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
@@ -35,6 +38,7 @@ class _Page(ctypes.Structure):
         ("process_count", c_uint32),
         ("acceptor_count", c_uint32),
         ("acceptors", c_int32 * 16),
+        ("idle_acceptor", c_int32),
         ("member_count", c_uint32),
         ("members", c_int32 * 64),
         ("sleeps", _Sleep * 32),
@@ -45,6 +49,8 @@ class _Page(ctypes.Structure):
         ("lane", c_uint32),
         ("access", c_uint8),
         ("holds_timers", c_uint8),
+        ("adapter_pid", c_int32),
+        ("database_messages", c_uint32),
         ("stray_pid", c_int32),
         ("stray_program", c_char * 32),
         ("stores", c_char * 2048),
@@ -81,7 +87,7 @@ class Shim:
             self._memory = mmap.mmap(file.fileno(), _PAGE_BYTES)
         self._page = _Page.from_buffer(self._memory)
         self._generation = 0
-        self._page.lane = lane
+        self._page.lane, self._page.adapter_pid = lane, os.getpid()
         stores = b"".join(os.fsencode(os.path.realpath(path)) + b"\0" for path in store_paths)[: _Page.stores.size - 2]
         self._memory[_Page.stores.offset : _Page.stores.offset + len(stores)] = stores
 
@@ -120,6 +126,20 @@ class Shim:
     def acceptors(self) -> List[int]:
         """Return the ids of the processes that have accepted a connection during the last request."""
         return _listed(self._page.acceptors, self._page.acceptor_count)
+
+    def await_worker(self) -> bool:
+        """Return whether a web server has passed the last request to one worker, and that soon asks for the next."""
+        page, deadline_s = self._page, time.monotonic() + _WORKER_WAIT_S
+        while page.acceptor_count == 2 and time.monotonic() < deadline_s:
+            if page.idle_acceptor == page.acceptors[1]:
+                return True
+            os.sched_yield()
+        return False
+
+    @property
+    def database_messages(self) -> int:
+        """A number that changes with each message between a database and the service."""
+        return int(self._page.database_messages)
 
     def members(self) -> List[int]:
         """Return the ids of the processes that have worked for the last request, and were there before it."""

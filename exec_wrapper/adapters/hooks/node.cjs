@@ -4,6 +4,7 @@
 const { AsyncLocalStorage, createHook } = require("async_hooks");
 const crypto = require("crypto");
 const fs = require("fs");
+const Module = require("module");
 const net = require("net");
 
 // Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one.
@@ -37,6 +38,17 @@ crypto.randomInt = (...given) => {
   let value = random48();
   while (value >= 2 ** 48 - (2 ** 48 % range)) value = random48();
   return callback ? process.nextTick(callback, undefined, min + (value % range)) : min + (value % range);
+};
+
+// These packages draw many ids at once, and keep the rest for later requests. With a pool of one id, they keep nothing.
+const POOLS = [
+  [/(rnds8Pool = new Uint8Array\()256\)/, "$1 16)"], // uuid
+  [/(const POOL_SIZE_MULTIPLIER = )128/, "$1  1"], // nanoid
+];
+const compile = Module.prototype._compile;
+Module.prototype._compile = function (source, path, ...given) {
+  const pools = /\/(uuid|nanoid)\//.test(path) ? POOLS : [];
+  return compile.call(this, pools.reduce((text, pool) => text.replace(...pool), source), path, ...given);
 };
 
 // ---- Timers ----
@@ -97,4 +109,4 @@ net.Server.prototype.emit = function (name, ...given) {
   return requests.run(current, () => emit.call(this, name, ...given));
 };
 
-require("module").syncBuiltinESMExports();
+Module.syncBuiltinESMExports();

@@ -20,9 +20,14 @@ static void join(void) {
     }
 }
 
+static void begin_accept(void) {
+    if (has_accepted()) __atomic_store_n(&page->idle_acceptor, REAL(getpid)(), __ATOMIC_SEQ_CST);
+}
+
 static int accepted(int fd) {
     if (fd < 0 || is_database) return fd;
     join();
+    if (page) __atomic_store_n(&page->idle_acceptor, 0, __ATOMIC_SEQ_CST);
     self.is_timer = false;
     if (in_request() && !has_accepted()) {
         self.accepted_generation = self.generation;
@@ -35,14 +40,17 @@ static int accepted(int fd) {
 }
 
 static ssize_t received(int fd, ssize_t size) {
+    if (size > GOODBYE_BYTES) note_database_message(fd);
     if (size > 0 && is_database && !admit_message(fd, size)) return errno = ECONNRESET, -1;
     if (size > 0) join();
     return size;
 }
 
-int accept(int fd, __SOCKADDR_ARG from, socklen_t *size) { return accepted(REAL(accept)(fd, from, size)); }
+int accept(int fd, __SOCKADDR_ARG from, socklen_t *size) {
+    return begin_accept(), accepted(REAL(accept)(fd, from, size));
+}
 int accept4(int fd, __SOCKADDR_ARG from, socklen_t *size, int flags) {
-    return accepted(REAL(accept4)(fd, from, size, flags));
+    return begin_accept(), accepted(REAL(accept4)(fd, from, size, flags));
 }
 ssize_t recv(int fd, void *data, size_t size, int flags) { return received(fd, REAL(recv)(fd, data, size, flags)); }
 ssize_t recvmsg(int fd, struct msghdr *message, int flags) { return received(fd, REAL(recvmsg)(fd, message, flags)); }

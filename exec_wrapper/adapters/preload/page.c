@@ -38,6 +38,7 @@ struct shared_page {
     uint32_t process_count;
     uint32_t acceptor_count;
     int32_t acceptors[ACCEPTORS_MAX]; /* processes that accepted a connection; the adapter checks that they survive */
+    int32_t idle_acceptor;            /* the last of them to ask for its next connection, until it gets one */
     uint32_t member_count;
     int32_t members[MEMBERS_MAX]; /* older processes that joined; the adapter waits until their threads are idle */
     struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX]; /* threads that will go on working for the request */
@@ -49,6 +50,8 @@ struct shared_page {
     uint32_t lane;
     uint8_t access;
     uint8_t holds_timers;
+    int32_t adapter_pid;
+    uint32_t database_messages; /* those that a database has received or sent, except the adapter's */
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
@@ -74,6 +77,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     unsigned read_count, empty_wait_count;
     int64_t patience_ends_ns;
     bool has_written; /* to a store, during this request */
+    bool is_root;     /* when it entered the request */
     bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
     struct shared_page *lane_page; /* in a database: the page of the connection's lane, unless that is lane 0 */
 } self;
@@ -88,6 +92,7 @@ static void enter(uint64_t generation) {
     self.generation = generation;
     self.waited_ns = self.ticks_ns = self.patience_ends_ns = 0;
     self.read_count = self.empty_wait_count = self.has_written = 0;
+    self.is_root = !is_database && !geteuid();
 }
 
 /* In an application, all threads of a process that has joined are members. In a database, each joins by itself. */

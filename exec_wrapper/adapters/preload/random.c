@@ -74,7 +74,7 @@ uint32_t arc4random_uniform(uint32_t bound) {
     }
 }
 
-/* Ask the kernel on every read, so that the device is recognized even after dup() and exec(). */
+/* Ask the kernel on every full read, so that the device is recognized even after dup() and exec(). */
 static bool is_random_device(int fd) {
     struct stat status;
     if (REAL(syscall)(SYS_fstat, fd, &status) || !S_ISCHR(status.st_mode)) return false;
@@ -94,7 +94,7 @@ static bool is_named_socket(int fd) {
 ssize_t read(int fd, void *data, size_t size) {
     ssize_t result = REAL(read)(fd, data, size);
     if (result <= 0 || !open_generation()) return result;
-    if (in_request()) return is_random_device(fd) ? draw(data, size) : result;
+    if (in_request()) return (size_t)result == size && is_random_device(fd) ? draw(data, size) : result;
     if (!is_database && is_named_socket(fd)) join();
     return result;
 }

@@ -39,7 +39,9 @@ static uint64_t resolve_identity(int directory, const char *path, int flags) {
     return is_known ? identity_of(resolved) : 0;
 }
 
-static bool is_fixed(const struct stat *status) { return !status->st_uid && !(status->st_mode & 022) && geteuid(); }
+static bool is_fixed(const struct stat *status) {
+    return !status->st_uid && !(status->st_mode & 022) && (in_request() ? !self.is_root : geteuid());
+}
 
 /* Resolving a path takes three system calls. The result is cached for an absolute path, and for a file that the process
  * cannot move. An entry holds its key XOR its value, so one that two threads have written matches no key. */

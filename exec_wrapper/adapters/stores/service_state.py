@@ -122,6 +122,7 @@ class ServiceState:
         if len(self.stores) != len(stores):
             raise StoreError("two stores have the same name: %s" % sorted(store.name for store in stores))
         self._names = list(self.stores)
+        self._file_names = [name for name, store in self.stores.items() if not isinstance(store, DatabaseStore)]
         self._directory = directory
         self._compaction_bytes_min = compaction_bytes_min
         self._journal: Optional[Journal] = None
@@ -199,10 +200,10 @@ class ServiceState:
         """Return the first sequence number that the stores do not include."""
         return self._cursor
 
-    def check_unchanged(self) -> None:
+    def check_unchanged(self, skips_databases: bool = False) -> None:
         """Raise `StrayChange` if a store has changed since the last request. `discard` undoes that change."""
         try:
-            self._read_changes()
+            self._read_changes(self._file_names if skips_databases else self._names)
         except UnsupportedChange as error:
             raise StrayChange("a store changed between requests: %s" % error) from error
         if self._rejected:
@@ -217,7 +218,7 @@ class ServiceState:
             UnsupportedChange: the cursor is unchanged; call `discard`.
         """
         self._require_ahead(sequence)
-        self._read_changes()
+        self._read_changes(self._names)
         changes = self._rejected
         update = join_updates({name: change.update for name, change in changes.items()})
         if update:
@@ -413,10 +414,10 @@ class ServiceState:
             names = ", ".join(sorted(self._unknown.union(self._rejected)))
             raise StoreError("a failed change to these stores has not been undone: %s" % names)
 
-    def _read_changes(self) -> None:
-        """Capture every store into `_rejected`, where the changes stay unless the caller accepts them."""
+    def _read_changes(self, names: List[str]) -> None:
+        """Capture stores into `_rejected`, where the changes stay unless the caller accepts them."""
         self._require_known()
-        for name in self._names:
+        for name in names:
             self._read_change(name)
 
     def _read_change(self, name: str) -> None:

@@ -52,7 +52,7 @@ def gunicorn_tier(service: ServiceDescription, gunicorn: Gunicorn) -> WebTier:
     )
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
-        barrier=Barrier(f"unix:{WORKER_SOCKET}"),
+        barrier=Barrier(f"unix:{WORKER_SOCKET}", accepts_when_idle=True),
         packages=("nginx-light", "gunicorn"),
         processes=(worker, nginx_process()),
         files={

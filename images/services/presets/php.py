@@ -119,7 +119,7 @@ def php_tier(service: ServiceDescription, php: Php) -> WebTier:
     )
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
-        barrier=Barrier(f"unix:{BARRIER_SOCKET}", PING),
+        barrier=Barrier(f"unix:{BARRIER_SOCKET}", PING, accepts_when_idle=True),
         packages=("nginx-light", "php-fpm", "php-cli"),
         processes=(worker, nginx_process()),
         files={
