@@ -1,10 +1,12 @@
 """A guest's Python libraries: wheels pinned by hash, fetched with pip, and unpacked without running their code."""
 
 import os
+import re
 import sys
 import zipfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from importlib.metadata import PathDistribution
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -17,6 +19,11 @@ from images.progress import ProgressLog
 GUEST_PYTHON: Final = {"bullseye": "3.9", "bookworm": "3.11", "trixie": "3.13"}
 """Version of `python3` in each Debian release."""
 _PLATFORMS: Final = ("manylinux2014_x86_64", "manylinux_2_17_x86_64", "manylinux_2_28_x86_64")
+_GLIBC_MINOR: Final = {"bullseye": 31, "bookworm": 36, "trixie": 41}
+"""Wheels for a C library up to this version are accepted too, but `_PLATFORMS` are preferred."""
+_SCRIPT: Final = (
+    "#!/usr/bin/python3\nimport pkgutil, sys\nif __name__ == '__main__':\n    sys.exit(pkgutil.resolve_name({!r})())\n"
+)
 _LIBRARY_SCHEMES: Final = ("purelib", "platlib")
 
 
@@ -47,21 +54,31 @@ def fetch_wheels(requirements: bytes, release: str, directory: Path, log: Path, 
     """
     requirements_file = directory / "requirements.txt"
     requirements_file.write_bytes(requirements)
-    platforms = [option for platform in _PLATFORMS for option in ("--platform", platform)]
+    others = (f"manylinux_2_{minor}_x86_64" for minor in range(_GLIBC_MINOR[release], 17, -1))
+    platforms = [option for platform in dict.fromkeys((*_PLATFORMS, *others)) for option in ("--platform", platform)]
     command = [
         *(sys.executable, "-m", "pip", "download", "--no-input", "--progress-bar", "off"),
         *("--require-hashes", "--no-deps", "--only-binary", ":all:", "--implementation", "cp"),
         *("--python-version", GUEST_PYTHON[release], *platforms),
         *("--dest", str(directory), "--requirement", str(requirements_file)),
     ]
-    run(command, progress, log, {**os.environ, "PIP_DISABLE_PIP_VERSION_CHECK": "1"})
+    try:
+        run(command, progress, log, {**os.environ, "PIP_DISABLE_PIP_VERSION_CHECK": "1"})
+    except BuildFailed as error:
+        if "hash" not in str(error).lower():
+            raise
+        hint = (
+            f"The file needs the hashes of the wheels for Python {GUEST_PYTHON[release]} on x86-64; "
+            f"`pip-compile --generate-hashes` lists all of them. The package is named in {log}."
+        )
+        raise BuildFailed(str(error), hint) from error
     wheels = sorted(directory.glob("*.whl"))
     files = tuple(file for wheel in wheels for file in unpack_wheel(wheel))
     return Wheels({wheel.name: file_digest(wheel) for wheel in wheels}, files)
 
 
 def unpack_wheel(wheel: Path) -> Iterator[OverlayFile]:
-    """Yield the library files of a wheel with their paths in the guest. Scripts and headers are omitted.
+    """Yield the library files of a wheel with their paths in the guest, and a program for each console script.
 
     Source: PEP 427, "Installing a wheel".
 
@@ -79,8 +96,17 @@ def unpack_wheel(wheel: Path) -> Iterator[OverlayFile]:
                         f"The wheel {wheel.name} contains the unsafe path {member.filename!r}.", "Do not use it."
                     )
                 yield OverlayFile(f"{WHEELS_ROOT}/{path}", archive.read(member))
+                if path.match("*.dist-info/entry_points.txt") and len(path.parts) == 2:
+                    yield from _console_scripts(zipfile.Path(archive, f"{path.parent}/"))
     except zipfile.BadZipFile as error:
         raise BuildFailed(f"{wheel.name} is not a valid wheel: {error}.", "Check the requirements file.") from error
+
+
+def _console_scripts(metadata: zipfile.Path) -> Iterator[OverlayFile]:
+    for entry in PathDistribution(metadata).entry_points.select(group="console_scripts"):  # type: ignore[arg-type]
+        if re.fullmatch(r"\w[\w.+-]*", entry.name):
+            script = _SCRIPT.format(entry.value.partition("[")[0].replace(" ", ""))
+            yield OverlayFile(f"/usr/local/bin/{entry.name}", script.encode(), 0o755)
 
 
 def _library_path(path: PurePosixPath) -> PurePosixPath | None:

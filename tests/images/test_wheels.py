@@ -1,5 +1,7 @@
 """Unpacking Python libraries for a guest."""
 
+import subprocess
+import sys
 import zipfile
 from pathlib import Path
 
@@ -31,6 +33,17 @@ def test_library_files_are_laid_out_as_an_installer_would(tmp_path: Path) -> Non
         "/opt/spare/lib/pure.py",
         "/opt/spare/lib/fast.so",
     ]
+
+
+def test_a_console_script_becomes_a_program(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "shop-1.whl", "w") as archive:
+        entries = "[console_scripts]\nshop = json.tool : main [extra]\n../../etc/shadow = json.tool:main\n"
+        archive.writestr("shop-1.dist-info/entry_points.txt", entries)
+
+    _, program = unpack_wheel(tmp_path / "shop-1.whl")
+
+    assert (program.path, program.permissions) == ("/usr/local/bin/shop", 0o755)
+    assert subprocess.check_output([sys.executable, "-c", program.content], input=b" 7") == b"7\n"
 
 
 @pytest.mark.parametrize("name", ["../../etc/shadow", "/etc/shadow", "x-1.data/purelib/../../../etc/shadow"])
