@@ -64,7 +64,7 @@ class GenericAdapter:
         self.state_format = description.state_format
         self._description = description
         self._result_bytes_max = 2**31
-        self._are_caches_stale = self._is_snapshot_open = False
+        self._are_caches_stale = self._is_snapshot_open = self._is_restart_due = False
         self._last_write: Optional[RequestContext] = None
         self._captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
@@ -110,6 +110,8 @@ class GenericAdapter:
         if self._state.cursor() <= context.sequence:
             self._state.skip(context.sequence)
         self._last_write = context if update else None
+        if self._description.restart_after in ("request", "write" if update else None):
+            self._are_caches_stale = self._is_restart_due = True
         bytes_max = self._result_bytes_max - len(update)
         return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
 
@@ -121,6 +123,8 @@ class GenericAdapter:
         context, self._last_write = self._last_write, None
         if self._is_snapshot_open or self._lanes.is_read_only or not self._service.are_databases_running():
             return
+        if self._is_restart_due:
+            self._prepare_service()
         if context is not None:
             self._undo_strays()
             self._begin_request(context)
@@ -225,7 +229,7 @@ class GenericAdapter:
             self._start_application()
         elif self._are_caches_stale and self._service.drop_caches(everywhere=self._service.has_deleted_file_open()):
             self._undo_start()
-        self._are_caches_stale = False
+        self._are_caches_stale = self._is_restart_due = False
 
     def _start_application(self) -> None:
         if self._service.start_application():

@@ -172,6 +172,8 @@ class Description:
     """When a request fills a disk, the files that it has changed here are deleted. No store is one of these."""
     disk_mib: int = 2048
     """No request may write more, even in a container, whose disk has no size."""
+    restart_after: str = "never"
+    """With "write" or "request", processes are also restarted as after a rewind when such a request has ended."""
     dropped_headers: List[str] = field(default_factory=list)
     """Names of headers that are removed from the service's replies."""
     framings: List[str] = field(default_factory=list)

@@ -3,6 +3,7 @@
 import os
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -11,6 +12,7 @@ from exec_wrapper.adapters import description as guest
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from images.overlay import WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
+from images.services.presets.nginx import nginx_process
 from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
 from images.services.secrets import SALT, ensure_secrets
 from images.services.web_presets import setting_text, socket_address, web_tier
@@ -109,6 +111,9 @@ def compile_description(service: ServiceDescription) -> guest.Description:
     """Return the generic adapter's runtime description for a checked `service.toml`."""
     web = web_tier(service)
     databases = [database_server(kind, database) for kind, database in _databases(service).items()]
+    application = [*_own_processes(service), *web.processes]
+    if service.restart_after != "never":
+        application = [_restartable(process) for process in application]
     directories = state_directories(service)
     own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
     steps_before = [_step(service, step) for step in service.step if step.before_start]
@@ -118,7 +123,7 @@ def compile_description(service: ServiceDescription) -> guest.Description:
         http_address=web.address,
         host=urlsplit(service.url).netloc,
         environment=_environment(service),
-        processes=[*(server for server, _ in databases), *_own_processes(service), *web.processes],
+        processes=[*(server for server, _ in databases), *application],
         barrier=web.barrier,
         request_timeout_ms=service.request_timeout_s * 1000,
         stores=[*(store for _, store in databases), *map(_file_store, directories)],
@@ -137,7 +142,16 @@ def compile_description(service: ServiceDescription) -> guest.Description:
         disk_mib=service.disk_mib,
         dropped_headers=[*web.dropped_headers, *service.replies.drop_headers],
         framings=list(service.replies.framing),
+        restart_after=service.restart_after,
     )
+
+
+def _restartable(process: guest.Process) -> guest.Process:
+    """The presets' nginx keeps nothing, and a new worker of their gunicorn is a fork of the loaded application."""
+    if process.restart_on_rewind or process.replace_workers or process == nginx_process():
+        return process
+    is_gunicorn = process.command[0] == "/usr/bin/gunicorn"
+    return replace(process, replace_workers=is_gunicorn, restart_on_rewind=not is_gunicorn)
 
 
 def read_prefixes(service: ServiceDescription) -> list[str]:

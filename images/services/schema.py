@@ -112,6 +112,7 @@ class Apache(Struct, frozen=True):
     """Additional directives for the virtual host."""
     server_config: str = ""
     """Additional directives that Apache accepts only outside a virtual host."""
+    restart_on_rewind: bool = False
 
 
 class Replies(Struct, frozen=True):
@@ -241,3 +242,5 @@ class ServiceDescription(Struct, frozen=True):
     node: Node | None = None
     apache: Apache | None = None
     replies: Replies = Replies()
+    restart_after: Literal["never", "write", "request"] = "never"
+    """After these requests the application starts again, so that its counters and caches do not affect the next."""

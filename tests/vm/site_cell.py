@@ -56,12 +56,12 @@ def address_of(cell: LocalCell) -> str:
     return cell.client_addresses[0].text
 
 
-def spare(cell: LocalCell, *words: str) -> str:
+def spare(cell: LocalCell, *words: str, code: int = 0) -> str:
     done = subprocess.run(
         spare_command(*words, "-c", str(cell.file)), capture_output=True, text=True, timeout=BOOT_PATIENCE_S
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
 def require_undisturbed(cell: LocalCell) -> None:

@@ -2,14 +2,16 @@
 
 import itertools
 import os
+from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from tests.vm.probe_cell import ProbeCell, repeating
-from tests.vm.site_cell import require_undisturbed, site_cell
+from tests.vm.site_cell import require_undisturbed, site_cell, spare
 from tests.vm.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(7200)]
@@ -39,3 +41,15 @@ def test_the_other_clients_notice_nothing(directory: Path, catalog: Catalog) -> 
         strays = [event["data"]["reason"] for event in cell.events("stray_change") if event["server"] == 0]
         assert [(text.split()[0], text.rpartition(": ")[2]) for text in strays] == [("python3", "file by-timer")]
         require_undisturbed(cell)
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+def test_a_failed_warm_up_halts_a_roll_out(directory: Path, catalog: Catalog, mode: str) -> None:
+    site = open_site(Path(__file__).with_name("unruly_site"), catalog)
+    changes = {"name": "unruly-broken", "warm_up": ["/broken"]}
+    broken = replace(site, description=msgspec.structs.replace(site.description, **changes)).build(catalog)
+    with site_cell(directory, catalog, site, mode) as cell:
+        output = " ".join(spare(cell, "image", "roll", "--image", broken.image_id, code=1).split())
+        assert "the warm-up request for /broken returned status 500" in output
+        assert "Booting worker" in output, "the service's own last lines"
+        spare(cell, "checkpoint")

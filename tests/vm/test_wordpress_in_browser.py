@@ -1,10 +1,14 @@
 """Chromium uses a WordPress cell over HTTPS while one replica's database is falsified and a recovery runs."""
 
+import io
 import subprocess
+import zipfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
 
@@ -12,8 +16,10 @@ from benchmarks.sites import demo_site
 from benchmarks.sites.article import PICTURE_SIZE, Article
 from images.catalog import Catalog
 from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.services.site import open_site
 from replica_manager.lab.loopback_ports import free_port
 from tests.replica_manager.intake.certificates import issue
+from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
 from tests.vm.vm_cell import OperatedCell, VmCell, running
 from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until
 
@@ -93,6 +99,31 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
     assert not first_active & set(cell.domains("active"))
     checkpoint = take_checkpoint(cell.config, BOOT_PATIENCE_S)
     assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
+
+
+def test_uploaded_code_runs_and_survives_a_recovery(directory: Path, catalog: Catalog, browser: Browser) -> None:
+    site = open_site("wordpress", catalog)
+    site = replace(site, description=msgspec.structs.replace(site.description, state=["/var/lib/wordpress/wp-content"]))
+    plugin = "<?php /* Plugin Name: Greeter */ add_action('wp_footer', fn () => print('from a plug-in'));"
+    theme = {"style.css": "/* Theme Name: Bare */", "index.php": "from a theme, <?php wp_footer();"}
+    with site_cell(directory, catalog, site) as cell:
+        page = browser.new_page(base_url=f"http://{address_of(cell)}")
+        page.set_default_timeout(1000 * TIMEOUT_S)
+        _log_in(page, site.secret("admin_password"))
+        for kind, files in (("plugin", {"greeter.php": plugin}), ("theme", theme)):
+            with zipfile.ZipFile(packed := io.BytesIO(), "w") as archive:
+                for name, text in files.items():
+                    archive.writestr(f"own-{kind}/{name}", text)
+            page.goto(f"/wp-admin/{kind}-install.php")
+            page.click(".upload-view-toggle")
+            upload = {"name": "own.zip", "mimeType": "application/zip", "buffer": packed.getvalue()}
+            page.set_input_files(f"#{kind}zip", upload)
+            page.click(f"#install-{kind}-submit")
+            page.click(".wrap a[href*='action=activate']")
+        spare(cell, "recover")
+        page.goto("/")
+        assert "from a theme, from a plug-in" in " ".join(page.inner_text("body").split())
+        require_undisturbed(cell)
 
 
 def _in_use(cell: OperatedCell) -> set[str]:

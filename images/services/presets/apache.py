@@ -78,6 +78,7 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
         directories=[_RUN],
         prepare_command=["rm", "-f", f"{_RUN.path}/apache.pid"],
         ready_address=f"tcp:{_ADDRESS}",
+        restart_on_rewind=apache.restart_on_rewind,
     )
     return WebTier(
         address=f"tcp:{_ADDRESS}",

@@ -227,6 +227,8 @@ def _check_reads(service: ServiceDescription, report: Report) -> None:
         if getattr(service, name) is not None:
             message = f"cannot be combined with [{name}], because lanes cannot share its TCP port"
             report.error(("reads",), message, "remove `reads`")
+    if service.restart_after != "never":
+        report.error(("restart_after",), "cannot be combined with `reads`", "remove one of the two settings")
     restarted: list[KeyPath] = [("process", at) for at, one in enumerate(service.process) if one.restart_on_rewind]
     if service.gunicorn is not None and service.gunicorn.restart_on_rewind:
         restarted.append(("gunicorn",))

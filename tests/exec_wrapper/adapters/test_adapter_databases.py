@@ -1,5 +1,6 @@
 """The generic adapter with real database servers under the shim.  Management commands play the service."""
 
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,6 +13,7 @@ from exec_wrapper.adapters.adapter import GenericAdapter
 from exec_wrapper.adapters.description import Command, Description
 from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+from exec_wrapper.protocol.wire import STRAY_CHANGE
 from exec_wrapper.service_adapter import Outcome
 
 pytestmark = pytest.mark.db
@@ -86,3 +88,13 @@ def test_a_statement_that_outlives_its_request_never_commits(adapter: GenericAda
     assert (reply.split()[1], update) == (b"504", b"")
     assert state_parts(adapter) == before
     assert run(adapter, "INSERT INTO t (r) VALUES (4)").update
+
+
+def test_a_row_that_is_written_between_requests_is_undone_before_the_next_one(adapter: GenericAdapter) -> None:
+    for _ in range(2):  # The second time, the adapter knows that the database has been quiet.
+        before = run(adapter, "SELECT count(*) FROM t")
+    client = adapter._description.commands[0].command
+    subprocess.run([*client, "INSERT INTO t (r) VALUES (5)"], user="www-data", cwd="/", env={}, check=True)
+    after = run(adapter, "SELECT count(*) FROM t")
+    assert (after.reply.split()[-1], after.update) == (before.reply.split()[-1], b"")
+    assert any(kind == STRAY_CHANGE and "t, row" in text for kind, text in adapter.take_notices())

@@ -197,6 +197,17 @@ def test_a_request_may_not_write_more_than_the_disk_of_a_domain_holds(sites: Sit
     assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
 
 
+@pytest.mark.parametrize(("setting", "counts"), [("never", "013"), ("write", "001"), ("request", "000")])
+def test_a_restart_resets_a_counter_in_memory(sites: Sites, setting: str, counts: str) -> None:
+    description = unruly(sites, restart_after=setting)
+    adapter = sites.start(replace(description, processes=[replace(description.processes[0], restart_on_rewind=True)]))
+    for name in ("a", "b", "", "c"):
+        execute(adapter, get(f"/count?{name}"))
+        if name != "a":  # The restart must also happen if the adapter is never idle.
+            adapter.prepare_next_request()
+    assert "".join(Path(description.environment["NOTES"], name).read_text() for name in "abc") == counts
+
+
 def test_a_failed_warm_up_is_reported_and_the_service_still_runs(sites: Sites) -> None:
     adapter = sites.start(unruly(sites, warm_up=[Request("/broken"), Request("/")]))
     assert adapter.take_notices() == [Notice(WARM_UP_FAILED, "the warm-up request for /broken returned status 500")]

@@ -1,5 +1,6 @@
 """A WSGI site that misbehaves on request.  It keeps files in the directory `$NOTES`."""
 
+import itertools
 import os
 import queue
 import subprocess
@@ -53,6 +54,7 @@ def in_thread(*steps: Callable[[str], object]) -> Callable[[str], None]:
 
 
 jobs: dict[float | None, queue.Queue[str]] = {None: queue.Queue(), 0.05: queue.Queue()}
+counter = itertools.count()
 helpers: list[subprocess.Popen[str]] = []
 
 
@@ -73,6 +75,7 @@ def ask_helper(name: str) -> None:
 
 PAGES: dict[str, Callable[[str], object]] = {
     "/write": lambda name: (NOTES / name).write_text("written"),
+    "/count": lambda name: (NOTES / name).write_text(str(next(counter))) if name else next(counter),
     "/slow-write": write_later,
     "/child": lambda name: subprocess.Popen(["sh", "-c", 'sleep 0.1; date +%s >"$1"', "sh", NOTES / name]),
     "/detached": lambda name: detach('sleep 0.1; (sleep 0.1; date +%s >"$1") &', name),

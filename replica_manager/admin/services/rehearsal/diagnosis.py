@@ -14,8 +14,10 @@ _ADDRESS: Final = re.compile(rb"0x[57][0-9a-f]{11}\b")
 _DURATION_HEADER: Final = re.compile(
     rb"(?i)([\w-]*(?:runtime|(?:response|process|execution)-time|timing|duration|elapsed)[\w-]*):"
 )
+_HEADER: Final = re.compile(rb"([\w-]+):")
 _WORD: Final = re.compile(rb"\w+")
 _TOKEN_BYTES_MAX: Final = 32
+_DAY_S: Final = 86_400
 _ZONE_STEP_S: Final = 15 * 60
 """Time zones differ by multiples of this."""
 
@@ -61,11 +63,14 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
     if all(map(_is_framing, differences)):
         return Cause.FRAMING, "the replies are equal once git's packets are joined"
     for difference in differences:
-        if header := _duration_header(difference):
+        if header := _header(difference, _DURATION_HEADER):
             return Cause.DURATION, f"the header {header} differs"
         if token := _real_time_at(difference, other):
             return Cause.CLOCK, f"{token} is the real time of the replay"
     for difference in differences:
+        if token := _kept_time(difference, other):
+            place = f" in the header {header}" if (header := _header(difference)) else ""
+            return Cause.START_TIME, f"{token}{place} is a recent time, but not that of the request"
         if any(_matches_at(_ADDRESS, difference)):
             return Cause.PROCESS, ""
     if all(map(_is_permutation, differences)):
@@ -79,11 +84,13 @@ def cause_from_trials(is_repeatable: bool, differences: Sequence[Difference]) ->
     Such instances have equal stores and no history. If they agree, the history caused the difference: earlier requests
     left something in memory, or their background work overlapped with this request.
     """
+    named = "".join(f"; the header {header} differs" for header in map(_header, differences) if header)
     if not is_repeatable:
-        return Cause.RANDOM, "newly started instances with equal state also differ"
+        return Cause.RANDOM, "newly started instances with equal state also differ" + named
     if all(difference.expected is None or difference.actual is None for difference in differences):
         return Cause.BACKGROUND, "only one instance made this change, and newly started instances agree"
-    return Cause.MEMORY, "newly started instances with equal state agree, so the result depends on earlier requests"
+    evidence = "newly started instances with equal state agree, so the result depends on earlier requests"
+    return Cause.MEMORY, evidence + named
 
 
 def _is_framing(difference: Difference) -> bool:
@@ -91,9 +98,9 @@ def _is_framing(difference: Difference) -> bool:
     return place == "reply body" and reframe_git(expected or b"") == reframe_git(actual or b"")
 
 
-def _duration_header(difference: Difference) -> str:
+def _header(difference: Difference, pattern: re.Pattern[bytes] = _HEADER) -> str:
     head = difference.actual or b""
-    found = _DURATION_HEADER.match(head, head.rfind(b"\n", 0, difference.offset) + 1)
+    found = pattern.match(head, head.rfind(b"\n", 0, difference.offset) + 1)
     return found[1].decode() if found and difference.place == "reply head" else ""
 
 
@@ -105,6 +112,15 @@ def _real_time_at(difference: Difference, observation: Observation) -> str:
     for match in _matches_at(_TIME_OF_DAY, difference):
         minute, second = (int(group) for group in match.groups() if group)
         if any((minute * 60 + second - real) % _ZONE_STEP_S == 0 for real in seconds):
+            return match[0].decode()
+    return ""
+
+
+def _kept_time(difference: Difference, observation: Observation) -> str:
+    for match in _matches_at(_EPOCH, difference):
+        expected = _EPOCH.match(difference.expected or b"", match.start())
+        is_recent = abs(int(match[1]) - observation.start_s) < _DAY_S
+        if expected and is_recent and abs(int(match[1]) - int(expected[1])) < _DAY_S / 24:
             return match[0].decode()
     return ""
 

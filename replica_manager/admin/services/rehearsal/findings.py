@@ -35,6 +35,7 @@ class Cause(Enum):
     DURATION = "measured-duration"
     UNFINISHED = "unfinished-work"
     WARM_UP = "failed-warm-up"
+    START_TIME = "start-time"
 
     @property
     def explanation(self) -> Explanation:
@@ -56,11 +57,17 @@ _EXPLANATIONS = {
     ),
     Cause.MEMORY: Explanation(
         "the service keeps state in memory between requests",
-        "Move sessions, counters and caches into the database or a `state` directory.",
+        (
+            "Move sessions and caches into the database or a `state` directory. If the service can lose what it keeps, "
+            'write restart_after = "write" or "request".'
+        ),
     ),
     Cause.ORDER: Explanation(
         "the same items appear in a different order",
-        "Add an ORDER BY on a unique key, or sort the set before using it.",
+        (
+            'If the service has a cache in memory, switch it off or write restart_after = "request". In your own code, '
+            "add an ORDER BY on a unique key, or sort the set."
+        ),
     ),
     Cause.PROCESS: Explanation(
         "the output contains a memory address",
@@ -100,6 +107,10 @@ _EXPLANATIONS = {
     ),
     Cause.DURATION: Explanation(
         "a header reports how long the request took", "List the header in drop_headers under [replies]."
+    ),
+    Cause.START_TIME: Explanation(
+        "the result contains a time that the process keeps in memory, such as that of its start",
+        "If it is in a header, list that in drop_headers under [replies]. Otherwise switch the feature off.",
     ),
     Cause.UNFINISHED: Explanation(
         "the request leaves a process or thread behind that does not finish, so it is undone",

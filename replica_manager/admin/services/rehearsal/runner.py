@@ -127,7 +127,8 @@ class Rehearsal:
         if self._live is not None:
             self._replay(self._live, number)
             writes = ", changed the state" if execution.update else ""
-            line = request_line(payload)[:_LIVE_LINE_CHARACTERS]
+            line, half = request_line(payload), _LIVE_LINE_CHARACTERS // 2
+            line = line if len(line) <= _LIVE_LINE_CHARACTERS else f"{line[:half]}...{line[3 - half :]}"
             self._report(f"{number}: {line}: {split_reply(execution.reply).status}{writes}")
         return execution.reply
 
@@ -335,8 +336,9 @@ class Rehearsal:
             self.warn(Cause.OUTSIDE_CALL, "", number, request)
         if reply.status >= 500 and reply.headers(ERROR_HEADER.decode().lower()):
             marker = f"undoing request {number}: "  # logged by exec_wrapper/adapters/adapter.py
-            logged = [
-                line.partition(marker)[2] for line in self._warm.instance.console().splitlines() if marker in line
-            ]
+            before, _, after = self._warm.instance.console().rpartition(marker)
+            evidence = after.partition("\n")[0] if before else printable(reply.body.strip())
+            own = [line for line in before.splitlines()[-2:-1] if reply.status == 502 and "exec_wrapper" not in line]
+            evidence += "".join(f"; the service's last output: {printable(line.encode())}" for line in own)
             cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
-            self.warn(cause, logged[-1] if logged else printable(reply.body.strip()), number, request)
+            self.warn(cause, evidence, number, request)

@@ -56,6 +56,7 @@ file_put_contents('/var/cache/probe/stray', 'x');
 echo json_encode($_SERVER + $_SESSION + [
   'key' => file_get_contents('/etc/spare/secrets/key'), 'time' => time(), 'mail' => mail('a@example.org', 'a', 'b'),
 ]);
+if (isset($_GET['late']) && fastcgi_finish_request()) usleep($_GET['late']) ?? touch("/var/lib/probe/late-$_GET[late]");
 '''
 
 [[file]]
@@ -132,6 +133,12 @@ def test_php_sees_the_client_the_agreed_time_and_its_secret(site: Site, instance
     seen = json.loads(ask(wrapper, "GET /index.php/rest", f"Cookie: {cookie}\r\n")[2])
     assert (seen["visits"], seen["REMOTE_ADDR"], seen["PATH_INFO"]) == (2, "0.0.0.0", "/rest")
     assert "HTTPS" not in seen
+
+
+@pytest.mark.parametrize("delay_us", [1, 200, 200_000])
+def test_a_write_after_the_reply_belongs_to_the_request(instance: Instance, delay_us: int) -> None:
+    executed = instance.connect().execute(b"GET /?late=%d HTTP/1.1\r\nHost: shop.test\r\n\r\n" % delay_us)
+    assert b"late-%d" % delay_us in executed.update
 
 
 @pytest.mark.parametrize(("host", "port"), [("shop.test:8443", "8443"), ("shop.test", "443"), ("[::1]", "443")])

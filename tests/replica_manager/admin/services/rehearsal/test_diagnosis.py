@@ -41,6 +41,7 @@ def test_the_body_is_compared_before_its_length_and_after_decompression() -> Non
         (b"mtime=1800000003.000000000", b"mtime=1800000010.000000000", Cause.CLOCK),
         (b"13:30:03 +05:30", b"13:30:10 +05:30", Cause.CLOCK),
         (b"20270115080003", b"20270115080010", Cause.CLOCK),
+        (b"Reset: 1800000900", b"Reset: 1800000904", Cause.START_TIME),
         (b"id 1700000003", b"id 1700000010", None),
         (b"08:00:10 then a", b"08:00:10 then b", None),
         (b"<object at 0x7f3a5c1b2e40>", b"<object at 0x7f91d00a2e40>", Cause.PROCESS),
