@@ -103,7 +103,7 @@ def unpack_wheel(wheel: Path) -> Iterator[OverlayFile]:
 
 
 def _console_scripts(metadata: zipfile.Path) -> Iterator[OverlayFile]:
-    for entry in PathDistribution(metadata).entry_points.select(group="console_scripts"):  # type: ignore[arg-type]
+    for entry in PathDistribution(metadata).entry_points.select(group="console_scripts"):
         if re.fullmatch(r"\w[\w.+-]*", entry.name):
             script = _SCRIPT.format(entry.value.partition("[")[0].replace(" ", ""))
             yield OverlayFile(f"/usr/local/bin/{entry.name}", script.encode(), 0o755)
