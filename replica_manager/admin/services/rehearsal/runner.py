@@ -215,7 +215,9 @@ class Rehearsal:
         causes: dict[tuple[str, str], Diagnosis] = {}
         with self._started("diagnostic") as replica:
             for finding, differences in self._unexplained:
-                key = (finding.request.partition("?")[0], differences[0].place)
+                # Rows and files that differ only in their numbers have one cause, and each trial takes restarts.
+                path, place = finding.request.partition("?")[0], differences[0].place
+                key = (re.sub(r"\d+", "", path), re.sub(r"\d+", "", place))
                 with suppress(InstanceFailed):  # The finding keeps its provisional cause.
                     if key not in causes:
                         causes[key] = cause_from_trials(self._is_repeatable(replica, finding.number), differences)
