@@ -34,6 +34,7 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     unused = unused_images(config, keep)
     if not unused:
         click.echo("nothing to delete")
+        click.echo(f"images in use and the newest {keep} of each name are kept; see --keep", err=True)
     elif confirm_plan([f"delete {image.image_id}" for image in unused], yes=yes, dry_run=dry_run):
         for image in unused:
             open_catalog(config).remove(image)
