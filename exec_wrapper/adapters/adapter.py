@@ -66,6 +66,9 @@ class GenericAdapter:
         self._result_bytes_max = 2**31
         self._are_caches_stale = self._is_snapshot_open = self._is_restart_due = False
         self._last_write: Optional[RequestContext] = None
+        self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
+        """The `_version` of each open file that the application created while it started, by its link in /proc;
+        None if the application has deleted the file itself."""
         self._captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         self._state = make_state(description, live_directories(description))
@@ -194,6 +197,7 @@ class GenericAdapter:
         self._begin_request(context)
         try:
             reply = work(context)
+            self._require_no_lost_write()
             messages = self._service.shim.database_messages
             update = self._state.capture(context.sequence)
             self._captured_messages = messages
@@ -227,7 +231,10 @@ class GenericAdapter:
             _logger.warning("a process of the service is not running; restarting the application")
             self._service.kill_application()
             self._start_application()
-        elif self._are_caches_stale and self._service.drop_caches(everywhere=self._service.has_deleted_file_open()):
+        elif self._are_caches_stale and self._service.deleted_files().keys() - self._undone_files.keys():
+            self._service.kill_application()  # An update or an undo has replaced a file that it has open.
+            self._start_application()
+        elif self._are_caches_stale and self._service.drop_caches():
             self._undo_start()
         self._are_caches_stale = self._is_restart_due = False
 
@@ -238,6 +245,7 @@ class GenericAdapter:
     def _undo_start(self) -> None:
         """What an application writes while it starts belongs to no request either."""
         self._service.shim.take_stray_writer()
+        temporary = self._service.deleted_files()
         try:
             self._state.check_unchanged()
         except StrayChange as error:
@@ -246,6 +254,17 @@ class GenericAdapter:
                 self._discard()
                 self._service.shim.take_stray_writer()
             self._service.start_application()  # A rebuild of a database stops it.
+        self._undone_files = {
+            link: None if link in temporary else _version(link) for link in self._service.deleted_files()
+        }
+
+    def _require_no_lost_write(self) -> None:
+        for link, known in self._undone_files.items():
+            path = self._service.deleted_files().get(link) if known and _version(link) != known else None
+            if path:
+                raise RequestFailed(
+                    "it has written to %s, which the service created while it started; create it in a step" % path
+                )
 
     def _undo_strays(self, skips_databases: bool = False) -> None:
         self._despite_strays(lambda: self._state.check_unchanged(skips_databases))
@@ -461,6 +480,14 @@ class GenericAdapter:
                 "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
                 % (state_format, self.service, self.state_format)
             )
+
+
+def _version(path: str) -> Optional[Tuple[int, int, int]]:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def make_state(description: Description, live: Optional[Dict[str, Path]] = None) -> ServiceState:

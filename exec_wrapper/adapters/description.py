@@ -54,6 +54,8 @@ class Process:
     """The process caches state, so it is restarted after a rewind and after updates were applied."""
     replace_workers: bool = False
     """Its child processes cache state and it respawns them quickly, so only they are killed in those cases."""
+    preloads_application: bool = False
+    """With `replace_workers`: the process itself may cache data, so it is restarted after a snapshot is loaded."""
 
 
 @dataclass(frozen=True)

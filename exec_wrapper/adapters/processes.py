@@ -102,14 +102,15 @@ class ServiceProcess:
         """Return the ids of the process and its descendants."""
         return [] if self._child is None else [self._child.pid, *descendants(self._child.pid)]
 
-    def open_paths(self) -> List[str]:
-        """Return the working directories and open files of the process and its descendants."""
-        paths = []
+    def open_paths(self) -> Dict[str, str]:
+        """Return the working directories and open files of the process and its descendants, by their links in /proc."""
+        paths = {}
         for process_id in self.process_ids():
             with suppress(FileNotFoundError, ProcessLookupError):
                 for name in ["cwd", *("fd/" + number for number in os.listdir("/proc/%d/fd" % process_id))]:
+                    link = "/proc/%d/%s" % (process_id, name)
                     with suppress(FileNotFoundError, ProcessLookupError):
-                        paths.append(os.readlink("/proc/%d/%s" % (process_id, name)))
+                        paths[link] = os.readlink(link)
         return paths
 
     @property

@@ -133,7 +133,8 @@ class Service:
         application. Return whether there were any.
         """
         for process in self._application:
-            if process.spec.replace_workers and not process.spec.restart_on_rewind:
+            is_restarted = process.spec.restart_on_rewind or (everywhere and process.spec.preloads_application)
+            if process.spec.replace_workers and not is_restarted:
                 process.kill_workers()
             elif process.spec.restart_on_rewind or everywhere:
                 process.kill()
@@ -152,12 +153,13 @@ class Service:
 
     def open_paths(self) -> List[str]:
         """Return the files and directories that the application has open."""
-        return [path for process in self._application for path in process.open_paths()]
+        return [path for process in self._application for path in process.open_paths().values()]
 
-    def has_deleted_file_open(self) -> bool:
-        """Return whether the application still uses a file of a store that an update or an undo has replaced."""
+    def deleted_files(self) -> Dict[str, str]:
+        """Return the files of the stores that are gone but that the application has open, by their links in /proc."""
         stores = tuple(os.path.realpath(path) + "/" for path in self._store_paths)
-        return any(path.startswith(stores) and path.endswith(" (deleted)") for path in self.open_paths())
+        found = (item for process in self._application for item in process.open_paths().items())
+        return {link: path for link, path in found if path.startswith(stores) and path.endswith(" (deleted)")}
 
     def stop_application(self) -> None:
         """Stop the application gracefully."""

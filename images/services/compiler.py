@@ -150,8 +150,9 @@ def _restartable(process: guest.Process) -> guest.Process:
     """The presets' nginx keeps nothing, and a new worker of their gunicorn is a fork of the loaded application."""
     if process.restart_on_rewind or process.replace_workers or process == nginx_process():
         return process
-    is_gunicorn = process.command[0] == "/usr/bin/gunicorn"
-    return replace(process, replace_workers=is_gunicorn, restart_on_rewind=not is_gunicorn)
+    if process.command[0] == "/usr/bin/gunicorn":
+        return replace(process, replace_workers=True, preloads_application=True)
+    return replace(process, restart_on_rewind=True)
 
 
 def read_prefixes(service: ServiceDescription) -> list[str]:

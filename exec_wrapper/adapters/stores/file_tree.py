@@ -34,7 +34,7 @@ WAL_SUFFIX, INDEX_SUFFIX = b"-wal", b"-shm"
 _WAL_STARTS = (b"", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
 """An empty log, or its magic number. Source: SQLite, "Database File Format", 4.1."""
 _OPEN_WAL = (
-    b"is the write-ahead log of an SQLite database that is locked or missing; "
+    b"is the write-ahead log of an SQLite database that is locked, damaged or missing; "
     b"end each transaction within its request, and do not use locking_mode=EXCLUSIVE"
 )
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -121,7 +121,7 @@ class FileTree:
             return b"has several hard links; use a copy or a symbolic link"
         if _attributes(self._prefix + path):
             return b"has extended attributes or an access control list; use its mode and owner instead"
-        if path.endswith(WAL_SUFFIX) and stat.S_ISREG(status.st_mode) and self.head(path, 4) in _WAL_STARTS:
+        if path.endswith(WAL_SUFFIX) and stat.S_ISREG(status.st_mode) and self.is_log(path):
             return _OPEN_WAL
         return b""
 
@@ -134,6 +134,10 @@ class FileTree:
         return os.path.isfile(self._prefix + path) and os.path.realpath(self._prefix + path) == os.path.join(
             os.path.realpath(self._prefix), path
         )
+
+    def is_log(self, path: bytes) -> bool:
+        """Return whether a file begins like the log of an SQLite database. No store has such a file as state."""
+        return self.head(path, 4) in _WAL_STARTS
 
     def is_empty(self, path: bytes) -> bool:
         """Return whether a path exists and has no content."""
@@ -244,6 +248,7 @@ class FileTree:
             if edit.entry.kind == DIRECTORY:
                 return True
             shutil.rmtree(os.fsdecode(self._prefix + edit.path))
+            self.logged -= {path for path in self.logged if path.startswith(edit.path + b"/")}
         elif stat.S_ISREG(status.st_mode) and edit.entry.kind == FILE and not is_fresh:
             if status.st_nlink > 1:
                 raise StoreError("%s has several hard links" % display(self._prefix + edit.path))

@@ -200,8 +200,9 @@ class FileStore:
             self._tree.replace(self._with_local_owners(source.read_edits()))
             for name, entry in source.walk():
                 database = name.removesuffix(WAL_SUFFIX)
-                if entry.kind == FILE and database != name and is_database(self._tree, database):
-                    merge_log(self._tree, database)
+                has_log = entry.kind == FILE and database != name and self._tree.is_log(name)
+                if has_log and is_database(self._tree, database) and not merge_log(self._tree, database):
+                    raise StoreError("store %r: the log of %s cannot be merged" % (self.name, display(database)))
 
     # ── capturing ──
 
@@ -214,8 +215,7 @@ class FileStore:
         live, suspects = self._read_entries(doubts)
         # The logs of new directories are known only now. A log that was merged earlier reads as absent.
         logs = [path for path in (*doubts, *live) if path.endswith(WAL_SUFFIX)]
-        if b"" in doubts:
-            logs += [database + WAL_SUFFIX for database in self._tree.logged]
+        logs += [database + WAL_SUFFIX for database in self._tree.logged if database in live]
         merged = self._merge_logs(sorted(set(logs)))
         if merged:
             live, suspects = self._read_entries({**doubts, **dict.fromkeys(merged, CONTENT)})
@@ -241,9 +241,10 @@ class FileStore:
             tree.logged.discard(database)
             # An index in the shadow is an ordinary file, for example one that a client has uploaded.
             is_live = tree.is_plain_file(log) and tree.is_plain_file(index) and self._shadow.entry(index) == NO_ENTRY
-            if is_live and is_database(tree, database) and merge_log(tree, database):
+            is_live = is_live and tree.is_log(log) and is_database(tree, database)
+            if is_live and merge_log(tree, database):
                 tree.logged.add(database)
-            if was_logged or database in tree.logged:
+            if was_logged or is_live:
                 affected += [database, log, index]
         return [path for path in affected if not tree.exclusions.matches(path)]
 
@@ -304,9 +305,10 @@ class FileStore:
     def _revert(self, difference: _Difference) -> bool:
         for _ in range(2):  # The content of an unsupported directory is read only after the directory is restored.
             # Remove new files first, because restoring the others may need their space.
-            added = [path for path, entry in difference.entries.items() if entry.kind == FILE and self._is_added(path)]
-            for path in added:
-                self._tree.write(Edit(path, NO_ENTRY))
+            for path, entry in difference.entries.items():
+                is_log = entry.kind == UNSUPPORTED and path.endswith(WAL_SUFFIX) and self._tree.is_plain_file(path)
+                if (entry.kind == FILE or is_log) and self._is_added(path):
+                    self._tree.write(Edit(path, NO_ENTRY))
             for path in sorted(difference.entries):
                 parent = parent_of(path)
                 if not parent or self._shadow.entry(parent).kind == DIRECTORY:

@@ -6,13 +6,15 @@ log is therefore merged into its database, and only the database file is state.
 Source: SQLite, "Database File Format", 4.1, and "WAL-mode File Format", 2.1.
 """
 
+import logging
 import os
 import struct
 from contextlib import closing
 
 from exec_wrapper.adapters.stores.file_edits import FILE, display
 from exec_wrapper.adapters.stores.file_tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, closing_descriptor
-from exec_wrapper.adapters.stores.store import StoreError
+
+_logger = logging.getLogger(__name__)
 
 _MAGIC = b"SQLite format 3\0"
 _INDEX_HEADER = struct.Struct("=10I")
@@ -27,7 +29,7 @@ def is_database(tree: FileTree, path: bytes) -> bool:
 
 
 def merge_log(tree: FileTree, path: bytes) -> bool:
-    """Move a database's log into it; return False if an open transaction prevents that."""
+    """Move a database's log into it; return False if it is locked or damaged, or if the disk is full."""
     import sqlite3  # A minimal Python lacks it.
 
     database, log = tree.absolute(path), os.lstat(tree.absolute(path + WAL_SUFFIX))
@@ -37,9 +39,8 @@ def merge_log(tree: FileTree, path: bytes) -> bool:
             connection.execute("PRAGMA synchronous = OFF")  # The store flushes the file.
             is_busy = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]
     except sqlite3.Error as error:
-        if "locked" in str(error):
-            return False
-        raise StoreError("cannot merge the log of %s: %s" % (display(database), error)) from error
+        _logger.warning("cannot merge the log of %s: %s", display(database), error)
+        return False
     os.utime(database, ns=(mtime_ns, mtime_ns))
     return not is_busy
 

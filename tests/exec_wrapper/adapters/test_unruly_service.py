@@ -208,6 +208,22 @@ def test_a_restart_resets_a_counter_in_memory(sites: Sites, setting: str, counts
     assert "".join(Path(description.environment["NOTES"], name).read_text() for name in "abc") == counts
 
 
+def test_a_write_to_a_file_whose_creation_was_undone_is_not_acknowledged(sites: Sites, caplog: Any) -> None:
+    adapter = sites.start(unruly(sites, {"KEPT": "1"}))
+    statuses = [execute(adapter, get(page)).reply.split()[1] for page in ("/", "/append?a", "/", "/append?b")]
+    assert (statuses, "create it in a step" in caplog.text) == ([b"200", b"502", b"200", b"502"], True)
+
+
+def test_the_application_is_restarted_if_an_undo_replaces_a_file_that_it_has_open(sites: Sites) -> None:
+    description = unruly(sites, {"KEPT": "1"})
+    kept = Path(description.environment["NOTES"], "kept")
+    kept.parent.mkdir(exist_ok=True)
+    kept.touch()
+    adapter = sites.start(description)
+    kept.unlink()
+    assert b"appended" in execute(adapter, get("/append?appended")).update
+
+
 def test_a_failed_warm_up_is_reported_and_the_service_still_runs(sites: Sites) -> None:
     adapter = sites.start(unruly(sites, warm_up=[Request("/broken"), Request("/")]))
     assert adapter.take_notices() == [Notice(WARM_UP_FAILED, "the warm-up request for /broken returned status 500")]

@@ -54,6 +54,7 @@ def in_thread(*steps: Callable[[str], object]) -> Callable[[str], None]:
 
 
 jobs: dict[float | None, queue.Queue[str]] = {None: queue.Queue(), 0.05: queue.Queue()}
+kept_open = os.open(NOTES / "kept", os.O_WRONLY | os.O_CREAT | os.O_APPEND) if os.environ.get("KEPT") else -1
 counter = itertools.count()
 helpers: list[subprocess.Popen[str]] = []
 
@@ -76,6 +77,7 @@ def ask_helper(name: str) -> None:
 PAGES: dict[str, Callable[[str], object]] = {
     "/write": lambda name: (NOTES / name).write_text("written"),
     "/count": lambda name: (NOTES / name).write_text(str(next(counter))) if name else next(counter),
+    "/append": lambda name: os.write(kept_open, name.encode()),
     "/slow-write": write_later,
     "/child": lambda name: subprocess.Popen(["sh", "-c", 'sleep 0.1; date +%s >"$1"', "sh", NOTES / name]),
     "/detached": lambda name: detach('sleep 0.1; (sleep 0.1; date +%s >"$1") &', name),

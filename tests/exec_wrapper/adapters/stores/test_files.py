@@ -336,6 +336,35 @@ def test_a_request_that_keeps_a_database_in_wal_mode_locked_is_undone(pair, stat
         assert run("SELECT x FROM t") == []
 
 
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_files_that_are_only_named_like_a_log_stay(pair, is_valid: bool) -> None:
+    directory = pair[0].root / "first"
+    directory.mkdir()
+    with closing(sqlite3.connect(directory / "site.db")) as database:
+        database.execute("CREATE TABLE t (x)")
+    if not is_valid:
+        os.truncate(directory / "site.db", 120)
+    for name in ("site.db-wal", "site.db-shm"):
+        (directory / name).write_text("text")
+    pair[0].store.capture()
+    directory.rename(pair[0].root / "second")
+    pair[0].store.capture()
+    pair[1].store.take_state(pair[0].store.snapshot_records())
+    assert [len(list(subject.root.glob("second/*"))) for subject in pair] == [3, 3]
+
+
+def test_a_database_in_wal_mode_is_captured_at_the_path_of_one_that_has_moved(pair) -> None:
+    directory = pair[0].root / "directory"
+    for name in ("first", "second"):
+        directory.mkdir()
+        with kept_connection(directory / "site.db") as run:
+            run(f"INSERT INTO t VALUES ('{name}')")
+            replicate(*pair)
+            pair[0].store.capture()
+            assert name.encode() in (pair[1].root / "directory/site.db").read_bytes()
+            directory.rename(pair[0].root / name)
+
+
 def test_an_uploaded_log_is_refused_and_not_merged(pair, tmp_path: Path) -> None:
     with kept_connection(tmp_path / "site.db"):
         pass
