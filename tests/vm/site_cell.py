@@ -1,5 +1,6 @@
 """A cell of containers for a wrapped site, in any mode."""
 
+import os
 import subprocess
 import time
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from tests.vm.waiting import BOOT_PATIENCE_S
 
 CELL = """\
 [cell]
-name = "t-site"
+name = "t-site-{process}"
 mode = "{mode}"
 network = "loopback"
 state_dir = "state"
@@ -43,7 +44,9 @@ def site_cell(directory: Path, catalog: Catalog, site: Site, mode: str = "spare"
     else:
         bytes_max, members = 6_000_000, byzantine_members(is_http=True, checkpoint_slots=10)
     image = site.build(catalog).image_id
-    text = CELL.format(mode=mode, image=image, images=catalog.directory, request_bytes_max=bytes_max)
+    text = CELL.format(
+        process=os.getpid(), mode=mode, image=image, images=catalog.directory, request_bytes_max=bytes_max
+    )
     cell = LocalCell(write_config(place / "cell.toml", text + members))
     try:
         cell.up()
