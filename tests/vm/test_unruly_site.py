@@ -51,5 +51,5 @@ def test_a_failed_warm_up_halts_a_roll_out(directory: Path, catalog: Catalog, mo
     with site_cell(directory, catalog, site, mode) as cell:
         output = " ".join(spare(cell, "image", "roll", "--image", broken.image_id, code=1).split())
         assert "the warm-up request for /broken returned status 500" in output
-        assert "Booting worker" in output, "the service's own last lines"
+        assert "this page is broken" in output, "the service's own last lines"
         spare(cell, "checkpoint")

@@ -78,6 +78,7 @@ PAGES: dict[str, Callable[[str], object]] = {
     "/write": lambda name: (NOTES / name).write_text("written"),
     "/count": lambda name: (NOTES / name).write_text(str(next(counter))) if name else next(counter),
     "/append": lambda name: os.write(kept_open, name.encode()),
+    "/broken": lambda _name: os.write(2, b"this page is broken\n"),
     "/slow-write": write_later,
     "/child": lambda name: subprocess.Popen(["sh", "-c", 'sleep 0.1; date +%s >"$1"', "sh", NOTES / name]),
     "/detached": lambda name: detach('sleep 0.1; (sleep 0.1; date +%s >"$1") &', name),
