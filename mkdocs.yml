@@ -51,6 +51,7 @@ nav:
   - Internals:
       - architecture.md
       - protocol.md
+      - byzantine-protocol.md
       - decisions.md
       - performance.md
       - contributing.md

@@ -1,4 +1,4 @@
-"""Agreement on a log of entries: crash-tolerant Multi-Paxos as a library without I/O.
+"""Agreement on a log of entries: Multi-Paxos for crashes and PBFT for Byzantine faults, as libraries without I/O.
 
 In:     entries to order (opaque bytes), messages from other members, timer ticks, confirmations of durable writes.
 Out:    one `Output` at a time: writes, messages, deliveries (a gap-free sequence of entries) and events.

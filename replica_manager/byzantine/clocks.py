@@ -2,7 +2,8 @@
 
 A reading arrives after it was taken, so its time minus the receiver's is a lower bound on the sender's lead. Each end
 returns that bound to the other. A slow link can therefore hide a difference, but never invent one. A server doubts its
-own clock only if `f + 1` peers contradict it, so a liar can accuse only itself. See rule K5 in `docs/protocol.md`.
+own clock only if `f + 1` peers contradict it, so a liar can accuse only itself.
+See rule K5 in `docs/byzantine-protocol.md`.
 """
 
 from typing import NamedTuple

@@ -1,7 +1,8 @@
 """Takes snapshots for servers that need the state and for the operator, and serves their parts from disk.
 
 A snapshot may block the service, so a server that has asked for one is ignored for ten times as long as that one took.
-It may name the donors (rule B5 of `docs/protocol.md`), but it must not block one group after the other that way. So a
+It may name the donors (rule B5 of `docs/byzantine-protocol.md`), but it must not block one group after the other
+that way. So a
 server that it has left out cannot be named by it for `state_ms`.
 """
 

@@ -19,7 +19,7 @@ promised in vain gets past the operation by a state transfer.
 If a server is silent, or has restarted since it delivered the operation, only the operator can have it skipped. That
 needs no promises, and gives up any answer that a client may have.
 
-This is rule B1 of `docs/protocol.md`; `tests/models/byzantine_skip.pml` checks it.
+This is rule B1 of `docs/byzantine-protocol.md`; `tests/models/byzantine_skip.pml` checks it.
 """
 
 from collections.abc import Callable

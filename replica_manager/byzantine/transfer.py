@@ -4,7 +4,7 @@ Their offers name the digest of a manifest, and the manifest has the digest of e
 its own. Only a few parts are in memory at a time.
 
 A service with blocking snapshots executes nothing while it gives its state. If `f + 1` other servers can go on
-answering, the first attempt therefore asks only `f + 1` donors. This is rule B5 of `docs/protocol.md`.
+answering, the first attempt therefore asks only `f + 1` donors. This is rule B5 of `docs/byzantine-protocol.md`.
 """
 
 from agreement.pbft.messages import Request

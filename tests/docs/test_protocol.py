@@ -6,7 +6,8 @@ from pathlib import Path
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
-RULE_ID = r"[ABDKLMRSV]\d{1,2}"
+RULE_ID = r"[ABDKLMPRSVX]\d{1,2}"
+RULE_PAGES = ("protocol.md", "byzantine-protocol.md")
 
 
 def page(name: str) -> str:
@@ -21,7 +22,7 @@ def sections(name: str, heading: str) -> dict[str, str]:
 
 
 def rules() -> dict[str, str]:
-    return sections("protocol.md", f"### ({RULE_ID})")
+    return {rule: text for name in RULE_PAGES for rule, text in sections(name, f"### ({RULE_ID})").items()}
 
 
 @cache
@@ -37,7 +38,7 @@ def sources() -> dict[str, str]:
 
 def cited_rules(text: str) -> set[str]:
     """Return the ids in the sentences that cite the page, and those that stand alone in backticks."""
-    citations = re.findall(r"docs/protocol\.md`?,([^.]*)", text)
+    citations = re.findall(r"docs/(?:byzantine-)?protocol\.md`?,([^.]*)", text)
     return {*re.findall(rf"\b{RULE_ID}\b", " ".join(citations)), *re.findall(rf"`({RULE_ID})`", text)}
 
 
@@ -49,7 +50,7 @@ def test_every_id_of_a_citation_is_found() -> None:
 def test_every_cited_rule_is_in_the_page() -> None:
 
     cited = {(rule, path) for path, text in sources().items() for rule in cited_rules(text)}
-    for name in ("protocol.md", "decisions.md"):
+    for name in (*RULE_PAGES, "decisions.md"):
         cited |= {(rule, name) for rule in re.findall(rf"\b{RULE_ID}\b", page(name))}
     known = rules()
     assert any(path.startswith("replica_manager/") for _, path in cited)
@@ -77,7 +78,7 @@ def test_every_cited_decision_is_in_the_page() -> None:
 
 
 def test_every_source_path_in_the_pages_exists() -> None:
-    text = page("protocol.md") + page("decisions.md") + page("architecture.md")
+    text = "".join(page(name) for name in (*RULE_PAGES, "decisions.md", "architecture.md"))
     paths = re.findall(r"`([a-z_/]+(?:/|\.py))`", text)
     roots = (PROJECT, PROJECT / "replica_manager")
     assert paths

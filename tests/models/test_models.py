@@ -7,7 +7,7 @@ import pytest
 
 from tests.models.checker import MODELS, Check, ModelError, checks_of, search
 
-PROTOCOL = Path(__file__).parents[2] / "docs/protocol.md"
+RULE_PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("protocol.md", "byzantine-protocol.md")]
 LONG = (pytest.mark.long, pytest.mark.timeout(1800))
 CHECKS = [
     pytest.param(check, id=str(check).replace(" ", "-"), marks=() if check.is_quick else LONG)
@@ -32,7 +32,7 @@ def test_a_model_states_its_invariant_and_removes_each_rule_that_it_covers(model
 
     (covers,) = re.findall(r"(?m)^ \* Covers: (.+)$", text)
     rules, failing = set(covers.split(", ")), [check for check in checks if not check.must_hold]
-    assert rules <= set(re.findall(r"(?m)^#+ ([^:\n]+)", PROTOCOL.read_text()))
+    assert rules <= set(re.findall(r"(?m)^#+ ([^:\n]+)", "".join(page.read_text() for page in RULE_PAGES)))
     assert {check.remark.partition(":")[0] for check in failing} - {"Limit"} == rules
 
     body = text.partition("*/")[2]

@@ -1,7 +1,7 @@
 """Decides which chain of handovers the operator believes, and how many servers must agree. Pure.
 
 The operator's machine keeps the newest chain that it has believed, and never goes back behind it. Keys that were
-replaced before then are worth nothing to an intruder. See rule K3 in `docs/protocol.md`.
+replaced before then are worth nothing to an intruder. See rule K3 in `docs/byzantine-protocol.md`.
 """
 
 from collections.abc import Mapping, Sequence
