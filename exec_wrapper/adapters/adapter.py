@@ -10,7 +10,7 @@ import logging
 import os
 import time
 from collections import deque
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union
 
@@ -29,7 +29,7 @@ from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, Opera
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.shim import LANES_MAX
 from exec_wrapper.adapters.stores.service_state import RestartNeeded, ServiceState, changed_places, make_store
-from exec_wrapper.adapters.stores.store import DatabaseStore, StoreError, StrayChange, UnsupportedChange
+from exec_wrapper.adapters.stores.store import DatabaseStore, Store, StoreError, StrayChange, UnsupportedChange
 from exec_wrapper.adapters.strays import Strays
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
@@ -71,8 +71,8 @@ class GenericAdapter:
         None if the application has deleted the file itself."""
         self._captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
-        self._state = make_state(description, live_directories(description))
-        self._state.without_writers = self._paused
+        directory, live = Path(description.state_directory), live_directories(description)
+        self._state = ServiceState(directory, _make_stores(description), self._paused, live_directories=live)
         self._service = Service(description)
         self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
@@ -171,12 +171,12 @@ class GenericAdapter:
         return lambda context: self._service.request(request, context, self._result_bytes_max)
 
     def _perform(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
-        disturbed, patience_ends_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
+        disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
         for attempts_left in reversed(range(_ATTEMPTS_MAX)):
             with self._strays.held():
                 self._prepare_service()
                 reply, update = self._attempt(work, context)
-                may_repeat = attempts_left and time.monotonic() < patience_ends_s  # The cell limits the total time.
+                may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
                 if not (self._strays.remember_writer() and update and may_repeat):
                     break
                 # The update may include a timer's write, which other replicas make at another time.
@@ -490,11 +490,14 @@ def _version(path: str) -> Optional[Tuple[int, int, int]]:
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def make_state(description: Description, live: Optional[Dict[str, Path]] = None) -> ServiceState:
-    """Return the `ServiceState` for a description, not yet opened. A replica passes its `live_directories`."""
+def make_state(description: Description) -> ServiceState:
+    """Return the state for an operation outside a cell, not yet opened. The caller keeps the application stopped."""
+    return ServiceState(Path(description.state_directory), _make_stores(description), nullcontext)
+
+
+def _make_stores(description: Description) -> List[Store]:
     directory = Path(description.state_directory)
-    stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
-    return ServiceState(directory, stores, live_directories=live)
+    return [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
 
 
 def create_adapter(arguments: List[str]) -> GenericAdapter:

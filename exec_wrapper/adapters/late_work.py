@@ -13,7 +13,7 @@ from exec_wrapper.adapters.shim import Shim
 
 QUIET_S = 1.0
 """A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
-DATABASE_PATIENCE_S = 5.0
+DATABASE_WAIT_S = 5.0
 """For this long, a busy database may be answering a thread that looks idle. Afterwards it counts as maintenance."""
 PROCESSES_MAX = 64
 _POLL_S_MAX = 0.02
@@ -47,7 +47,7 @@ class LateWork:
             members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
             now_s = time.monotonic()
             databases = self._database_ids() if databases is None or children else databases
-            watched = databases if children or now_s < started_s + DATABASE_PATIENCE_S else []
+            watched = databases if children or now_s < started_s + DATABASE_WAIT_S else []
             own = _threads(children)
             threads = {**_threads([*members, *watched]), **own}
             sleeps = [due_s for thread, due_s in self._shim.sleeps().items() if thread in threads]

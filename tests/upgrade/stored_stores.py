@@ -14,7 +14,7 @@ import os
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -141,7 +141,7 @@ def make_stores() -> bytes:
 def _execute(case: Case, subject: Any, directory: Path) -> dict[str, bytes]:
     if case.kind != "files":
         subject.run(*case.schema or subject.SCHEMA)
-    with closing(ServiceState(directory / "state", [subject.store])) as state:
+    with closing(ServiceState(directory / "state", [subject.store], nullcontext)) as state:
         state.open()
         for number, statements in enumerate(case.requests or SEEDS):
             subject.run(*statements) if case.requests else subject.change(number)

@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -39,7 +39,7 @@ def test_the_journal_gives_every_write(name: str, recorded: Path, tmp_path: Path
     shutil.copy(recorded / "journal", tmp_path / "state")
     with (
         empty_subject(case.kind, tmp_path) as subject,
-        closing(ServiceState(tmp_path / "state", [subject.store])) as state,
+        closing(ServiceState(tmp_path / "state", [subject.store], nullcontext)) as state,
     ):
         state.open()
         assert state.cursor() == read_backup(recorded)[0]
@@ -53,7 +53,7 @@ def test_the_backup_gives_every_write_and_the_same_snapshot(name: str, recorded:
     case, (point, parts) = CASES[name], read_backup(recorded)
     with (
         empty_subject(case.kind, tmp_path) as subject,
-        closing(ServiceState(tmp_path / "state", [subject.store])) as state,
+        closing(ServiceState(tmp_path / "state", [subject.store], nullcontext)) as state,
     ):
         state.open()
         state.set_state(point, iter(parts))

@@ -1,4 +1,4 @@
-"""Users of the auction site, on the clients' network: each has a connection of their own."""
+"""Clients of the auction site, on the clients' network. Each has its own connection."""
 
 import socket
 from collections.abc import Iterator
@@ -17,7 +17,6 @@ class AuctionUser:
     """One connection to one server."""
 
     def __init__(self, cell: VmCell, server: int, user_id: int) -> None:
-        """Connect."""
         self.user_id = user_id
         own = next(one for one in cell.config.server if one.id == server)
         address = parse_address(own.public_address)
@@ -40,7 +39,7 @@ class AuctionUser:
         return text
 
     def has_heard(self) -> bool:
-        """Whether anything came since the last page that was seen."""
+        """Return whether data has arrived since the last page."""
         self._http.sock.setblocking(False)
         try:
             return bool(self._http.sock.recv(1, socket.MSG_PEEK))
@@ -55,13 +54,13 @@ class AuctionUser:
         return f"StoreBid?itemId={item}&userId={self.user_id}&{amounts}"
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._http.close()
 
 
 @contextmanager
 def auction_user(cell: VmCell, server: int, user_id: int) -> Iterator[AuctionUser]:
-    """Give a user, who leaves in the end."""
+    """Yield a connected user, and close the connection afterwards."""
     user = AuctionUser(cell, server, user_id)
     try:
         yield user

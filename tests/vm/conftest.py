@@ -1,4 +1,4 @@
-"""What every test here needs: root, programs, images, and the machine for itself."""
+"""The prerequisites of these tests: root, programs, images, and exclusive use of the machine."""
 
 import fcntl
 import os
@@ -15,7 +15,7 @@ from images.overlay import PROJECT_ROOT
 from tests.vm.waiting import until
 
 LOCK = PROJECT_ROOT / "var" / "vm-tests.lock"
-LOCK_PATIENCE_S = 1800.0
+LOCK_TIMEOUT_S = 1800.0
 NEEDED_PROGRAMS = {
     "qemu-system-x86_64": "qemu-system-x86",
     "qemu-img": "qemu-utils",
@@ -32,13 +32,13 @@ NEEDED_PROGRAMS = {
 
 @pytest.fixture(scope="package", autouse=True)
 def _machine() -> Iterator[None]:
-    """Root, the programs, and no other run of these tests: two cells at a time are too much for two processors."""
+    """Require root and the programs, and wait for other runs: two processors cannot run two cells at once."""
     assert os.geteuid() == 0, "cells of virtual machines need root: run the tests as root"
     missing = sorted({package for program, package in NEEDED_PROGRAMS.items() if shutil.which(program) is None})
     assert not missing, f"programs are missing: apt-get install {' '.join(missing)}"
     LOCK.parent.mkdir(exist_ok=True)
     with LOCK.open("w") as file:
-        until(lambda: _take(file.fileno()), f"{LOCK} is free: another run of these tests ends", LOCK_PATIENCE_S)
+        until(lambda: _take(file.fileno()), f"{LOCK} is free: another run of these tests ends", LOCK_TIMEOUT_S)
         yield
 
 

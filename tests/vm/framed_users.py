@@ -24,7 +24,6 @@ class FramedUsers:
     """An event loop on the clients' network with a connection to every server."""
 
     def __init__(self, cell: OperatedCell) -> None:
-        """Connect."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
             target=lambda: namespaces.call_in(cell.clients_namespace, self._loop.run_forever), name="framed-users"
@@ -45,11 +44,11 @@ class FramedUsers:
         return User(self, connection, server, self.run(connection.open_client()))
 
     def start(self, work: Coroutine[Any, Any, Answer]) -> "Future[Answer]":
-        """Run `work` beside the test."""
+        """Run `work` in the background."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def close(self) -> None:
-        """Hang up; requests that still wait fail."""
+        """Close the connections. Requests that are still waiting fail."""
         for connection in self._connections.values():
             self._loop.call_soon_threadsafe(connection.close)
         self.run(_let_others_run())
@@ -76,7 +75,7 @@ class User:
     number: int = 0
 
     def send(self, payload: bytes) -> "Future[Answer]":
-        """Send the next request; its answer may never come."""
+        """Send the next request without waiting for its reply."""
         self.number += 1
         return self.users.start(self.connection.request(self.client, self.number, payload))
 
@@ -89,7 +88,7 @@ class User:
 
 @contextmanager
 def framed_users(cell: OperatedCell) -> Iterator[FramedUsers]:
-    """Give users of `cell`."""
+    """Yield the users of `cell`."""
     users = FramedUsers(cell)
     try:
         yield users

@@ -1,4 +1,4 @@
-"""What a key-value cell has acknowledged, and the proof that it still has it."""
+"""Records the writes that a key-value cell has acknowledged, and checks that it still has them."""
 
 import time
 
@@ -8,16 +8,15 @@ from tests.vm.vm_cell import VmCell
 
 
 class Ledger:
-    """Writes that the cell has acknowledged; no two ledgers write alike."""
+    """Writes that the cell has acknowledged. Each ledger uses different keys and values."""
 
     def __init__(self, cell: VmCell) -> None:
-        """Begin with none."""
         self._cell = cell
         self._name = b"%d" % time.monotonic_ns()
         self.written: dict[bytes, bytes] = {}
 
     def write(self, users: FramedUsers, count: int) -> None:
-        """Have `count` more writes acknowledged by the first server, each of a key of its own."""
+        """Send `count` more writes to the first server, each to a new key."""
         user = users.enter(self._cell.servers[0])
         for number in range(len(self.written), len(self.written) + count):
             key, value = b"key %s-%d" % (self._name, number), b"value %s-%d" % (self._name, number)
@@ -25,12 +24,12 @@ class Ledger:
             self.written[key] = value
 
     def read(self, user: User) -> None:
-        """Find all of it."""
+        """Read every write back."""
         for key, value in self.written.items():
             assert user.ask(encode_get(key)) == OK + encode_field(value)
 
     def require(self) -> None:
-        """All of it is there, whichever server is asked, and the states of all four domains are equal."""
+        """Check that each server returns every write, and that all four domains have equal states."""
         with framed_users(self._cell) as users:
             for server in self._cell.servers:
                 self.read(users.enter(server))

@@ -11,7 +11,7 @@ from images.catalog import Catalog
 from replica_manager.admin.checkpoint import take_checkpoint
 from replica_manager.admin.services.site import Site
 from replica_manager.lab.cell import LocalCell, byzantine_members, loopback_members, spare_command, write_config
-from tests.vm.waiting import BOOT_PATIENCE_S
+from tests.vm.waiting import BOOT_TIMEOUT_S
 
 CELL = """\
 [cell]
@@ -61,7 +61,7 @@ def address_of(cell: LocalCell) -> str:
 
 def spare(cell: LocalCell, *words: str, code: int = 0) -> str:
     done = subprocess.run(
-        spare_command(*words, "-c", str(cell.file)), capture_output=True, text=True, timeout=BOOT_PATIENCE_S
+        spare_command(*words, "-c", str(cell.file)), capture_output=True, text=True, timeout=BOOT_TIMEOUT_S
     )
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -69,6 +69,6 @@ def spare(cell: LocalCell, *words: str, code: int = 0) -> str:
 
 def require_undisturbed(cell: LocalCell) -> None:
     """No replica has differed or been lost, and all four have equal states."""
-    digests = take_checkpoint(cell.config, BOOT_PATIENCE_S).digests
+    digests = take_checkpoint(cell.config, BOOT_TIMEOUT_S).digests
     assert cell.events("request_disputed", "domain_gone", "domain_suspected", "internal_error") == []
     assert (len(digests), len(set(digests.values()))) == (4, 1)

@@ -1,4 +1,4 @@
-"""`spare demo`, short: all of it runs, its report is whole, and whatever ends it leaves nothing on the machine."""
+"""A short `spare demo` runs completely and writes its report. However it ends, it leaves nothing on the machine."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from images.catalog import Catalog, Image
 from rubis_adapter.client_emulator.interactions import Interaction
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.vm_cell import OperatedCell, press_ctrl_c, start_spare
-from tests.vm.waiting import BOOT_PATIENCE_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -57,7 +57,7 @@ def test_a_short_demo_reports_what_a_cell_shows(
     _require_load(report)
     _require_latencies(report)
     _require_equal_databases(report)
-    _require_sleepers(report)
+    _require_suspended_passives(report)
     _require_writes(report)
     _require_provenance(report)
     assert (settings.directory / "summary.txt").read_text() == document["summary"]
@@ -120,8 +120,8 @@ def _require_equal_databases(report: Report) -> None:
     assert last - first > report["modifying_requests"]
 
 
-def _require_sleepers(report: Report) -> None:
-    """Passive domains were woken for refreshes, and slept otherwise."""
+def _require_suspended_passives(report: Report) -> None:
+    """Passive domains were resumed for refreshes, and were suspended otherwise."""
     active, passive = _in_role(report, "active"), _in_role(report, "passive")
     assert set(report["refreshes"]) == {"s0", "s1"}
     assert all(count >= 1 for count in report["refreshes"].values())
@@ -159,10 +159,10 @@ def _traces_without_demo(directory: Path) -> Traces:
 def _demo_that_boots(directory: Path, log: Path, command: "subprocess.Popen[str]") -> OperatedCell:
     """Wait until the first machine of each server of a demo boots; return its cell."""
     file = directory / "cell.toml"
-    until(lambda: file.exists() or command.poll() is not None, "the demo writes its cell's file", BOOT_PATIENCE_S)
+    until(lambda: file.exists() or command.poll() is not None, "the demo writes its cell's file", BOOT_TIMEOUT_S)
     assert command.poll() is None, log.read_text()
     cell = OperatedCell(file)
-    until(lambda: len(cell.machines()) >= 2 or command.poll() is not None, "the machines run", BOOT_PATIENCE_S)
+    until(lambda: len(cell.machines()) >= 2 or command.poll() is not None, "the machines run", BOOT_TIMEOUT_S)
     assert command.poll() is None, log.read_text()
     assert len(cell.members()) == 3
     return cell
@@ -173,14 +173,14 @@ def _words(directory: Path, catalog: Catalog) -> tuple[str, ...]:
 
 
 def test_ctrl_c_in_a_demo_leaves_nothing(directory: Path, catalog: Catalog, rubis_image: Image) -> None:
-    """The command ends what it started and says so; nothing of its cell is on the machine."""
+    """The command stops what it has started, and says so."""
     place, log = directory / "interrupted", directory / "interrupted.log"
     before = _traces_without_demo(place)
     with start_spare(log, *_words(place, catalog)) as command:
         cell = _demo_that_boots(place, log, command)
         assert rubis_image.image_id in log.read_text()
         press_ctrl_c(command)
-        assert command.wait(BOOT_PATIENCE_S) == 130, log.read_text()
+        assert command.wait(BOOT_TIMEOUT_S) == 130, log.read_text()
     assert "stopping what was started" in log.read_text()
     assert "Traceback" not in log.read_text()
     require_nothing_left(cell, before)
@@ -189,14 +189,14 @@ def test_ctrl_c_in_a_demo_leaves_nothing(directory: Path, catalog: Catalog, rubi
 def test_after_kill_9_of_a_whole_demo_down_leaves_nothing(
     directory: Path, catalog: Catalog, rubis_image: Image
 ) -> None:
-    """Nobody is left to tidy up: `spare cell down` with the demo's file finds all of it."""
+    """No process is left to clean up, so `spare cell down` must find everything from the demo's file."""
     place, log = directory / "killed", directory / "killed.log"
     before = _traces_without_demo(place)
     with start_spare(log, *_words(place, catalog)) as command:
         cell = _demo_that_boots(place, log, command)
         assert rubis_image.image_id in log.read_text()
         command.send_signal(signal.SIGKILL)
-        assert command.wait(BOOT_PATIENCE_S) == -signal.SIGKILL
+        assert command.wait(BOOT_TIMEOUT_S) == -signal.SIGKILL
         assert len(cell.kill_everything()) >= 5
     assert {"namespaces", "mounts"} <= set(left_behind(before, traces_of(cell)))
     cell.spare("cell", "down")
@@ -212,16 +212,16 @@ def test_a_demo_that_stays_up_serves_until_ctrl_c_and_then_reports(
     before = _traces_without_demo(place)
     options = ("--driver", "lxc", "--stay", "--clients", "10", "--session-s", "10", "--think-time-scale", "0.2")
     with start_spare(log, *_words(place, catalog), *options) as command:
-        until(lambda: "press Ctrl-C" in log.read_text() or command.poll() is not None, "it stays up", BOOT_PATIENCE_S)
+        until(lambda: "press Ctrl-C" in log.read_text() or command.poll() is not None, "it stays up", BOOT_TIMEOUT_S)
         assert command.poll() is None, log.read_text()
         for name, text in (("site", b"RUBiS"), ("dashboard", b"SPARE")):
             url = re.findall(rf"{name}: +(http://127[^\s#]+)", log.read_text())[-1]
-            with build_opener(ProxyHandler({})).open(url, timeout=BOOT_PATIENCE_S) as page:
+            with build_opener(ProxyHandler({})).open(url, timeout=BOOT_TIMEOUT_S) as page:
                 assert text in page.read()
         cell = OperatedCell(place / "cell.toml")
         cell.spare("drill", "lie", "--yes")
         press_ctrl_c(command)
-        assert command.wait(BOOT_PATIENCE_S) == 0, log.read_text()
+        assert command.wait(BOOT_TIMEOUT_S) == 0, log.read_text()
     report = json.loads((place / "report.json").read_text())
     assert (report["problems"], report["other_loads"]["afterwards"]["failed_requests"]) == ([], 0)
     assert rubis_image.image_id in log.read_text()

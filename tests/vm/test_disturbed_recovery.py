@@ -1,6 +1,6 @@
-"""Something ends in the middle of a proactive recovery of virtual machines: nothing is lost, all is whole again.
+"""A process dies during a proactive recovery of virtual machines. No write is lost, and full redundancy returns.
 
-A choice; `tests/simulation/cell/test_recovery_steps.py` has every fault at every step.
+These are samples; `tests/simulation/cell/test_recovery_steps.py` has every fault at every step.
 """
 
 import signal
@@ -19,7 +19,7 @@ from replica_manager.system.processes import send
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import BOOT_PATIENCE_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -28,7 +28,7 @@ WRITES = 10
 
 @pytest.fixture(scope="module")
 def cell(directory: Path, catalog: Catalog, key_value_image: Image) -> Iterator[VmCell]:
-    """One cell lives through all of it."""
+    """All tests use one cell."""
     sections = f'[service]\nimage = "{key_value_image.image_id}"\nlisten = "framed"\n'
     with running(VmCell(directory, "t-disturbed", catalog.directory, sections)) as started:
         yield started
@@ -36,14 +36,14 @@ def cell(directory: Path, catalog: Catalog, key_value_image: Image) -> Iterator[
 
 @contextmanager
 def recovering(cell: VmCell, kind: str) -> Iterator[None]:
-    """Begin a recovery for the block to disturb; then clients are served, and every server is renewed by itself."""
+    """Start a recovery for the block to disturb. Afterwards the cell must serve, and finish renewing each server."""
     ledger, veterans = Ledger(cell), set(cell.domains("active"))
     with framed_users(cell) as users:
         ledger.write(users, WRITES)
         order(cell.config, "recover", kind=kind)
         yield
         ledger.write(users, WRITES)
-    until(lambda: _is_renewed(cell), "a recovery is complete, and redundancy restored", BOOT_PATIENCE_S)
+    until(lambda: _is_renewed(cell), "a recovery is complete, and redundancy restored", BOOT_TIMEOUT_S)
     assert not veterans & {*cell.domains("active"), *cell.domains("passive")}
     ledger.require()
 
@@ -64,15 +64,15 @@ def _of_server(cell: VmCell, server: int, role: str) -> str:
 
 
 def _hold_at_the_point(cell: VmCell) -> str:
-    """Stop the machine of server 1's sleeper, whose state is awaited; return its name when the point is ordered."""
-    sleeper = _of_server(cell, 1, "passive")
-    until(lambda: cell.domains("passive")[sleeper]["power"] == "suspended", f"{sleeper} sleeps")
-    send(cell.domain_process(sleeper), signal.SIGSTOP)
-    until(lambda: _recovery(cell)["point"], "the point is ordered", BOOT_PATIENCE_S)
-    return sleeper
+    """Stop server 1's passive domain, whose snapshot is needed; return its name once the state point is ordered."""
+    passive = _of_server(cell, 1, "passive")
+    until(lambda: cell.domains("passive")[passive]["power"] == "suspended", f"{passive} sleeps")
+    send(cell.domain_process(passive), signal.SIGSTOP)
+    until(lambda: _recovery(cell)["point"], "the point is ordered", BOOT_TIMEOUT_S)
+    return passive
 
 
-def test_a_sleeper_dies_when_it_is_to_give_its_state(cell: VmCell) -> None:
+def test_a_passive_domain_dies_while_its_snapshot_is_needed(cell: VmCell) -> None:
     """One state alone proves nothing: the lightweight recovery is aborted, and a resilient one follows."""
     with recovering(cell, "lightweight"):
         kill_and_wait([cell.domain_process(_hold_at_the_point(cell))])
@@ -81,17 +81,17 @@ def test_a_sleeper_dies_when_it_is_to_give_its_state(cell: VmCell) -> None:
 
 
 def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell: VmCell) -> None:
-    """The first is no fault of the cell, for it has no role yet."""
+    """The first death does not count as a fault, because that domain has no role yet."""
     former = {"", *find_domains(cell.paths)}  # a process that is just ending has no name
     with recovering(cell, "lightweight"):
         (fresh,) = until(lambda: set(find_domains(cell.paths)) - former, "a next generation boots")
         kill_and_wait([cell.domain_process(fresh)])
-        until(lambda: any(row["next"] for row in _recovery(cell)["servers"]), "another one has booted", BOOT_PATIENCE_S)
+        until(lambda: any(row["next"] for row in _recovery(cell)["servers"]), "another one has booted", BOOT_TIMEOUT_S)
         kill_and_wait([cell.domain_process(_of_server(cell, 1, "active"))])
 
 
 def test_a_manager_is_killed_while_states_are_given(cell: VmCell) -> None:
-    """To the others its server has crashed.  Started again it ends the machines that it finds, and rejoins."""
+    """The others see a crashed server. The restarted manager stops the machines that it finds, and rejoins."""
     with recovering(cell, "resilient"):
         _hold_at_the_point(cell)
         kill_and_wait([cell.members()["server 1"]])

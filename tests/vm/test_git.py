@@ -12,7 +12,7 @@ import pytest
 from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell
-from tests.vm.waiting import BOOT_PATIENCE_S
+from tests.vm.waiting import BOOT_TIMEOUT_S
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.ti
 def git(*words: str | Path) -> str:
     settings = ["-c", "user.name=Test", "-c", "user.email=test@example.invalid", "-c", "gc.auto=0"]
     environment = {**os.environ, "GIT_CONFIG_GLOBAL": os.devnull}
-    return subprocess.check_output(["git", *settings, *words], env=environment, text=True, timeout=BOOT_PATIENCE_S)
+    return subprocess.check_output(["git", *settings, *words], env=environment, text=True, timeout=BOOT_TIMEOUT_S)
 
 
 def contents_that_make_gc_due(count: int) -> list[bytes]:

@@ -25,7 +25,7 @@ LIVE = LiveSettings(clients=10, requests=400, first_checkpoint_requests=150)
 
 @pytest.fixture(scope="module")
 def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """For the files of the one run."""
+    """The directory of the run."""
     return tmp_path_factory.mktemp("heterogeneous")
 
 
@@ -53,7 +53,7 @@ def test_replicas_of_different_software_never_disagree(report: dict[str, Any], p
 
 
 def test_the_states_of_all_domains_are_equal_under_load_and_at_the_end(report: dict[str, Any]) -> None:
-    """Executed states and applied ones, of both databases; and the users did change something in between."""
+    """This covers active and passive replicas of both databases, with writes between the two comparisons."""
     first, last = report["checkpoints"]
     for checkpoint in (first, last):
         assert checkpoint["digests"].keys() == DOMAINS

@@ -1,4 +1,4 @@
-"""A patched image comes into a cell of virtual machines under load; a wrong one is halted, and the old one comes back.
+"""A patched image is rolled out to virtual machines under load. A faulty image is halted and rolled back.
 
 Source: SPARE §4.5.4.
 """
@@ -20,7 +20,7 @@ from replica_manager.client.framed_client import ConnectionLost
 from replica_manager.lab.cell import spare_command
 from tests.vm.framed_users import User, framed_users
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]
 
@@ -35,7 +35,7 @@ PAUSE_S = 0.1
 
 @pytest.fixture(scope="module")
 def cell(directory: Path, catalog: Catalog, key_value_image: Image) -> Iterator[VmCell]:
-    """All domains run the first version; one test after the other rolls another one out."""
+    """All domains start with the first version, and each test rolls out another one."""
     sections = f"""
 [service]
 image = "{key_value_image.image_id}"
@@ -50,10 +50,9 @@ proving_votes = {PROVING_VOTES}
 
 
 class Load:
-    """Users who append and read all the time; every request has to be answered rightly, the first time it is sent."""
+    """Clients that append and read continuously. Each request must get the correct reply without a retry."""
 
     def __init__(self, users: list[User]) -> None:
-        """Begin."""
         self.answered = 0
         self.failures: list[str] = []
         self._is_over = threading.Event()
@@ -75,7 +74,7 @@ class Load:
             self.failures.append(f"{type(failure).__name__}: {failure}")
 
     def stop(self) -> None:
-        """End, and insist that nothing has failed."""
+        """Stop the clients, and check that no request has failed."""
         self._is_over.set()
         for thread in self._threads:
             thread.join(TIMEOUT_S)
@@ -85,7 +84,7 @@ class Load:
 
 @contextmanager
 def load(cell: VmCell) -> Iterator[Load]:
-    """Have users of both servers at work."""
+    """Run clients against both servers."""
     with framed_users(cell) as users:
         made = Load([users.enter(server) for server in cell.servers for _ in range(USERS_PER_SERVER)])
         try:
@@ -107,24 +106,24 @@ def start_roll(cell: VmCell, image: Image) -> "subprocess.Popen[str]":
 
 
 def end_of(process: "subprocess.Popen[str]") -> tuple[int, dict[str, Any], str]:
-    """Wait for the end; return exit code, what came of it, and what was told."""
+    """Wait for the command to exit; return its exit code, its JSON result and its standard error."""
     out, err = process.communicate(timeout=ROLL_S + 60)
     return process.returncode, json.loads(out) if out else {}, err
 
 
 def images(cell: VmCell) -> set[str]:
-    """Return what the domains that are not retired have booted."""
+    """Return the images of the domains that are not retired."""
     return {row["image"] for row in cell.status(0)["domains"] if row["role"] != "retired"}
 
 
 def test_an_image_that_deviates_is_halted_and_the_former_one_is_back(
     cell: VmCell, key_value_image: Image, treacherous_image: Image
 ) -> None:
-    """The first domain on it is ordered to lie when it serves: no client sees that, and nobody boots it again."""
+    """The first domain with the new image lies. No client sees the lie, and no other domain boots that image."""
     with load(cell), framed_users(cell) as users:
         tempter = users.enter(0)  # beforehand: its order has to come within the proving votes
         process = start_roll(cell, treacherous_image)
-        liar = until(lambda: _proving(cell), "a domain proves the image", BOOT_PATIENCE_S)
+        liar = until(lambda: _proving(cell), "a domain proves the image", BOOT_TIMEOUT_S)
         assert liar is not None
         order = FaultOrder(1, liar, FaultKind.WRONG_REPLY, first=1, amount=1000)
         tempter.ask(key_value_read(order))
@@ -132,12 +131,10 @@ def test_an_image_that_deviates_is_halted_and_the_former_one_is_back(
         assert (code, ended.get("outcome")) == (1, "rolled back"), f"{ended}\n{told}"
         assert liar in ended["halted"]
         assert "convicted" in ended["halted"]
-        until(cell.is_whole, "the cell is whole", BOOT_PATIENCE_S)
-        sleeper = next(domain for domain in sorted(cell.domains("passive")) if domain.startswith("s1"))
-        cell.spare("retire", sleeper, "--yes")
-        until(
-            lambda: cell.is_whole() and sleeper in cell.domains("retired"), "the cell is whole again", BOOT_PATIENCE_S
-        )
+        until(cell.is_whole, "the cell is whole", BOOT_TIMEOUT_S)
+        passive = next(domain for domain in sorted(cell.domains("passive")) if domain.startswith("s1"))
+        cell.spare("retire", passive, "--yes")
+        until(lambda: cell.is_whole() and passive in cell.domains("retired"), "the cell is whole again", BOOT_TIMEOUT_S)
     assert images(cell) == {key_value_image.image_id}
     booted = [one["data"]["domain"] for one in cell.events("domain_ready") if "treacherous" in one["data"]["image"]]
     assert booted == [liar]
@@ -146,17 +143,17 @@ def test_an_image_that_deviates_is_halted_and_the_former_one_is_back(
 def test_a_patched_image_replaces_the_running_one_and_its_states_are_converted(
     cell: VmCell, key_value_image: Image, next_image: Image
 ) -> None:
-    """Every domain, one after the other, and no request fails; afterwards states are given in the new format."""
+    """Every domain is replaced in turn and no request fails. Afterwards, snapshots have the new format."""
     assert images(cell) == {key_value_image.image_id}
     since_us = max(event["at_us"] for event in cell.events("domain_ready"))
     with load(cell):
         code, ended, told = end_of(start_roll(cell, next_image))
         assert (code, ended.get("outcome")) == (0, "complete"), f"{ended}\n{told}"
-        until(cell.is_whole, "the cell is whole", BOOT_PATIENCE_S)
+        until(cell.is_whole, "the cell is whole", BOOT_TIMEOUT_S)
         assert images(cell) == {next_image.image_id}
         assert cell.status(0)["state_format"] == 2
         cell.spare("recover", "--resilient")
-        until(cell.is_whole, "the cell is whole again", BOOT_PATIENCE_S)
+        until(cell.is_whole, "the cell is whole again", BOOT_TIMEOUT_S)
     digests = set(cell.ask_spare("checkpoint")["digests"].values())
     assert len(digests) == 1
     changed, ready = (

@@ -1,4 +1,4 @@
-"""One cell through its days: sleepers sleep, machines and a server die and are replaced, all stops and starts again."""
+"""One cell suspends passive domains, replaces dead machines and a dead server, and is stopped and restarted."""
 
 import threading
 import time
@@ -17,7 +17,7 @@ from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.framed_users import FramedUsers, framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, press_ctrl_c, start_spare
-from tests.vm.waiting import BOOT_PATIENCE_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -39,7 +39,7 @@ Rows = dict[str, dict[str, Any]]
 def stopped_cell(
     request: pytest.FixtureRequest, directory: Path, catalog: Catalog, key_value_image: Image
 ) -> Iterator[VmCell]:
-    """A cell that does not run; whatever a test leaves of it is removed in the end."""
+    """A cell that is not running. Whatever the tests leave is removed at the end."""
     sections = f"""
 [service]
 image = "{key_value_image.image_id}"
@@ -69,22 +69,22 @@ def cell(stopped_cell: VmCell, before: Traces) -> VmCell:
 
 
 def test_ctrl_c_while_the_machines_boot_leaves_nothing(stopped_cell: VmCell, before: Traces) -> None:
-    """The command ends what it started and says so; nothing of the cell is on the machine."""
+    """The command stops what it has started, and says so."""
     stopped_cell.down()
     log = stopped_cell.file.parent / f"{stopped_cell.config.cell.name}.log"
     with start_spare(log, "cell", "up", "-c", str(stopped_cell.file)) as command:
-        until(lambda: _boots(stopped_cell) or command.poll() is not None, "machines boot", BOOT_PATIENCE_S)
+        until(lambda: _boots(stopped_cell) or command.poll() is not None, "machines boot", BOOT_TIMEOUT_S)
         assert command.poll() is None, log.read_text()
         assert len(stopped_cell.members()) == 3
         press_ctrl_c(command)
-        assert command.wait(BOOT_PATIENCE_S) == 130, log.read_text()
+        assert command.wait(BOOT_TIMEOUT_S) == 130, log.read_text()
     assert "stopping what was started" in log.read_text()
     assert "Traceback" not in log.read_text()
     require_nothing_left(stopped_cell, before)
 
 
 def _boots(cell: VmCell) -> bool:
-    """Whether there is something to end.  Containers have booted before anybody could press a key."""
+    """Return whether the start has created something to stop. Containers boot too fast to be interrupted."""
     return bool(cell.machines()) if cell.config.hypervisor.driver == "libvirt" else len(cell.members()) == 3
 
 
@@ -104,8 +104,10 @@ def test_a_passive_domain_sleeps_while_others_are_read(cell: VmCell) -> None:
     with framed_users(cell) as users:
         ledger = Ledger(cell)
         ledger.write(users, 4 * REFRESH_UPDATES_MAX)
-        until(lambda: all(cell.status(server)["refreshes"] >= 2 for server in cell.servers), "both sleepers refreshed")
-        until(lambda: _asleep(cell), "both sleepers sleep again")
+        until(
+            lambda: all(cell.status(server)["refreshes"] >= 2 for server in cell.servers), "both passive ones refresh"
+        )
+        until(lambda: _asleep(cell), "both passive domains are suspended again")
         _keep_busy(users, cell, ledger)  # so that the hypervisor was asked since they fell asleep
         began, began_s = _asleep(cell), time.monotonic()
         _keep_busy(users, cell, ledger)
@@ -141,20 +143,20 @@ def _asleep(cell: VmCell) -> Rows:
 
 @pytest.mark.parametrize("role", ["active", "passive"])
 def test_a_killed_machine_is_replaced(cell: VmCell, role: str) -> None:
-    """Clients notice nothing; a fresh machine is filled, and redundancy is what it was, without the operator."""
+    """Clients notice nothing, and a fresh machine restores the redundancy without the operator."""
     victim, ledger = next(iter(cell.domains(role))), Ledger(cell)
     with framed_users(cell) as users:
         ledger.write(users, WRITES)
         kill_and_wait([cell.domain_process(victim)])
         ledger.write(users, WRITES)
-        until(lambda: victim in cell.domains("retired"), f"{victim} is retired", BOOT_PATIENCE_S)
-        until(cell.is_whole, "redundancy is restored", BOOT_PATIENCE_S)
-    until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_PATIENCE_S)
+        until(lambda: victim in cell.domains("retired"), f"{victim} is retired", BOOT_TIMEOUT_S)
+        until(cell.is_whole, "redundancy is restored", BOOT_TIMEOUT_S)
+    until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_TIMEOUT_S)
     ledger.require()
 
 
 def test_every_machine_is_renewed_twice_while_a_client_writes(cell: VmCell) -> None:
-    """SPARE §4.5: no write fails or waits; what served at the beginning is gone, with its disks."""
+    """SPARE §4.5: no write fails or waits, and the original machines and their disks are gone."""
     first, ledger = {*cell.domains("active"), *cell.domains("passive")}, Ledger(cell)
     is_over = threading.Event()
 
@@ -166,7 +168,7 @@ def test_every_machine_is_renewed_twice_while_a_client_writes(cell: VmCell) -> N
     with ThreadPoolExecutor(1) as pool:
         writing = pool.submit(write)
         try:
-            # In this order: a sleeper that was active or suspected before makes any recovery a resilient one.
+            # In this order: a passive domain that was active or suspected before makes any recovery a resilient one.
             for kind in ("resilient", "lightweight"):
                 written = len(ledger.written)
                 outcome = cell.ask_spare("recover", *(["--resilient"] if kind == "resilient" else []))
@@ -182,13 +184,13 @@ def test_every_machine_is_renewed_twice_while_a_client_writes(cell: VmCell) -> N
 
 
 def _disks(cell: VmCell) -> set[str]:
-    """Return the domains of which a disk is there."""
+    """Return the domains that have a disk."""
     places = [Path(place) for server in cell.config.server for place in server.storage]
     return {path.name.removesuffix(".qcow2") for place in places for path in place.iterdir()}
 
 
 def test_a_killed_server_comes_back_with_its_redundancy(cell: VmCell) -> None:
-    """The cell goes on without its manager and machines; started again, it joins with two fresh machines."""
+    """The cell serves without one server. The restarted server joins with two fresh machines."""
     (stays, victim), ledger = cell.servers, Ledger(cell)
     former = {row["domain"] for row in cell.status(stays)["domains"] if row["server"] == victim}
     with framed_users(cell) as users:
@@ -197,9 +199,9 @@ def test_a_killed_server_comes_back_with_its_redundancy(cell: VmCell) -> None:
         ledger.write(users, WRITES)
     until(lambda: not cell.is_live(victim, observer=stays), f"the cell goes on without server {victim}")
     cell.spare("server", "join", str(victim))
-    until(cell.is_whole, "redundancy is restored", BOOT_PATIENCE_S)
+    until(cell.is_whole, "redundancy is restored", BOOT_TIMEOUT_S)
     assert not former & {*cell.domains("active"), *cell.domains("passive")}
-    until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_PATIENCE_S)
+    until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_TIMEOUT_S)
     ledger.require()
 
 
@@ -211,15 +213,15 @@ def test_a_cell_that_was_stopped_starts_again_from_its_disks(cell: VmCell, befor
     cell.spare("cell", "down")
     require_nothing_left(cell, before)
     cell.up()
-    until(cell.is_whole, "redundancy is as before", BOOT_PATIENCE_S)
+    until(cell.is_whole, "redundancy is as before", BOOT_TIMEOUT_S)
     with framed_users(cell) as users:
         ledger.write(users, WRITES)
     ledger.require()
 
 
 def test_after_kill_9_of_everything_down_leaves_nothing(cell: VmCell, before: Traces) -> None:
-    """Nobody of the cell is left to tidy up: `spare cell down` finds all of it by where it is."""
-    until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_PATIENCE_S)
+    """No process is left to clean up, so `spare cell down` must find everything through the runtime directory."""
+    until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_TIMEOUT_S)
     victims = cell.kill_everything()
     assert len(victims) >= 7
     assert not [victim for victim in victims if is_alive(victim)]

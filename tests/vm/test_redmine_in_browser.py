@@ -16,7 +16,7 @@ from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell
 from tests.vm.site_cell import address_of, site_cell, spare
 from tests.vm.test_wordpress_in_browser import browser
-from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S
+from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S
 
 __all__ = ["browser"]
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
@@ -82,5 +82,5 @@ def test_a_user_works_through_a_lie_and_a_recovery(directory: Path, catalog: Cat
         disputes = [event["data"] for event in cell.events("request_disputed")]
         assert {(domain, "drill" in one) for one in disputes for domain in one["dissenters"]} == {("s1.g1", True)}
         assert len({one["sequence"] for one in disputes}) == 1
-        digests = take_checkpoint(cell.config, BOOT_PATIENCE_S).digests
+        digests = take_checkpoint(cell.config, BOOT_TIMEOUT_S).digests
         assert (len(digests), len(set(digests.values()))) == (4, 1)

@@ -1,7 +1,7 @@
-"""A database that stores other values than it was given: nothing of that reaches a passive database.
+"""A database stores values other than those it was given, and none of them reaches a passive database.
 
-The database of s1.g1 alone rounds bids to tens, by a trigger; its Python code is that of everybody else.  Bids that are
-tens already are agreed on.  One that is not makes the two active databases differ: a sleeper decides.
+Only the database of s1.g1 rounds bids to tens, with a trigger; all domains run the same Python code. The replicas agree
+on a bid that is a multiple of ten. Any other bid makes the two active databases differ, and a passive replica decides.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from images.catalog import Catalog, Image
 from rubis_adapter.schema import bids, items
 from tests.vm.auction_users import AuctionUser, auction_user
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import BOOT_PATIENCE_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -69,7 +69,7 @@ class Bids(NamedTuple):
 
 
 def test_nothing_of_a_rounded_value_reaches_a_passive_database(cell: VmCell) -> None:
-    """The contested bid is answered, who rounds is replaced, and all databases that remain hold the exact value."""
+    """The disputed bid is answered, the rounding replica is replaced, and all other databases hold the exact value."""
     with auction_user(cell, 1, BIDDER) as bidder:
         agreed = _bid_until_on_disks(cell, bidder, AGREED_ITEM)
     for domain, row in cell.domains("passive").items():
@@ -80,7 +80,7 @@ def test_nothing_of_a_rounded_value_reaches_a_passive_database(cell: VmCell) -> 
     assert str(CONTESTED_BID) in shown
     assert str(ROUNDED_BID) not in shown
     _require_conviction(cell)
-    until(cell.is_whole, "redundancy is restored", BOOT_PATIENCE_S)
+    until(cell.is_whole, "redundancy is restored", BOOT_TIMEOUT_S)
     with auction_user(cell, 0, LATER_BIDDER) as later_bidder:
         later = _bid_until_on_disks(cell, later_bidder, LATER_ITEM)
     remaining = {*cell.domains("active"), *cell.domains("passive")}
@@ -119,7 +119,7 @@ def _bid_until_on_disks(cell: VmCell, bidder: AuctionUser, item: int) -> list[De
 
 
 def _require_conviction(cell: VmCell) -> None:
-    """Server 1's first database alone voted for something else than what is stable, and was given up for it."""
+    """Only server 1's first database voted against the stable result, and it was retired for that."""
     until(lambda: _accused(cell) == {ROUNDING}, "the rounding domain is found out")
     first = min(event["data"]["sequence"] for event in cell.events("vote_contradicts"))
     explained = cell.ask_spare("explain", str(first))

@@ -15,7 +15,7 @@ from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import spare_command
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
-from tests.vm.waiting import BOOT_PATIENCE_S
+from tests.vm.waiting import BOOT_TIMEOUT_S
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -38,7 +38,7 @@ class Client:
     def call(self, method: str, path: str, **body: object) -> Any:
         content = json.dumps(body).encode() if body else None
         request = urllib.request.Request(self._url + path, content, {"Content-Type": "application/json"}, method=method)
-        with self._opener.open(request, timeout=BOOT_PATIENCE_S) as reply:
+        with self._opener.open(request, timeout=BOOT_TIMEOUT_S) as reply:
             return json.load(reply).get("data")
 
     def insert(self, table: str, **fields: object) -> int:
@@ -82,7 +82,7 @@ def test_tables_rows_and_logins_survive_a_recovery(directory: Path, catalog: Cat
             write_and_read()
         recovery.result()
         command = spare_command("service", "run", "-c", str(cell.file), "clean-tokens")
-        subprocess.run(command, check=True, timeout=BOOT_PATIENCE_S)
+        subprocess.run(command, check=True, timeout=BOOT_TIMEOUT_S)
         assert admin.call("GET", "tables/_revoked_refresh_tokens/rows"), "these tokens have not expired"
         for _ in range(5):
             write_and_read()

@@ -12,7 +12,7 @@ from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
-from tests.vm.waiting import BOOT_PATIENCE_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -29,7 +29,7 @@ sys.stdin.read()
 
 def run_litmus(cell: LocalCell, directory: Path, *credentials: str) -> None:
     command = ["litmus", "-k", f"http://{address_of(cell)}/", *credentials]
-    output = subprocess.run(command, cwd=directory, capture_output=True, timeout=BOOT_PATIENCE_S).stdout
+    output = subprocess.run(command, cwd=directory, capture_output=True, timeout=BOOT_TIMEOUT_S).stdout
     assert sum(map(int, re.findall(rb"(\d+) passed", output))) == 104, output.decode(errors="replace")
 
 
@@ -63,12 +63,12 @@ def test_rclone_reads_back_its_files_although_one_replica_is_corrupted(
         password = subprocess.check_output(["rclone", "obscure", site.secret("admin_password")], text=True).strip()
         remote = f":webdav,url='http://{address_of(cell)}/',user=admin,pass={password}:copy"
         rclone = ["rclone", "--config", "", "--retries", "1", "--low-level-retries", "1"]
-        subprocess.run([*rclone, "copy", tmp_path, remote], check=True, timeout=BOOT_PATIENCE_S)
+        subprocess.run([*rclone, "copy", tmp_path, remote], check=True, timeout=BOOT_TIMEOUT_S)
         spare(cell, "checkpoint")  # Ends the run of reads, during which the store is mounted read-only.
         enter = ["nsenter", "--all", "--root", "--wd", "--target", str(cell.domain_process("s0.g1").pid)]
         intruder = [*enter, "python3", "-c", CORRUPT, "/var/lib/webdav/files/copy/file 7"]
         with subprocess.Popen(intruder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             assert process.stdout.readline() == b"corrupted\n"
-            subprocess.run([*rclone, "check", "--download", tmp_path, remote], check=True, timeout=BOOT_PATIENCE_S)
+            subprocess.run([*rclone, "check", "--download", tmp_path, remote], check=True, timeout=BOOT_TIMEOUT_S)
         disputes = until(lambda: cell.events("request_disputed"), "the corruption is noticed")
         assert {domain for event in disputes for domain in event["data"]["dissenters"]} == {"s0.g1"}

@@ -21,7 +21,7 @@ from replica_manager.lab.loopback_ports import free_port
 from tests.replica_manager.intake.certificates import issue
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
 from tests.vm.vm_cell import OperatedCell, VmCell, running
-from tests.vm.waiting import BOOT_PATIENCE_S, TIMEOUT_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -97,7 +97,7 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
     assert {domain for event in cell.events("request_disputed") for domain in event["data"]["dissenters"]} == {"s0.g1"}
     until(lambda: cell.is_whole() and "s0.g1" not in _in_use(cell), "the falsified replica is replaced")
     assert not first_active & set(cell.domains("active"))
-    checkpoint = take_checkpoint(cell.config, BOOT_PATIENCE_S)
+    checkpoint = take_checkpoint(cell.config, BOOT_TIMEOUT_S)
     assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
 
 

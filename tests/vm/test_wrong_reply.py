@@ -32,7 +32,7 @@ ROUNDS = 3
 
 @dataclass
 class Asked:
-    """A request and what is right for it."""
+    """A request and its correct reply."""
 
     user: User
     number: int
@@ -48,7 +48,7 @@ class Asked:
 
 @pytest.fixture(scope="module")
 def cell(directory: Path, catalog: Catalog, treacherous_image: Image) -> Iterator[VmCell]:
-    """All domains run an image that would obey; one is ordered to lie."""
+    """All domains run an image that accepts fault orders, and one is ordered to lie."""
     sections = f"""
 [service]
 image = "{treacherous_image.image_id}"
@@ -89,14 +89,14 @@ def _converse(cell: VmCell, users: FramedUsers) -> list[Asked]:
 
 
 def _contradictions(cell: VmCell) -> set[int]:
-    """Return the numbers on which both servers have found the liar out."""
+    """Return the sequence numbers at which both servers have detected the lie."""
     events = [event for event in cell.events("vote_contradicts") if event["data"]["domain"] == LIAR]
     found = [{event["data"]["sequence"] for event in events if event["server"] == server} for server in cell.servers]
     return set.intersection(*found)
 
 
 def test_wrong_bytes_reach_no_client_and_the_liar_loses_its_role(cell: VmCell) -> None:
-    """Every reply is right; the domain whose votes differ is convicted, nobody else is, and `explain` shows why."""
+    """Every reply is correct. Only the domain whose votes differ is convicted, and `explain` shows why."""
     with framed_users(cell) as users:
         everything = _converse(cell, users)
     until(lambda: LIAR not in cell.domains("active"), "the liar has lost its role")

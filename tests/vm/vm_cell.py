@@ -16,7 +16,7 @@ from replica_manager.lab.cleanup import find_domains, find_marked
 from replica_manager.lab.up import stored_config
 from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity
-from tests.vm.waiting import BOOT_PATIENCE_S
+from tests.vm.waiting import BOOT_TIMEOUT_S
 
 CellT = TypeVar("CellT", bound="OperatedCell")
 
@@ -54,7 +54,7 @@ class OperatedCell(LocalCell):
         """Run a command of `spare` on this cell; return its standard output."""
         command = spare_command(*words, "-c", str(self.file))
         done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=BOOT_PATIENCE_S, check=False
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=BOOT_TIMEOUT_S, check=False
         )
         assert done.returncode in codes, f"{words} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
         return done.stdout
@@ -78,7 +78,7 @@ class OperatedCell(LocalCell):
     # -- looking -------------------------------------------------------------------------------------------------
 
     def domains(self, role: str) -> dict[str, dict[str, Any]]:
-        """Return the domains of a role, each in the words of its own server."""
+        """Return the domains with a role, each as its own server reports it."""
         return {name: row for name, row in self.rows().items() if row["role"] == role}
 
     def events(self, *kinds: str) -> list[dict[str, Any]]:
@@ -87,7 +87,7 @@ class OperatedCell(LocalCell):
         return list(self.ask_spare("events", *options, "-n", "1000")["events"])
 
     def is_live(self, server: int, *, observer: int) -> bool:
-        """Whether a server is a member of the cell, as another one sees it."""
+        """Return whether another server sees this one as a live member."""
         return any(row["server"] == server and row["live"] for row in self.status(observer)["servers"])
 
     # -- violence ------------------------------------------------------------------------------------------------
@@ -136,7 +136,7 @@ class VmCell(OperatedCell):
 
 @contextmanager
 def start_spare(log: Path, *words: str) -> "Iterator[subprocess.Popen[str]]":
-    """Run `spare` beside the test, in a process group of its own as a terminal does; outputs go to `log`."""
+    """Run `spare` in the background, in its own process group as a terminal does. Its output goes to `log`."""
     with log.open("w") as output:
         process = subprocess.Popen(
             # The jobs of a script's shell ignore Ctrl-C, and so would everything that the tests start.
@@ -153,7 +153,7 @@ def start_spare(log: Path, *words: str) -> "Iterator[subprocess.Popen[str]]":
     finally:
         if process.poll() is None:
             press_ctrl_c(process)
-            process.wait(BOOT_PATIENCE_S)
+            process.wait(BOOT_TIMEOUT_S)
 
 
 def press_ctrl_c(process: "subprocess.Popen[str]") -> None:

@@ -9,7 +9,7 @@ const net = require("net");
 
 // Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one.
 const POOL_BYTES = 6 * 37;
-const PATIENCE_MS = 5000;
+const LATE_WORK_MS_MAX = 5000;
 
 // ---- Random numbers ----
 
@@ -104,7 +104,7 @@ net.Server.prototype.emit = function (name, ...given) {
   } else {
     pool = Buffer.alloc(0);
     current.timers = undefined;
-    current = { generation, endMs: performance.now() + PATIENCE_MS, timers: [] };
+    current = { generation, endMs: performance.now() + LATE_WORK_MS_MAX, timers: [] };
   }
   return requests.run(current, () => emit.call(this, name, ...given));
 };

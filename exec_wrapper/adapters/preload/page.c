@@ -75,7 +75,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     int64_t last_wall_ns; /* the last value of the wall clock; 0 if the real clock was read */
     const void *reader;
     unsigned read_count, empty_wait_count;
-    int64_t patience_ends_ns;
+    int64_t late_work_ends_ns;
     bool has_written; /* to a store, during this request */
     bool is_root;     /* when it entered the request */
     bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
@@ -90,7 +90,7 @@ static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1,
 
 static void enter(uint64_t generation) {
     self.generation = generation;
-    self.waited_ns = self.ticks_ns = self.patience_ends_ns = 0;
+    self.waited_ns = self.ticks_ns = self.late_work_ends_ns = 0;
     self.read_count = self.empty_wait_count = self.has_written = 0;
     self.is_root = !is_database && !geteuid();
 }

@@ -6,7 +6,7 @@
  */
 
 #define WALL_DEADLINE_MIN_S 400000000 /* later deadlines are wall-clock times, earlier ones monotonic */
-#define PATIENCE_NS (5 * SECOND_NS)
+#define LATE_WORK_NS_MAX (5 * SECOND_NS)
 #define HOLD_STEP_NS 20000000
 #define EMPTY_WAITS 100
 #define LOCK_WAIT_NS_MAX 10000000 /* Python waits 5 ms at a time for its interpreter lock */
@@ -29,15 +29,15 @@ struct wait {
 };
 
 /* Whether a thread that is about to wait will continue the request's work. A thread that polls, and a new one that
- * waits in a pool, look the same at first. So a thread gets only PATIENCE_NS, unless it sleeps after a write. */
+ * waits in a pool, look the same at first. So a thread gets only LATE_WORK_NS_MAX, unless it sleeps after a write. */
 static bool continues_request(const struct wait *wait) {
     if (process.born_generation == wait->generation) return true;
     if (self.is_timer || has_accepted()) return false; /* The barrier waits for the thread that accepts. */
     if (wait->kind == FOR_TIME && self.has_written) return true;
     if (wait->kind != FOR_TIME && self.born_generation != wait->generation) return false;
     int64_t now_ns = real_ns(CLOCK_MONOTONIC);
-    if (!self.patience_ends_ns) self.patience_ends_ns = now_ns + PATIENCE_NS;
-    return now_ns + wait->length_ns <= self.patience_ends_ns;
+    if (!self.late_work_ends_ns) self.late_work_ends_ns = now_ns + LATE_WORK_NS_MAX;
+    return now_ns + wait->length_ns <= self.late_work_ends_ns;
 }
 
 static void announce(struct wait *wait) {
@@ -93,7 +93,7 @@ static bool is_held(struct wait *wait) {
     if (!__atomic_load_n(&page->holds_timers, __ATOMIC_SEQ_CST)) return false;
     bool is_for_request = !self.is_timer && wait->generation && wait->generation == open_generation();
     int64_t now_ns = real_ns(CLOCK_MONOTONIC);
-    if (!wait->held_until_ns) wait->held_until_ns = now_ns + PATIENCE_NS;
+    if (!wait->held_until_ns) wait->held_until_ns = now_ns + LATE_WORK_NS_MAX;
     if (is_for_request || has_accepted() || now_ns > wait->held_until_ns) return false;
     wait->deadline = from_ns((is_wall_time(&wait->deadline) ? real_ns(CLOCK_REALTIME) : now_ns) + HOLD_STEP_NS);
     return true;

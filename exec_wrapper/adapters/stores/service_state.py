@@ -14,7 +14,7 @@ The package's docstring gives the reasons.
 
 import errno
 import importlib
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import (
@@ -106,6 +106,7 @@ class ServiceState:
         self,
         directory: Path,
         stores: Sequence[Store],
+        without_writers: Callable[[], ContextManager[None]],
         compaction_bytes_min: int = COMPACTION_BYTES_MIN,
         live_directories: Optional[Mapping[str, Path]] = None,
     ) -> None:
@@ -114,6 +115,7 @@ class ServiceState:
         Args:
             directory: holds the journal; it is on the durable disk and outside all stores.
             stores: the stores of the service.
+            without_writers: keeps the service from writing while a compaction reads the stores.
             compaction_bytes_min: see `COMPACTION_BYTES_MIN`.
             live_directories: where each store has its files, by name. A temporary instance needs no copy of last
                 resort, and omits this.
@@ -135,8 +137,7 @@ class ServiceState:
         self._copies = LiveCopies(directory, live_directories or {})
         self._unflushed: Set[str] = set()
         self._cursor = 0
-        self.without_writers: Callable[[], ContextManager[None]] = nullcontext
-        """Keeps the service from writing while a compaction reads the stores."""
+        self._without_writers = without_writers
 
     # ── start and stop ──
 
@@ -341,7 +342,7 @@ class ServiceState:
         is_due = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
         try:
             if is_due and self._next_journal is None and not self._unknown and not self._rejected:
-                with self.without_writers():
+                with self._without_writers():
                     self._next_journal = self._write_snapshot(self._cursor, state_fields(self.stores))
                     self.check_unchanged()  # A stray change must not become durable.
             if self._next_journal is None or self._next_journal.cursor > cursor:

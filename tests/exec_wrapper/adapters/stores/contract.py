@@ -7,7 +7,7 @@ import random
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Protocol
 
@@ -81,7 +81,7 @@ class StoreContract:
         with ExitStack() as stack:
 
             def make(subject: Subject, directory: Path) -> ServiceState:
-                state = ServiceState(directory, [subject.store], compaction_bytes_min=0)
+                state = ServiceState(directory, [subject.store], nullcontext, compaction_bytes_min=0)
                 stack.callback(state.close)
                 state.open()
                 return state

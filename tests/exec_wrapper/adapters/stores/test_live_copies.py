@@ -2,7 +2,7 @@
 
 import errno
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
@@ -40,12 +40,12 @@ class Replica:
         self.live, self._directory = root / "live", root / "state"
         self.kept = kept_directory(self._directory, "pages")
         self.store = DefectiveStore("pages", self.live, root / "shadow")
-        self.state = ServiceState(self._directory, [self.store], live_directories={"pages": self.live})
+        self.state = ServiceState(self._directory, [self.store], nullcontext, live_directories={"pages": self.live})
         self.state.open()
 
     def restart(self) -> None:
         self.state.close()
-        self.state = ServiceState(self._directory, [self.store], live_directories={"pages": self.live})
+        self.state = ServiceState(self._directory, [self.store], nullcontext, live_directories={"pages": self.live})
         self.state.open()
 
     def write(self, name: str) -> SequencedUpdate:

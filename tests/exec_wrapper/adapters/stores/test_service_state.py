@@ -3,7 +3,7 @@
 import random
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
@@ -24,7 +24,7 @@ class Service:
     def __init__(self, live: Path, durable: Path, compaction_bytes_min: int = 1 << 30) -> None:
         self.journal = durable / "journal"
         self.pages, self.media = FileSubject(live / "pages", "pages"), FileSubject(live / "media", "media")
-        self.state = ServiceState(durable, [self.pages.store, self.media.store], compaction_bytes_min)
+        self.state = ServiceState(durable, [self.pages.store, self.media.store], nullcontext, compaction_bytes_min)
 
     def restart(self) -> None:
         self.state.close()

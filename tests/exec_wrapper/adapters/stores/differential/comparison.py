@@ -9,7 +9,7 @@ import random
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, Protocol
 
@@ -106,7 +106,7 @@ class _Replica:
         store: Any = _Watched(self.subject.store)
         store.open()
         store.take_state(iter(self._empty))
-        state = ServiceState(self._directory, [store])
+        state = ServiceState(self._directory, [store], nullcontext)
         state.open()
         return state
 

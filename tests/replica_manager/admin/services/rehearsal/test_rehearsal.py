@@ -29,7 +29,7 @@ from replica_manager.records.recording.format import RecordedRequest, RecordingH
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
 from tests.vm.vm_cell import press_ctrl_c, start_spare
-from tests.vm.waiting import BOOT_PATIENCE_S, until
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -213,11 +213,11 @@ def test_a_file_of_another_kind_is_refused_before_anything_starts(option: str, m
 def test_a_client_is_served_and_compared_live(tmp_path: Path) -> None:
     address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
     with start_spare(log, "service", "rehearse", "node", "-d", str(CATALOG.directory), "--listen", address) as process:
-        until(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None, "it listens", BOOT_PATIENCE_S)
+        until(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None, "it listens", BOOT_TIMEOUT_S)
         for count in range(1, 7):
-            with urllib.request.urlopen(f"http://{address}/", b"text", timeout=BOOT_PATIENCE_S) as reply:
+            with urllib.request.urlopen(f"http://{address}/", b"text", timeout=BOOT_TIMEOUT_S) as reply:
                 assert len({note["id"] for note in json.load(reply)}) == count
         assert "6: POST /: 200, changed the state" in log.read_text()
         press_ctrl_c(process)
-        assert process.wait(BOOT_PATIENCE_S) == 0, log.read_text()
+        assert process.wait(BOOT_TIMEOUT_S) == 0, log.read_text()
     assert log.read_text().endswith("Writes by store: 6 x var-lib-notes.\nnode: no divergences, no warnings; ready\n")
