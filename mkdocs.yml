@@ -6,13 +6,31 @@ exclude_docs: |
   generate.py
   __pycache__/
 theme:
-  name: readthedocs
-  highlightjs: false  # it would be loaded from another host
+  name: material
+  font: false  # the theme's fonts would be loaded from another host
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: blue grey
+      accent: blue
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: blue grey
+      accent: blue
+  features:
+    - navigation.tabs
+    - navigation.sections
+    - navigation.footer
+    - content.code.copy
+    - search.highlight
 plugins:
   - search
+# Use only Markdown that GitHub renders too.
 markdown_extensions:
   - toc:
       permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -20,38 +38,54 @@ validation:
   anchors: warn
 nav:
   - Overview: index.md
-  - Getting started:
+  - Tutorial:
       - concepts.md
-      - threat-model.md
-      - install.md
-      - byzantine.md
-  - Your service:
-      - wrap-your-service.md
-      - service-environment.md
-      - rehearsal.md
-      - best-effort.md
-      - front-door.md
-      - moving-a-service.md
-      - database-limits.md
-      - write-an-adapter.md
-  - Operating:
-      - operations.md
-      - images.md
-      - dashboard.md
-      - health.md
-      - runbook.md
+  - Tasks:
+      - Set up a cell:
+          - install.md
+          - byzantine.md
+          - front-door.md
+
+      - Run your service:
+          - wrap-your-service.md
+          - rehearsal.md
+          - moving-a-service.md
+          - write-an-adapter.md
+
+      - Operate a cell:
+          - operations.md
+          - images.md
+
+      - Watch and repair:
+          - dashboard.md
+          - health.md
+          - runbook.md
+
+      - Work on SPARE:
+          - contributing.md
   - Reference:
-      - reference/configuration.md
-      - reference/commands.md
-      - reference/events.md
-      - reference/metrics.md
-      - reference/python-api.md
-      - reference/wrapper-protocol.md
-      - reference/state-files.md
-  - Internals:
-      - architecture.md
-      - protocol.md
-      - byzantine-protocol.md
-      - decisions.md
-      - performance.md
-      - contributing.md
+      - Operating:
+          - reference/commands.md
+          - reference/configuration.md
+          - reference/events.md
+          - reference/metrics.md
+          - reference/state-files.md
+
+      - Services and programs:
+          - service-environment.md
+          - database-limits.md
+          - reference/python-api.md
+          - reference/wrapper-protocol.md
+  - Explanation:
+      - The ideas:
+          - threat-model.md
+          - best-effort.md
+          - performance.md
+
+      - The protocols:
+          - protocol.md
+          - byzantine-protocol.md
+
+      - The code:
+          - architecture.md
+          - decisions.md
