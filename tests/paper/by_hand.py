@@ -1,4 +1,4 @@
-"""An acceptor that is asked one thing at a time, and the few ways to move single messages of a cell."""
+"""An acceptor that a test drives message by message, and functions that deliver single messages in a cell."""
 
 from agreement.changes import Batch, Entry, encode_batch
 from agreement.identifiers import Ballot, Identity, MemberId
@@ -35,7 +35,7 @@ def accept(ballot: Ballot, slot: int, text: bytes) -> Accept:
 
 
 class AcceptorByHand:
-    """The acceptor of a cell of two servers and a witness; between two questions no leader counts as living."""
+    """The acceptor of a cell of two servers and a witness. Ten seconds pass before each message it receives."""
 
     def __init__(self) -> None:
         self.storage = FakeStableStorage(is_synced=False)
@@ -44,12 +44,12 @@ class AcceptorByHand:
         self.persist(self._take())
 
     def ask(self, message: Message) -> list[Message]:
-        """What the acceptor answers in the end."""
+        """Return the acceptor's answer once its writes are durable."""
         at_once = self.ask_only(message)
         return [answer for _, answer in (*at_once.sends, *self.persist(at_once).sends)]
 
     def ask_only(self, message: Message) -> Output:
-        """What comes out before anything is durable."""
+        """Return the output before any write is durable."""
         self.now_ms += 10_000
         sender = message.ballot.member if isinstance(message, Prepare | Accept) else S0
         self._core.receive(sender, message, self.now_ms)
@@ -62,7 +62,7 @@ class AcceptorByHand:
         return output
 
     def persist(self, output: Output) -> Output:
-        """Make the writes of an output durable; what comes out then."""
+        """Make the writes of an output durable, and return the next output."""
         self.storage.sync(self.storage.unsynced_count)
         if output.token is not None:
             self._core.on_persisted(output.token, self.now_ms)
@@ -78,7 +78,7 @@ class AcceptorByHand:
 def deliver_all(
     cell: LocalCell, kind: MessageKind, *, sender: MemberId | None = None, receiver: MemberId | None = None
 ) -> int:
-    """Deliver every message of this kind that is under way now; how many."""
+    """Deliver every message of this kind that is in flight, and return their number."""
     chosen = [flight for flight in cell.pool if _fits(flight, kind, sender, receiver)]
     for flight in chosen:
         cell.deliver(cell.pool.index(flight))
@@ -88,7 +88,7 @@ def deliver_all(
 def sent(
     cell: LocalCell, kind: MessageKind, *, sender: MemberId | None = None, receiver: MemberId | None = None
 ) -> list[Message]:
-    """Every message of this kind that ever left a member."""
+    """Return every message of this kind that a member has sent."""
     return [flight[2] for flight in cell.sent if _fits(flight, kind, sender, receiver)]
 
 
@@ -99,7 +99,7 @@ def _fits(
 
 
 def elected_cell(tolerated_faults: int = 1, settings: AgreementSettings | None = None) -> LocalCell:
-    """A cell that server 0 leads, with nothing under way."""
+    """Return a cell that server 0 leads, with no message in flight."""
     cell = LocalCell(tolerated_faults, settings=settings)
     assert cell.elect().identity.member == S0
     cell.run()
@@ -107,13 +107,13 @@ def elected_cell(tolerated_faults: int = 1, settings: AgreementSettings | None =
 
 
 def sync_all(cell: LocalCell) -> None:
-    """Make everything durable that anybody has written; deliver nothing."""
+    """Make all writes durable, without delivering any message."""
     for member in sorted(cell.tokens):
         cell.sync(member)
 
 
 def start_campaign(cell: LocalCell, member: MemberId) -> None:
-    """Let a server find its leader silent for long enough."""
+    """Let a server's election timeout expire."""
     node = cell.node(member)
     due_ms = node.next_timer_ms()
     while not sent(cell, Prepare, sender=member) and due_ms is not None:

@@ -59,7 +59,7 @@ def test_the_servers_alone_are_a_quorum(faults: int) -> None:
 
 
 @pytest.mark.parametrize("faults", [1, 2])
-def test_while_every_server_answers_no_witness_is_ever_spoken_to(faults: int) -> None:
+def test_witnesses_get_no_message_while_every_server_answers(faults: int) -> None:
     """Auxiliary processors do nothing during normal operation: not even the election needs them.
 
     Source: Cheap Paxos, section 3.
@@ -89,7 +89,7 @@ def test_a_witness_is_asked_only_after_a_server_was_silent_for_the_timeout() -> 
     assert WitnessUsed((S1,)) in cell.events[S0]
 
 
-def test_a_witness_is_left_alone_again_when_the_server_answers_again() -> None:
+def test_a_witness_is_idle_again_when_the_server_answers_again() -> None:
     """A main processor that was only slow makes the auxiliary one idle again, without any reconfiguration.
 
     Source: Cheap Paxos, section 3.
@@ -110,7 +110,7 @@ def test_a_witness_is_left_alone_again_when_the_server_answers_again() -> None:
     assert cell.node(S0).configuration.number == 1
 
 
-def test_all_witnesses_and_a_single_server_go_on_when_the_other_servers_fail_together() -> None:
+def test_all_witnesses_and_a_single_server_continue_when_the_other_servers_fail_together() -> None:
     """Up to `f` main processors may be gone at once; the others with the auxiliary ones are a majority.
 
     Source: Cheap Paxos, section 3.
@@ -141,7 +141,7 @@ def test_a_value_chosen_with_a_witness_is_found_by_the_server_that_was_away() ->
 # --- section 3: reconfiguration ----------------------------------------------------------------------------------
 
 
-def test_the_departure_of_a_server_is_a_command_with_a_place_in_the_order() -> None:
+def test_the_departure_of_a_server_is_an_ordered_command() -> None:
     """The set of processors is part of the state machine's state and is changed by one of its commands.
 
     Source: Cheap Paxos, section 3 (after Paxos Made Simple, section 3).
@@ -195,7 +195,7 @@ def test_after_a_reconfiguration_one_more_server_may_fail() -> None:
     assert cell.node(S0).configuration.rule.members == {S0}
 
 
-def test_a_server_that_was_taken_out_takes_no_part_until_a_command_brings_it_back() -> None:
+def test_a_removed_server_takes_no_part_until_a_command_adds_it_again() -> None:
     """A repaired processor first learns the state, and is a main processor from its own command on.
 
     Source: Cheap Paxos, section 3.
@@ -293,7 +293,7 @@ def step_until(cell: LocalCell, is_over: Callable[[], bool]) -> None:
 
 
 def test_a_witness_that_has_forgotten_promises_nothing_about_the_past() -> None:
-    """An empty memory must not be taken for "I have voted for nothing"; that holds over restarts, for ever.
+    """An empty memory must not be taken for "I have voted for nothing"; that holds over restarts, forever.
 
     Source: Cheap Paxos, section 3 (what must be kept of what is forgotten).
     """
@@ -307,7 +307,7 @@ def test_a_witness_that_has_forgotten_promises_nothing_about_the_past() -> None:
         acceptor.restart()
 
 
-def test_a_witness_that_lost_its_memory_does_not_vote_until_a_command_names_it_anew() -> None:
+def test_a_witness_without_its_state_does_not_vote_until_a_command_adds_it_again() -> None:
     """A processor that may have forgotten a promise is no acceptor any more; replacing it is a reconfiguration.
 
     Source: Cheap Paxos, section 3, with Paxos Made Simple, section 2.2 (an acceptor remembers).

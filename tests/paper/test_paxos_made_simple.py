@@ -149,7 +149,7 @@ def cell_with_a_choice_nobody_has_learned() -> LocalCell:
     return cell
 
 
-def test_what_is_chosen_without_anybody_knowing_is_what_the_next_leader_proposes() -> None:
+def test_the_next_leader_proposes_a_value_that_was_chosen_but_not_learned() -> None:
     """Every proposal with a higher number for the same slot carries the chosen value, whoever issues it.
 
     Source: Paxos Made Simple, section 2.2, P2b.
@@ -162,7 +162,7 @@ def test_what_is_chosen_without_anybody_knowing_is_what_the_next_leader_proposes
     assert {message.batch for message in proposed} == {batch_of(b"x")}
 
 
-def test_what_is_chosen_stays_chosen_when_the_leader_changes() -> None:
+def test_a_chosen_value_stays_chosen_when_the_leader_changes() -> None:
     """Whatever is chosen later for the slot, at any higher number, is the same value; all servers learn that.
 
     Source: Paxos Made Simple, section 2.2, P2 and P2a.
@@ -176,7 +176,7 @@ def test_what_is_chosen_stays_chosen_when_the_leader_changes() -> None:
     assert cell.payloads(S0) == [b"x", b"y"]
 
 
-def test_a_leader_that_was_outbid_chooses_nothing_any_more() -> None:
+def test_a_preempted_leader_chooses_nothing() -> None:
     """Two servers may both believe to lead; the one with the lower number finds no majority.
 
     Source: Paxos Made Simple, section 2.4 (safety does not rest on the election).
@@ -248,7 +248,7 @@ def test_a_choice_whose_votes_were_lost_on_the_way_is_learned_by_proposing_again
 # --- sections 2.2 and 2.4: stable storage and numbers ------------------------------------------------------------
 
 
-def test_a_promise_and_a_vote_are_said_only_when_they_are_durable() -> None:
+def test_a_promise_and_a_vote_are_sent_only_when_they_are_durable() -> None:
     """An acceptor records its answer in stable storage before it sends it.
 
     Source: Paxos Made Simple, section 2.4.
@@ -299,7 +299,7 @@ def test_two_servers_that_campaign_at_once_use_different_numbers() -> None:
     assert len(set.union(*used)) == sum(len(ballots) for ballots in used)
 
 
-def test_a_proposer_never_uses_a_number_again_that_anybody_heard_before_its_restart() -> None:
+def test_a_proposer_never_reuses_a_number_that_it_sent_before_its_restart() -> None:
     """A proposer remembers durably the highest number it has tried, and begins with a higher one.
 
     Source: Paxos Made Simple, section 2.4.
@@ -323,7 +323,7 @@ def test_a_proposer_never_uses_a_number_again_that_anybody_heard_before_its_rest
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_rivals_that_outbid_each_other_end_with_one_leader_and_progress(seed: int) -> None:
+def test_competing_proposers_end_with_one_leader_and_progress(seed: int) -> None:
     """Proposers that keep outbidding each other choose nothing; random timeouts leave one that tries alone.
 
     Source: Paxos Made Simple, section 2.4.
@@ -336,7 +336,7 @@ def test_rivals_that_outbid_each_other_end_with_one_leader_and_progress(seed: in
     assert sum(node.is_leader for node in cell.nodes) == 1
 
 
-def test_a_leader_that_is_told_of_a_higher_number_outbids_it_or_stands_down() -> None:
+def test_a_leader_that_learns_of_a_higher_number_outbids_it_or_steps_down() -> None:
     """A proposer that hears of a higher number gives up its own and, if it still leads, tries a greater one.
 
     Source: Paxos Made Simple, sections 2.3 and 2.4.
@@ -372,8 +372,8 @@ def test_a_stable_leader_runs_phase_1_once_for_all_slots_to_come() -> None:
     assert not sent(cell, Decision), "servers count votes themselves"
 
 
-def test_a_new_leader_fills_a_gap_with_a_command_that_does_nothing() -> None:
-    """Slots below a reported vote for which nobody reports one are closed at once, so that what follows can go on.
+def test_a_new_leader_fills_a_gap_with_a_no_op() -> None:
+    """Slots below a reported vote for which nobody reports one are closed at once, so that what follows can continue.
 
     Source: Paxos Made Simple, section 3.
     """

@@ -7,7 +7,7 @@ from tests.agreement.local_cell import S0, S1, S2, LocalCell
 
 
 def elected(tolerated_faults: int = 1) -> LocalCell:
-    """A cell with a leader and nothing under way."""
+    """A cell with a leader and nothing in progress."""
     cell = LocalCell(tolerated_faults)
     cell.elect()
     cell.advance(500)
@@ -29,7 +29,7 @@ def test_an_acceptor_may_ignore_any_request() -> None:
     assert cell.payloads(S1) == cell.payloads(S0)[: len(cell.payloads(S1))]
 
 
-def test_a_learner_that_missed_what_was_chosen_finds_out() -> None:
+def test_a_learner_that_missed_a_chosen_value_asks_for_it() -> None:
     """A value may be chosen without every learner knowing; it asks.
 
     Source: Paxos Made Simple, section 2.3.
@@ -43,7 +43,7 @@ def test_a_learner_that_missed_what_was_chosen_finds_out() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_single_distinguished_proposer_comes_to_be(seed: int) -> None:
+def test_a_single_distinguished_proposer_emerges(seed: int) -> None:
     """Timeouts are random, so that somebody wins.
 
     Source: Paxos Made Simple, section 2.4.
@@ -54,7 +54,7 @@ def test_a_single_distinguished_proposer_comes_to_be(seed: int) -> None:
     cell.advance_until(lambda: any(node.is_leader for node in cell.nodes), limit_ms=8_000)
 
 
-def test_a_leader_proposes_ahead_of_what_is_chosen_but_only_so_far() -> None:
+def test_a_leader_proposes_only_a_bounded_number_of_slots_ahead() -> None:
     """A bounded number of instances may be open at once.
 
     Source: Paxos Made Simple, section 3.

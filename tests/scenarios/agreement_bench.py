@@ -1,4 +1,4 @@
-"""Members of the agreement stage whose every message is carried, lost or held by the test; disks are instant."""
+"""Members of the agreement stage. The test delivers, drops or delays each message; disk writes take no time."""
 
 import random
 from collections import deque
@@ -36,7 +36,7 @@ class AgreementBench:
         self.run(100)
 
     def propose(self, server: int, payload: bytes) -> None:
-        """Have an entry ordered, and carry what follows."""
+        """Propose an entry, and deliver the messages that follow."""
         self.nodes[MemberId.server(server)].propose(payload, self.now_ms)
         self.settle()
 
@@ -56,7 +56,7 @@ class AgreementBench:
             self.settle()
 
     def settle(self) -> None:
-        """Carry messages until nothing is left to do."""
+        """Deliver messages until none is left."""
         is_busy = True
         while is_busy:
             is_busy = bool(self._wire)

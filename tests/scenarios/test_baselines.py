@@ -1,4 +1,4 @@
-"""The baselines: who is believed, who is not asked, and what nobody needs to keep.
+"""The baseline modes: which votes count, and which data need not be kept.
 
 Source: SPARE §4.11.1; docs/decisions.md, 0025.
 """
@@ -36,7 +36,7 @@ def outcomes(sink: RecordingSink) -> list[Outcome]:
 
 
 def eavesdrop(cell: LockstepCell) -> list[ManagerMessage]:
-    """Return the list into which every message between managers goes from now on."""
+    """Return a list that collects every message between managers from now on."""
     heard: list[ManagerMessage] = []
 
     def hear(_sender: int, _receiver: int, message: ManagerMessage) -> bool:
@@ -50,7 +50,7 @@ def eavesdrop(cell: LockstepCell) -> list[ManagerMessage]:
 @pytest.mark.parametrize("mode", BASELINES)
 @pytest.mark.parametrize("f", [1, 2])
 def test_every_domain_executes_everything_and_makes_no_update(mode: ModeName, f: int) -> None:
-    """There is nobody who would apply one; and nobody is told to apply anything."""
+    """A baseline has no passive replica that would apply one."""
     cell = LockstepCell(f, mode=mode)
     sink = write(cell, 0, *[b"%d" % number for number in range(30)])
     cell.pass_time(5_000)
@@ -64,8 +64,8 @@ def test_every_domain_executes_everything_and_makes_no_update(mode: ModeName, f:
 
 
 @pytest.mark.parametrize("mode", BASELINES)
-def test_what_everybody_has_on_disk_is_kept_by_nobody(mode: ModeName) -> None:
-    """Without sleepers requests, values and updates go as soon as all have executed and synced; and the log may."""
+def test_data_that_all_domains_have_on_disk_is_dropped(mode: ModeName) -> None:
+    """Without passive replicas, requests, values and log entries can go once all domains have executed and synced."""
     cell = LockstepCell(1, mode=mode)
     write(cell, 0, *[b"%d" % number for number in range(200)])
     cell.pass_time(6_000)
@@ -77,7 +77,7 @@ def test_what_everybody_has_on_disk_is_kept_by_nobody(mode: ModeName) -> None:
 
 @pytest.mark.parametrize("mode", BASELINES)
 def test_a_log_is_not_cut_above_what_a_domain_has_not_synced(mode: ModeName) -> None:
-    """What a request changed is not known without its update: each one counts as a change."""
+    """Without an update it is unknown what a request changed, so each request counts as a change."""
     cell = LockstepCell(1, mode=mode)
     write(cell, 0, b"1", b"2", b"3")
     feed = cell.cores[0].feeds[FIRST]
@@ -89,7 +89,7 @@ def test_a_log_is_not_cut_above_what_a_domain_has_not_synced(mode: ModeName) -> 
 
 @pytest.mark.parametrize("f", [1, 2])
 def test_crash_answers_at_once_from_the_local_domain_and_tells_peers_nothing(f: int) -> None:
-    """First reply wins: whatever the others do, even if they do nothing."""
+    """The first reply wins, even if the other servers do nothing."""
     cell = LockstepCell(f, mode="crash")
     cell.muted = {domain for domain in cell.domains if not domain.startswith("s0.")}
     heard = eavesdrop(cell)
@@ -101,7 +101,7 @@ def test_crash_answers_at_once_from_the_local_domain_and_tells_peers_nothing(f: 
 
 
 def test_crash_believes_a_lie() -> None:
-    """That is what it is: nothing is compared, nobody is accused."""
+    """This mode compares no replies, so it detects no wrong one."""
     cell = LockstepCell(1, mode="crash")
     write(cell, 0, b"1")
     cell.domains[FIRST].rows[b"a"] = LIE
@@ -114,7 +114,7 @@ def test_crash_believes_a_lie() -> None:
 
 
 @pytest.mark.parametrize("f", [1, 2])
-def test_crash_goes_on_with_one_server(f: int) -> None:
+def test_crash_continues_with_one_server(f: int) -> None:
     """f of f + 1 servers crash."""
     cell = LockstepCell(f, mode="crash")
     for server in range(f):
@@ -126,7 +126,7 @@ def test_crash_goes_on_with_one_server(f: int) -> None:
 
 @pytest.mark.parametrize("mode", BASELINES)
 def test_a_server_whose_only_domain_died_leaves_and_nothing_is_booted_there_before(mode: ModeName) -> None:
-    """It counts as crashed, as in any cell; it comes back as a server that joins."""
+    """The server counts as crashed, as in any cell, and returns by joining."""
     cell = LockstepCell(1, mode=mode)
     cell.cores[1].on_domain_gone(DomainId("s1.g1"), "killed")
     cell.settle()
@@ -137,7 +137,7 @@ def test_a_server_whose_only_domain_died_leaves_and_nothing_is_booted_there_befo
 
 @pytest.mark.parametrize("f", [1, 2])
 def test_appbft_needs_f_plus_1_equal_votes_and_no_more(f: int) -> None:
-    """f silent domains cost nothing but a suspicion; with one more nobody is answered."""
+    """`f` silent domains only become suspected; with one more, no request is answered."""
     cell = LockstepCell(f, mode="appbft")
     servers = mode_of("appbft", f).server_count
     cell.muted = {DomainId(f"s{server}.g1") for server in range(f)}
@@ -150,8 +150,8 @@ def test_appbft_needs_f_plus_1_equal_votes_and_no_more(f: int) -> None:
 
 
 @pytest.mark.parametrize("f", [1, 2])
-def test_appbft_outvotes_and_convicts_liars(f: int) -> None:
-    """f lies: the reply is the one of the others; their servers have no domain any more, and leave."""
+def test_appbft_outvotes_liars_and_proves_them_faulty(f: int) -> None:
+    """With `f` lies the client gets the correct reply. The liars' servers have no domain left, so they leave."""
     cell = LockstepCell(f, mode="appbft")
     write(cell, 0, b"1")
     liars = [DomainId(f"s{server}.g1") for server in range(f)]
@@ -170,7 +170,7 @@ def test_appbft_outvotes_and_convicts_liars(f: int) -> None:
 
 
 def test_appbft_with_more_lies_than_f_answers_nothing() -> None:
-    """Three different replies of three: nobody is believed, and it is said."""
+    """Three domains give three different replies: none is accepted, and an event reports it."""
     cell = LockstepCell(1, mode="appbft")
     write(cell, 0, b"1")
     for number, domain in enumerate(sorted(cell.domains)[:2]):
@@ -184,7 +184,7 @@ def test_appbft_with_more_lies_than_f_answers_nothing() -> None:
 
 
 def test_appbft_lets_a_late_domain_execute_what_the_others_have_agreed_on() -> None:
-    """In SPARE it would be handed the stable updates instead; here there are none, and skipping would lose a write."""
+    """SPARE would send it the stable updates instead. This mode has none, and skipping would lose a write."""
     cell = LockstepCell(1, mode="appbft")
     cell.pause(LAST)
     write(cell, 0, b"1", b"2", b"3")
@@ -196,7 +196,7 @@ def test_appbft_lets_a_late_domain_execute_what_the_others_have_agreed_on() -> N
 
 
 class StillMakesUpdates(FakeDomain):
-    """An intruder who goes on sending what nobody asked for."""
+    """A compromised domain that sends updates although none was requested."""
 
     def receive(self, frame: ToWrapper) -> list[FromWrapper]:
         assert not isinstance(frame, ApplyUpdates)
@@ -204,8 +204,8 @@ class StillMakesUpdates(FakeDomain):
         return [answer._replace(update=b"x") if isinstance(answer, Executed) else answer for answer in answers]
 
 
-def test_an_update_that_nobody_wants_is_another_vote() -> None:
-    """It is part of what a domain says, as ever."""
+def test_an_unrequested_update_changes_the_vote() -> None:
+    """The update is part of the digest, as in any mode."""
     cell = LockstepCell(1, mode="appbft")
     rows = cell.domains[FIRST]
     cell.domains[FIRST] = StillMakesUpdates(FIRST)
@@ -215,8 +215,8 @@ def test_an_update_that_nobody_wants_is_another_vote() -> None:
 
 
 @pytest.mark.parametrize("mode", BASELINES)
-def test_a_checkpoint_and_an_export_need_no_sleepers(mode: ModeName) -> None:
-    """Active domains give their states."""
+def test_a_checkpoint_and_an_export_need_no_passive_replicas(mode: ModeName) -> None:
+    """The active domains send their snapshots."""
     cell = LockstepCell(1, mode=mode)
     write(cell, 0, b"1", b"2")
     cell.cores[0].order_checkpoint(5)
@@ -228,7 +228,7 @@ def test_a_checkpoint_and_an_export_need_no_sleepers(mode: ModeName) -> None:
 
 
 def test_the_settings_of_a_cell_and_its_state_name_one_mode() -> None:
-    """A mistake of ours would count votes by one table and boot domains by another."""
+    """Otherwise a server could count votes by one mode and boot domains by another."""
     from replica_manager.core.cell.state import CellState
     from replica_manager.core.manager import ManagerCore
     from tests.replica_manager.core.lockstep_cell import core_settings

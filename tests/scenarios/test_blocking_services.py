@@ -1,4 +1,4 @@
-"""A service that executes nothing while it gives its state: fault handling does not wait for that.
+"""A service that executes nothing while it sends a snapshot must not delay fault handling.
 
 Source: docs/protocol.md, L6.
 """
@@ -22,7 +22,7 @@ ACTIVE_0, PASSIVE_0, ACTIVE_1, PASSIVE_1 = (DomainId(f"s{server}.g{n}") for serv
 
 
 class Slow(FakeDomain):
-    """Gives one part of its state when it is allowed to, and blocks or not."""
+    """Sends one snapshot part each time the test allows it. It can be blocking or concurrent."""
 
     is_generous = True
     blocks = True
@@ -71,7 +71,7 @@ class Cell(LockstepCell):
 
 @pytest.fixture(params=[True, False], ids=["blocking", "concurrent"])
 def cell(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Cell:
-    """A cell in the middle of a recovery: its sleepers have begun to give their states, and give no further part."""
+    """A cell in the middle of a recovery: its passive replicas have started their snapshots, and send no more parts."""
     monkeypatch.setattr(Slow, "blocks", request.param)
     it = Cell()
     Slow.is_generous = False
@@ -82,8 +82,8 @@ def cell(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Cel
     return it
 
 
-def test_an_accepted_offer_cancels_the_state_and_aborts_the_recovery_of_a_blocking_service(cell: Cell) -> None:
-    """A concurrent one goes on with both; the client is answered soon in either case."""
+def test_an_accepted_offer_cancels_the_snapshot_and_aborts_the_recovery_of_a_blocking_service(cell: Cell) -> None:
+    """A concurrent service continues with both. The client is answered soon in either case."""
     cell.muted.add(ACTIVE_1)
     cell.ask()
     cell.pass_time(1_500)
@@ -102,7 +102,7 @@ def test_an_accepted_offer_cancels_the_state_and_aborts_the_recovery_of_a_blocki
 
 
 def test_the_next_recovery_of_a_blocking_service_is_complete(cell: Cell) -> None:
-    """What was aborted is made up for when the fault is over."""
+    """The aborted recovery is repeated when the fault is over."""
     cell.muted.add(ACTIVE_1)
     cell.ask()
     cell.pass_time(1_500)
@@ -117,8 +117,8 @@ def test_the_next_recovery_of_a_blocking_service_is_complete(cell: Cell) -> None
     assert cell.answered == cell.number
 
 
-def test_without_a_fault_a_blocking_service_is_renewed_as_any_other(cell: Cell) -> None:
-    """Requests go on meanwhile: only sleepers give their state."""
+def test_without_a_fault_a_blocking_service_recovers_like_any_other(cell: Cell) -> None:
+    """Requests continue meanwhile, because only passive replicas send snapshots."""
     for _ in range(5):
         cell.ask()
         cell.pass_time(100)
@@ -130,7 +130,7 @@ def test_without_a_fault_a_blocking_service_is_renewed_as_any_other(cell: Cell) 
 
 
 def slow_state(cell: Cell, held_up_ms: int) -> None:
-    """A resilient recovery in which one active domain needs `held_up_ms` for its state; clients ask meanwhile."""
+    """A resilient recovery under load, in which one active domain needs `held_up_ms` for its snapshot."""
     cell.cores[0].order_recovery(RESILIENT, 7)
     cell.pass_time(50)
     while not cell.cores[0].cell.open_point:
@@ -148,8 +148,8 @@ def halted(monkeypatch: pytest.MonkeyPatch) -> Cell:
     return cell
 
 
-def test_an_active_domain_that_needs_longer_for_its_state_is_not_taken_for_silent(halted: Cell) -> None:
-    """Design "Resilient": its stall clock rests; the client is answered as soon as the state is given."""
+def test_an_active_domain_with_a_slow_snapshot_is_not_treated_as_silent(halted: Cell) -> None:
+    """Its stall timer is paused, and the client is answered as soon as the snapshot is complete."""
     halted.pause(PASSIVE_0, PASSIVE_1)
     slow_state(halted, 3_000)
     assert halted.answered == halted.number - 1
@@ -174,10 +174,10 @@ def test_r4_a_write_behind_a_snapshot_that_kills_the_wrappers_is_not_blamed(halt
     assert (halted.answered, halted.told("request_held")) == (halted.number, [])
 
 
-def test_planted_without_the_rest_sleepers_step_in_and_the_recovery_is_aborted(
+def test_planted_a_stall_timer_that_runs_during_a_snapshot_aborts_the_recovery(
     halted: Cell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The same schedule, with a clock that goes on."""
+    """The same schedule, without the pause: passive replicas are activated."""
     monkeypatch.setattr(StateRest, "is_resting", lambda *_: False)
     halted.pause(PASSIVE_0, PASSIVE_1)
     slow_state(halted, 3_000)
@@ -189,17 +189,17 @@ def test_planted_without_the_rest_sleepers_step_in_and_the_recovery_is_aborted(
     assert halted.told("recovery_incomplete")
 
 
-def test_an_active_domain_that_never_gives_its_state_holds_clients_up_no_longer_than_the_others(halted: Cell) -> None:
-    """The sleepers are through at once: so much longer than they it may not take."""
+def test_an_active_domain_that_never_sends_its_snapshot_delays_clients_only_until_its_deadline(halted: Cell) -> None:
+    """Its deadline follows from the time that the passive replicas needed, and they finish at once."""
     slow_state(halted, 1_500)
     assert halted.answered == halted.number
     assert halted.told("vote_stalled")
 
 
-def test_what_a_domain_is_told_while_it_gives_its_state_need_not_be_confirmed_before(
+def test_a_domain_need_not_confirm_a_message_until_its_snapshot_is_complete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its state has a time limit of its own, here a longer one."""
+    """The snapshot has a timeout of its own, which is longer here."""
     monkeypatch.setattr(Slow, "blocks", True)
     cell = Cell(applied_timeout_ms=1_000)
     Slow.is_generous = False

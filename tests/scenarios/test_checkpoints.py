@@ -1,4 +1,4 @@
-"""A domain that does not give its state as it should holds up neither checkpoints nor repairs."""
+"""A domain that does not send its snapshot correctly blocks neither checkpoints nor repairs."""
 
 from collections.abc import Iterator
 
@@ -30,10 +30,10 @@ def pass_time(cell: LockstepCell) -> None:
 
 
 @pytest.mark.parametrize("silent", ["s1.g1", "s1.g2"])
-def test_a_domain_that_gives_no_state_at_a_checkpoint_is_suspected_and_replaced(
+def test_a_domain_that_sends_no_snapshot_at_a_checkpoint_is_suspected_and_replaced(
     cell: LockstepCell, silent: str
 ) -> None:
-    """The repair does not wait for the checkpoint: that would wait for the very domain that is to be replaced."""
+    """The repair does not wait for the checkpoint, which waits for the domain that is to be replaced."""
     cell.muted.add(DomainId(silent))
     cell.cores[0].order_checkpoint(7)
     cell.settle()
@@ -47,7 +47,7 @@ def test_a_domain_that_gives_no_state_at_a_checkpoint_is_suspected_and_replaced(
 def test_a_server_that_missed_a_digest_does_not_end_a_checkpoint_again_when_the_domain_is_gone(
     cell: LockstepCell,
 ) -> None:
-    """Others have ended it long ago (seed 704242)."""
+    """The other servers ended it long ago (seed 704242)."""
     domain = DomainId("s1.g2")
     cell.is_lost = lambda sender, _receiver, message: (
         sender == 1 and isinstance(message, StateDigests) and message.domain == domain
@@ -62,13 +62,13 @@ def test_a_server_that_missed_a_digest_does_not_end_a_checkpoint_again_when_the_
 
 
 def ends_of_checkpoints(cell: LockstepCell) -> list[CellEntry]:
-    """Return the entries that ended one, or wanted to."""
+    """Return the entries that end a checkpoint, including those without effect."""
     entries = [decode_entry(agreed.payload) for agreed in cell.agreed if isinstance(agreed, Entry)]
     return [entry for entry in entries if isinstance(entry, PointClosed)]
 
 
 class Endless(FakeDomain):
-    """Its state has no end."""
+    """Its snapshot never ends."""
 
     def _state(self, point: int) -> Iterator[StatePart]:
         index = 0
@@ -77,8 +77,8 @@ class Endless(FakeDomain):
             index += 1
 
 
-def test_a_state_that_is_longer_than_the_agreed_one_ends_its_domain(cell: LockstepCell) -> None:
-    """Every part comes in time, so only its length gives it away."""
+def test_a_snapshot_that_is_longer_than_the_agreed_one_stops_its_domain(cell: LockstepCell) -> None:
+    """Every part arrives in time, so only the length reveals the fault."""
     liar = DomainId("s1.g2")
     cell.domains[liar].__class__ = Endless
     cell.cores[0].order_checkpoint(7)

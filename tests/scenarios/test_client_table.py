@@ -1,4 +1,4 @@
-"""The client table: executed once, answered everywhere, nobody gets what is another's.
+"""The client table: a request is executed once, any server answers it, and only its sender gets the reply.
 
 Source: docs/protocol.md, L7.
 """
@@ -24,7 +24,7 @@ def hold_answers(cell: LockstepCell) -> None:
     cell.muted |= {ACTIVE_0, ACTIVE_1}
 
 
-def test_a_the_reply_is_no_part_of_what_servers_agree_on() -> None:
+def test_a_the_reply_is_not_part_of_the_agreed_state() -> None:
     """L7 (a): a stable reply is local knowledge; a server that lacks it still has the same cell state."""
     cell = LockstepCell(1)
     sink = RecordingSink()
@@ -51,8 +51,8 @@ def test_b_an_evicted_client_that_repeats_its_request_is_refused_not_executed_ag
     assert cell.domains[ACTIVE_0].rows[b"a"] == b"x"
 
 
-def test_b_planted_a_table_that_takes_strangers_in_executes_twice() -> None:
-    """The scenario above finds a table that knows no `UNKNOWN_CLIENT`."""
+def test_b_planted_a_table_that_accepts_unknown_clients_executes_twice() -> None:
+    """The previous test fails with a table that never answers `UNKNOWN_CLIENT`."""
 
     class Hospitable(ClientTable):
         def __contains__(self, client: ClientId) -> bool:
@@ -86,9 +86,10 @@ def test_c_an_earlier_number_after_a_later_one_is_never_executed() -> None:
     assert cell.domains[ACTIVE_0].rows[b"a"] == b"second"
 
 
-def test_d_a_reply_goes_only_to_who_sent_the_very_same_request() -> None:
-    """L7 (d): somebody who knows a victim's id and number waits at another server with a payload of his own, while
-    the victim's request is under way: the victim's stable reply must not go to him."""
+def test_d_a_reply_goes_only_to_the_sender_of_the_identical_request() -> None:
+    """L7 (d): an attacker sends the victim's id and number with another payload to another server, while the victim's
+    request is in progress. The attacker must not get the victim's reply.
+    """
     cell = LockstepCell(1)
     victim, thief = RecordingSink(), RecordingSink()
     client = cell.open_client(0, victim)
@@ -99,8 +100,8 @@ def test_d_a_reply_goes_only_to_who_sent_the_very_same_request() -> None:
     assert outcomes(thief) == [(1, Outcome.SUPERSEDED)]
 
 
-def test_d_a_refusal_of_another_servers_entry_ends_no_waiting_here() -> None:
-    """The other half: the thief's entry is ordered behind the victim's, refused, and must not answer the victim."""
+def test_d_a_refusal_of_another_servers_entry_does_not_answer_a_local_client() -> None:
+    """The attacker's entry is ordered after the victim's and refused. The victim must not get that refusal."""
     cell = LockstepCell(1)
     victim, thief = RecordingSink(), RecordingSink()
     client = cell.open_client(0, victim)
@@ -112,8 +113,8 @@ def test_d_a_refusal_of_another_servers_entry_ends_no_waiting_here() -> None:
     assert outcomes(thief) == [(1, Outcome.SUPERSEDED)]
 
 
-def test_d_a_high_number_silences_nobody_but_its_own_client() -> None:
-    """Ids are 128 random bits: without the id there is nothing to take over."""
+def test_d_a_high_number_affects_only_its_own_client() -> None:
+    """Ids are 128 random bits, so one client cannot guess another's."""
     cell = LockstepCell(1)
     sink, stranger = RecordingSink(), RecordingSink()
     client = cell.open_client(0, sink)
@@ -125,8 +126,8 @@ def test_d_a_high_number_silences_nobody_but_its_own_client() -> None:
 
 
 @pytest.mark.parametrize("issued_at", [0, 1, 2**63])
-def test_an_id_that_nobody_was_given_is_refused_before_its_request_is_in_every_servers_log(issued_at: int) -> None:
-    """Whoever can reach a server could else fill all disks of the cell, without even asking for an id."""
+def test_an_id_that_was_never_issued_is_refused_before_its_request_is_logged(issued_at: int) -> None:
+    """Otherwise anyone who can reach a server could fill all disks of the cell, without even asking for an id."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     cell.open_client(0, sink)
@@ -136,8 +137,8 @@ def test_an_id_that_nobody_was_given_is_refused_before_its_request_is_in_every_s
     assert cell.sequence == before
 
 
-def test_an_id_that_another_server_has_just_issued_is_good_at_one_that_has_not_read_of_it() -> None:
-    """The client's first server may have ended right after it gave the id."""
+def test_an_id_that_another_server_has_just_issued_is_valid_before_its_entry_is_delivered() -> None:
+    """The client's first server may have crashed right after it issued the id."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     cell.is_unread = lambda server: server == 1
@@ -150,7 +151,7 @@ def test_an_id_that_another_server_has_just_issued_is_good_at_one_that_has_not_r
 
 
 def test_e_the_same_request_over_another_server_is_answered_when_the_first_becomes_stable() -> None:
-    """L7 (e) and 9.4: the client went to another server while its request was under way."""
+    """L7 (e): the client moved to another server while its request was in progress."""
     cell = LockstepCell(1)
     first, second = RecordingSink(), RecordingSink()
     client = cell.open_client(0, first)
@@ -166,7 +167,7 @@ def test_e_the_same_request_over_another_server_is_answered_when_the_first_becom
 
 
 def test_e_a_client_of_a_dead_server_gets_its_reply_from_another_one() -> None:
-    """The reply is kept by every server, not by the one where the request came in."""
+    """Every server keeps the reply, not only the one that received the request."""
     cell = LockstepCell(1)
     sink, second = RecordingSink(), RecordingSink()
     client = cell.open_client(0, sink)
@@ -180,8 +181,8 @@ def test_e_a_client_of_a_dead_server_gets_its_reply_from_another_one() -> None:
 # -- one request open per client -----------------------------------------------------------------------------------
 
 
-def test_a_repetition_of_a_request_under_way_is_not_refused_though_the_cell_is_full() -> None:
-    """`UNAVAILABLE` says "surely not executed"; the first submission may be."""
+def test_a_repetition_of_an_open_request_is_not_refused_when_the_cell_is_full() -> None:
+    """`UNAVAILABLE` means "certainly not executed", but the first submission may be executed."""
     cell = LockstepCell(1)
     sink, again = RecordingSink(), RecordingSink()
     client = cell.open_client(0, sink)
@@ -197,7 +198,7 @@ def test_a_repetition_of_a_request_under_way_is_not_refused_though_the_cell_is_f
     assert again.replies == []
 
 
-def test_a_request_that_agreement_does_not_take_is_answered_and_takes_nothing_else_with_it() -> None:
+def test_a_request_that_agreement_refuses_is_answered_and_affects_no_other_request() -> None:
     """`ProposalQueueFull`: the entry was surely not ordered."""
     core = ManagerCore(core_settings(0, 1), 0)
     sink = RecordingSink()
@@ -215,7 +216,7 @@ def test_a_request_that_agreement_does_not_take_is_answered_and_takes_nothing_el
 
 
 @pytest.mark.parametrize("late", [1, 2])
-def test_an_older_submission_that_comes_late_takes_no_reply_away(late: int) -> None:
+def test_a_late_older_submission_does_not_discard_the_newest_reply(late: int) -> None:
     """A delayed packet of another connection: the newest request of the client is still answered."""
     cell = LockstepCell(1)
     sink, other = RecordingSink(), RecordingSink()
@@ -229,7 +230,7 @@ def test_an_older_submission_that_comes_late_takes_no_reply_away(late: int) -> N
 
 
 def test_every_submission_of_one_connection_is_answered_though_it_does_not_wait() -> None:
-    """One request is open per id: the earlier one is told so, and may or may not be executed."""
+    """Only one request is open per id. The earlier one gets an answer that says so; it may or may not be executed."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -240,7 +241,7 @@ def test_every_submission_of_one_connection_is_answered_though_it_does_not_wait(
 
 
 def test_a_reply_that_the_cache_dropped_is_taken_from_the_log_while_it_is_there() -> None:
-    """`REPLY_LOST` is said only when the reply is really gone."""
+    """`REPLY_LOST` is returned only when the reply is really gone."""
     cell = LockstepCell(1)
     sink, again = RecordingSink(), RecordingSink()
     client = cell.open_client(0, sink)

@@ -1,4 +1,4 @@
-"""Domains die of a request, or seem to, and then the whole cell loses its power.
+"""A request crashes domains, or seems to, and then the whole cell loses power.
 
 Source: docs/protocol.md, L4, L13.
 """
@@ -21,7 +21,7 @@ A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 
 
 def _write(cell: LockstepCell, count: int = 1) -> RecordingSink:
-    """Have a client append so many times."""
+    """Let a client append repeatedly."""
     sink = RecordingSink()
     client = cell.open_client(1, sink)
     for number in range(1, count + 1):
@@ -30,7 +30,7 @@ def _write(cell: LockstepCell, count: int = 1) -> RecordingSink:
 
 
 def _make_vulnerable(cell: RestartedCell) -> None:
-    """Have every domain die of the key `poison`."""
+    """Make the key `poison` crash every domain."""
     for domain in cell.disks.values():
         domain.__class__ = Vulnerable
     cell.fresh_domain = Vulnerable
@@ -41,7 +41,7 @@ def _outcomes(sink: RecordingSink) -> list[Outcome]:
 
 
 def _end_while_executing(cell: LockstepCell, *domains: DomainId) -> int:
-    """Have domains end of a request that they were just given; return its number."""
+    """Crash domains on a request that they have just received, and return its number."""
     sink = RecordingSink()
     client = cell.open_client(1, sink)
     cell.pause(*domains)
@@ -53,8 +53,8 @@ def _end_while_executing(cell: LockstepCell, *domains: DomainId) -> int:
     return number
 
 
-def test_what_one_domain_lived_through_is_still_held_for_the_others_and_can_be_tried_again() -> None:
-    """It had ended two of three.  Nobody votes on it any more, since the third one has it on its disk."""
+def test_a_request_that_one_domain_survived_stays_quarantined_and_can_be_retried() -> None:
+    """It had crashed two of three domains. It gets no more votes, since the third domain has it on its disk."""
     former = LockstepCell(is_repairing=False, faults=replace(FAULTS, extra_active=1))
     former.order_entry(VersionRaised(2, 0))
     _write(former, 10)
@@ -84,8 +84,8 @@ def test_what_one_domain_lived_through_is_still_held_for_the_others_and_can_be_t
 
 
 @pytest.mark.parametrize("has_liar", [False, True])
-def test_a_domain_that_claims_to_have_lived_through_it_exposes_no_correct_one(has_liar: bool) -> None:
-    """Both sleepers had been kept from a request that had ended all others."""
+def test_a_domain_that_claims_to_have_survived_a_request_exposes_no_correct_one(has_liar: bool) -> None:
+    """The request had crashed all active domains, and was withheld from both passive replicas."""
     former = Collecting(1, 2)
     former.order_entry(VersionRaised(2, 0))
     sinks = [RecordingSink() for _ in range(4)]
@@ -110,8 +110,8 @@ def test_a_domain_that_claims_to_have_lived_through_it_exposes_no_correct_one(ha
     assert again.cores[0].cell.domains[P0].role is not Role.RETIRED, "a second restart changes nothing"
 
 
-def test_if_the_one_that_is_to_show_whether_it_kills_says_nothing_the_next_one_is_asked() -> None:
-    """f = 2: one domain had died just before the cut, and one is silent behind it; neither was the request's fault."""
+def test_if_the_domain_that_tries_a_request_is_silent_the_next_one_tries_it() -> None:
+    """f = 2: one domain crashed just before the power cut, and one is silent after it. The request caused neither."""
     former = LockstepCell(2, is_repairing=False)
     former.order_entry(VersionRaised(2, 0))
     _write(former, 3)
@@ -128,8 +128,8 @@ def test_if_the_one_that_is_to_show_whether_it_kills_says_nothing_the_next_one_i
     assert cell.told("request_held") == []
 
 
-def test_where_nobody_votes_nobody_waits_for_a_survivor() -> None:
-    """`mode = "crash"`: one domain had died, and the disk of the other one lacks what that one had answered."""
+def test_without_voting_no_domain_waits_for_a_survivor() -> None:
+    """`mode = "crash"`: one domain had crashed, and the disk of the other one lacks a request that it had answered."""
     former = LockstepCell(mode="crash")
     former.order_entry(VersionRaised(2, 0))
     _write(former, 10)
@@ -144,8 +144,8 @@ def test_where_nobody_votes_nobody_waits_for_a_survivor() -> None:
     assert _outcomes(sink) == [Outcome.ANSWERED]
 
 
-def test_a_cursor_beyond_the_order_takes_no_protection_from_later_requests() -> None:
-    """Cells of version 1 believe it."""
+def test_a_cursor_beyond_the_log_does_not_remove_the_protection_of_later_requests() -> None:
+    """Cells at protocol version 1 accept such a cursor."""
     former = LockstepCell(is_repairing=False)
     _write(former, 10)
     former.pass_time(3_000)
@@ -167,8 +167,8 @@ def test_a_cursor_beyond_the_order_takes_no_protection_from_later_requests() -> 
 
 
 @pytest.mark.parametrize("after_ms", [0, 1_000])
-def test_a_request_that_kills_meets_no_sleeper_right_behind_a_restart(after_ms: int) -> None:
-    """They sleep on, or a single request would end every domain that there is."""
+def test_a_crashing_request_reaches_no_passive_replica_right_after_a_restart(after_ms: int) -> None:
+    """They stay passive; otherwise a single request would crash every domain."""
     former = LockstepCell(is_repairing=False)
     former.order_entry(VersionRaised(2, 0))
     _write(former, 5)

@@ -1,4 +1,4 @@
-"""A state that leaves the cell is the agreed one, whoever lies, ends or falls silent, and holds nobody up."""
+"""An exported state is the agreed one, even if donors lie, crash or are silent, and an export blocks nothing."""
 
 from collections.abc import Iterator
 
@@ -23,7 +23,7 @@ TOKEN = 77
 
 
 class Liar(FakeDomain):
-    """Gives another state than it has."""
+    """Sends a snapshot that differs from its state."""
 
     def _state(self, point: int) -> Iterator[StatePart]:
         for part in super()._state(point):
@@ -36,7 +36,7 @@ def export(cell: LockstepCell, server: int = 0, token: int = TOKEN) -> None:
 
 
 def donors(cell: LockstepCell) -> list[list[DomainId]]:
-    """Of each point of an export, as server 0 saw them."""
+    """Return the donors of each export, as server 0 saw them."""
     return [
         data["donors"]  # type: ignore[misc]
         for server, kind, data in cell.events
@@ -45,7 +45,7 @@ def donors(cell: LockstepCell) -> list[list[DomainId]]:
 
 
 def assert_exported(cell: LockstepCell, rows: dict[bytes, bytes], server: int = 0) -> None:
-    """Exactly this, once; and nothing is left of it anywhere."""
+    """Assert that exactly this state was exported once, and that no server keeps anything of the export."""
     (exported,) = cell.exported
     assert (exported[0], exported[2]) == (server, rows)
     assert_nothing_is_open(cell)
@@ -61,8 +61,8 @@ def assert_nothing_is_open(cell: LockstepCell) -> None:
 
 
 @pytest.mark.parametrize("server", [0, 1])
-def test_the_state_at_the_point_is_written_and_the_point_ends(server: int) -> None:
-    """The sleepers give it: that costs no client anything; and sleep again."""
+def test_the_state_at_the_snapshot_position_is_written_and_the_export_ends(server: int) -> None:
+    """The passive replicas send it, so no client is delayed. They are suspended again afterwards."""
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
     export(cell, server)
@@ -73,8 +73,8 @@ def test_the_state_at_the_point_is_written_and_the_point_ends(server: int) -> No
     assert not cell.running[PASSIVE_1]
 
 
-def test_what_comes_after_the_point_is_not_in_it() -> None:
-    """Requests go on while the file is written."""
+def test_later_requests_are_not_in_the_export() -> None:
+    """Requests continue while the file is written."""
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
     cell.pause(PASSIVE_0, PASSIVE_1)
@@ -86,8 +86,8 @@ def test_what_comes_after_the_point_is_not_in_it() -> None:
     assert_exported(cell, rows)
 
 
-def test_no_more_than_a_few_parts_are_on_their_way_to_a_file_that_is_slow() -> None:
-    """Containment: memory of the manager."""
+def test_only_a_few_parts_are_in_flight_to_a_slow_file() -> None:
+    """This bounds the manager's memory."""
     cell = stored()
     cell.is_file_stuck = True
     export(cell)
@@ -98,8 +98,8 @@ def test_no_more_than_a_few_parts_are_on_their_way_to_a_file_that_is_slow() -> N
     assert filling._handed == 4
 
 
-def test_a_file_that_takes_nothing_in_ends_the_export() -> None:
-    """A disk that hangs must not keep every checkpoint out."""
+def test_a_file_that_accepts_no_data_ends_the_export() -> None:
+    """A disk that hangs must not block all later checkpoints."""
     cell = stored()
     cell.is_file_stuck = True
     export(cell)
@@ -111,8 +111,8 @@ def test_a_file_that_takes_nothing_in_ends_the_export() -> None:
 # -- donors ------------------------------------------------------------------------------------------------------
 
 
-def test_a_donor_that_gives_another_state_is_convicted_and_the_export_is_right() -> None:
-    """f = 1: two sleepers contradict each other, so everybody gives its state."""
+def test_a_donor_with_a_wrong_snapshot_is_proven_faulty_and_the_export_is_correct() -> None:
+    """f = 1: two passive replicas contradict each other, so all domains send their snapshots."""
     cell = stored()
     cell.domains[PASSIVE_1].__class__ = Liar
     rows = dict(cell.domains[ACTIVE_0].rows)
@@ -124,8 +124,8 @@ def test_a_donor_that_gives_another_state_is_convicted_and_the_export_is_right()
     assert cell.cores[0].cell.domains[PASSIVE_0].role is Role.PASSIVE
 
 
-def test_with_f_2_nobody_but_the_liar_is_convicted() -> None:
-    """`T` = 3: of three sleepers each is needed, so one that lies takes a second attempt."""
+def test_with_f_2_only_the_liar_is_proven_faulty() -> None:
+    """`T` = 3: all three passive replicas are needed, so one lie causes a second attempt."""
     cell = stored(2)
     liar = DomainId("s2.g2")
     cell.domains[liar].__class__ = Liar
@@ -138,8 +138,8 @@ def test_with_f_2_nobody_but_the_liar_is_convicted() -> None:
     assert convicted == [liar]
 
 
-def test_a_donor_that_ends_is_done_without() -> None:
-    """What it gave before its end is not enough, so everybody is asked."""
+def test_an_export_survives_a_donor_that_crashes() -> None:
+    """The parts that it sent before the crash are not enough, so all domains are asked."""
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
     cell.pause(PASSIVE_1)
@@ -150,13 +150,13 @@ def test_a_donor_that_ends_is_done_without() -> None:
 
 
 def suspect_nobody(cell: LockstepCell) -> None:
-    """Else a donor's own server would suspect it first, and a repair go before the file."""
+    """Otherwise a donor's own server would suspect it first, and a repair would preempt the export."""
     for core in cell.cores:
         core.watch.on_timer = lambda *_: []  # type: ignore[method-assign]
 
 
-def test_a_donor_that_is_silent_is_done_without() -> None:
-    """Before its own server suspects it: patience is counted here too."""
+def test_an_export_survives_a_silent_donor() -> None:
+    """The export has its own timeout, which expires before the donor's server suspects it."""
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
     cell.muted.add(PASSIVE_1)
@@ -166,8 +166,8 @@ def test_a_donor_that_is_silent_is_done_without() -> None:
     assert_exported(cell, rows)
 
 
-def test_a_donor_that_gives_a_part_now_and_then_does_not_hold_a_file_up_for_ever() -> None:
-    """Each of its parts is in time; the other donor was through long ago, and everybody is asked then."""
+def test_a_donor_that_sends_parts_slowly_does_not_block_an_export_forever() -> None:
+    """Each of its parts is in time, but the other donor finished long ago, so all domains are asked."""
     cell = stored()
     suspect_nobody(cell)
     cell.cores[0].order_export(TOKEN)
@@ -175,7 +175,7 @@ def test_a_donor_that_gives_a_part_now_and_then_does_not_hold_a_file_up_for_ever
     assert len(cell.exported) == 1
 
 
-def test_when_too_few_states_are_equal_the_export_fails_and_says_so() -> None:
+def test_the_export_fails_with_a_reason_when_too_few_snapshots_are_equal() -> None:
     """More wrong domains than the bound: nothing is written that is not agreed."""
     cell = stored()
     for domain, key in ((PASSIVE_0, b"a"), (PASSIVE_1, b"b"), (ACTIVE_0, b"c")):
@@ -186,8 +186,8 @@ def test_when_too_few_states_are_equal_the_export_fails_and_says_so() -> None:
     assert_nothing_is_open(cell)
 
 
-def test_l10_when_sleepers_and_active_domains_differ_the_export_fails_and_nobody_is_convicted() -> None:
-    """Two states of two domains each, and the last two are slower: all that they may do is to raise the alarm."""
+def test_l10_when_passive_and_active_domains_differ_the_export_fails_and_none_is_proven_faulty() -> None:
+    """Two pairs of domains have different states, and one pair is slower. The only result is an alarm."""
     cell = stored()
     for domain in (PASSIVE_0, PASSIVE_1):
         cell.domains[domain].rows[b"key-050"] = b"other"
@@ -206,7 +206,7 @@ def test_l10_when_sleepers_and_active_domains_differ_the_export_fails_and_nobody
 # -- parts -------------------------------------------------------------------------------------------------------
 
 
-def test_a_part_that_its_disk_has_changed_is_read_from_another_copy() -> None:
+def test_a_part_that_is_corrupt_on_disk_is_read_from_another_copy() -> None:
     """Each is compared with the voted digest."""
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
@@ -221,7 +221,7 @@ def test_a_part_that_its_disk_has_changed_is_read_from_another_copy() -> None:
     assert [data["domain"] for data in cell.told("state_part_damaged")] == [PASSIVE_0]
 
 
-def test_when_no_copy_can_be_read_everybody_gives_its_state_and_then_the_export_fails() -> None:
+def test_when_no_copy_can_be_read_all_domains_are_asked_and_then_the_export_fails() -> None:
     """Full disks on both servers."""
     cell = stored()
     for spool in cell.spools:
@@ -232,8 +232,8 @@ def test_when_no_copy_can_be_read_everybody_gives_its_state_and_then_the_export_
     assert_nothing_is_open(cell)
 
 
-def test_a_lost_answer_of_a_peer_is_asked_for_elsewhere_when_nothing_moves() -> None:
-    """The link broke between question and answer."""
+def test_a_part_whose_answer_is_lost_is_requested_from_another_server() -> None:
+    """The link broke between the request and the answer."""
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
     cell.spools[0].is_full = True
@@ -263,8 +263,8 @@ def held_up(cell: LockstepCell, server: int = 0) -> None:
 
 
 @pytest.mark.parametrize("server", [0, 1])
-def test_a_repair_takes_its_place(server: int) -> None:
-    """The cell's redundancy before an operator's file; whether or not both are on the same server."""
+def test_a_repair_preempts_an_export(server: int) -> None:
+    """The cell's redundancy comes first, whether or not both run on the same server."""
     cell = stored()
     held_up(cell, server)
     point = cell.cores[0].cell.open_point
@@ -280,7 +280,7 @@ def test_a_repair_takes_its_place(server: int) -> None:
     assert_nothing_is_open(cell)
 
 
-def test_a_recovery_takes_its_place() -> None:
+def test_a_recovery_preempts_an_export() -> None:
     cell = stored()
     held_up(cell)
     cell.order_entry(RecoveryBegun("lightweight", 1, 0))
@@ -289,7 +289,7 @@ def test_a_recovery_takes_its_place() -> None:
     assert len(cell.exports_failed) == 1
 
 
-def test_no_export_begins_while_another_point_is_open() -> None:
+def test_no_export_begins_while_another_snapshot_is_open() -> None:
     """It fails at once: the operator decides whether to wait."""
     cell = stored()
     held_up(cell, server=1)
@@ -314,8 +314,8 @@ def test_a_checkpoint_waits_for_an_export_and_is_taken_after_it() -> None:
     assert cell.told("checkpoint_ordered")
 
 
-def test_the_departure_of_the_exporting_server_ends_its_point() -> None:
-    """Nobody is there to say so."""
+def test_the_departure_of_the_exporting_server_ends_its_export() -> None:
+    """That server cannot order the end itself."""
     cell = stored()
     held_up(cell, server=1)
     cell.order_change(ServerLeft(1, fenced=True))
@@ -323,8 +323,8 @@ def test_the_departure_of_the_exporting_server_ends_its_point() -> None:
     assert not cell.spools[0]._parts
 
 
-def test_an_export_that_is_given_up_before_it_is_ordered_is_closed_when_it_comes() -> None:
-    """Ctrl-C at once; or the process was another one then."""
+def test_an_export_that_is_aborted_before_it_is_ordered_is_closed_on_delivery() -> None:
+    """The operator pressed Ctrl-C at once, or the server has restarted since."""
     cell = stored()
     core = cell.cores[0]
     cell.pause(PASSIVE_1)
@@ -338,8 +338,8 @@ def test_an_export_that_is_given_up_before_it_is_ordered_is_closed_when_it_comes
     assert cell.exports_failed == []
 
 
-def test_another_export_of_the_same_server_takes_the_place_of_one_that_was_given_up() -> None:
-    """Ctrl-C, and the command once more at once: the end of the first point may come behind the second one."""
+def test_another_export_of_the_same_server_replaces_an_aborted_one() -> None:
+    """After Ctrl-C and a repeated command, the end of the first export may be ordered after the second."""
     cell = stored()
     core = cell.cores[0]
     core.order_export(TOKEN)
@@ -350,16 +350,16 @@ def test_another_export_of_the_same_server_takes_the_place_of_one_that_was_given
     assert_exported(cell, dict(cell.domains[ACTIVE_0].rows))
 
 
-def test_a_server_that_has_left_opens_no_point() -> None:
-    """Its entry was ordered behind its departure; nobody would ever close it."""
+def test_a_server_that_has_left_opens_no_export() -> None:
+    """Its entry was ordered after its departure, so no server would ever close the export."""
     cell = stored()
     cell.order_change(ServerLeft(1, fenced=True))
     cell.order_entry(RecoveryPoint("export", 0, 99), server=1)
     assert cell.cores[0].cell.open_point == 0
 
 
-def test_an_export_that_is_given_up_stops_the_donors() -> None:
-    """They go back to sleep."""
+def test_an_aborted_export_stops_the_donors() -> None:
+    """They are suspended again."""
     cell = stored()
     held_up(cell)
     cell.cores[0].abort_export(TOKEN)
@@ -371,8 +371,8 @@ def test_an_export_that_is_given_up_stops_the_donors() -> None:
     assert len(cell.told("export_ordered")) == 2
 
 
-def test_the_end_of_a_point_that_nobody_reads_is_ordered_again_if_it_is_lost() -> None:
-    """Else no checkpoint could be taken any more."""
+def test_the_end_of_an_abandoned_export_is_proposed_again_if_it_is_lost() -> None:
+    """Otherwise no checkpoint could be taken any more."""
     cell = stored()
     held_up(cell)
     core = cell.cores[0]
@@ -385,7 +385,7 @@ def test_the_end_of_a_point_that_nobody_reads_is_ordered_again_if_it_is_lost() -
 
 
 def test_only_its_own_server_ends_an_export() -> None:
-    """`PointClosed` of a checkpoint is everybody's, that of an export is not."""
+    """Any server may order `PointClosed` for a checkpoint, but not for an export."""
     cell = stored()
     held_up(cell)
     point = cell.cores[0].cell.open_point
@@ -396,7 +396,7 @@ def test_only_its_own_server_ends_an_export() -> None:
 
 
 def test_the_cell_state_carries_an_open_export_over_a_restart() -> None:
-    """Everything that decides what an entry does is in it."""
+    """The cell state contains everything that decides the effect of an entry."""
     cell = stored()
     held_up(cell)
     state = CellState.decode(cell.cores[0].cell.encode())

@@ -54,7 +54,7 @@ def replies_when_a_voter_dies_with_numbers_open(cell: LockstepCell, open_count: 
 
 @pytest.mark.parametrize("open_count", [1, 2, 20])
 def test_l1_an_activated_domain_votes_on_numbers_that_were_open_before_it_was_active(open_count: int) -> None:
-    """It starts at its cursor: updates up to the stable prefix, then requests."""
+    """It starts at its cursor: it gets updates up to the stable prefix, then requests."""
     cell = LockstepCell(1)
     assert replies_when_a_voter_dies_with_numbers_open(cell, open_count) == [Outcome.ANSWERED] * open_count
     activated = cell.domains[PASSIVE_0]
@@ -64,14 +64,14 @@ def test_l1_an_activated_domain_votes_on_numbers_that_were_open_before_it_was_ac
 
 
 def test_l1_planted_a_domain_that_is_active_from_its_activation_on_deadlocks_the_cell() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     for core in cell.cores:
         core.entry_handler.__class__ = SkipsAtActivation
     assert replies_when_a_voter_dies_with_numbers_open(cell, 1) == []
 
 
-def test_l1_a_the_domains_of_one_server_need_not_have_what_another_had_stable() -> None:
+def test_l1_a_an_activated_domain_votes_on_what_was_stable_only_on_a_crashed_server() -> None:
     """L1, A (f = 2): 1. a1 does not vote on r0.  2. p0 is activated and votes: server 0 has r0 stable; nothing leaves
     it any more.  3. Server 0 crashes, fenced: T = 2.  4. Another passive domain is activated, and must vote on r0.
     """
@@ -117,7 +117,7 @@ def test_l1_b_a_domain_activated_for_a_higher_number_answers_the_lower_one_too()
 
 
 def test_l1_b_planted_a_domain_that_starts_where_it_was_activated_answers_neither() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert outcomes_when_two_numbers_stall_in_the_wrong_order(SkipsAtActivation) == []
 
 
@@ -141,11 +141,11 @@ def test_l1_c_a_promoted_domain_answers_what_was_open_before_it() -> None:
 
 
 def test_l1_c_planted_a_promoted_domain_that_starts_above_leaves_it_open() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert outcomes_when_a_promotion_comes_between_a_number_and_its_voters_end(SkipsAtActivation) == []
 
 
-def test_l1_a_with_stalls_what_one_server_alone_had_stable_is_answered_after_its_crash() -> None:
+def test_l1_a_with_stalls_a_request_that_was_stable_on_one_server_is_answered_after_its_crash() -> None:
     """L1, A (f = 2), the rounds opened by stalls: 1. a1 lies on r0; p0 is activated and votes: only server 0 learns
     that r0 is stable, nothing leaves it any more; the other managers are slow.  2. r1 is open too.  3. Server 0
     crashes, fenced: T = 2, and of r0 there is one vote against another.  4. A further round finds a domain whose
@@ -177,7 +177,7 @@ def test_l1_a_with_stalls_what_one_server_alone_had_stable_is_answered_after_its
 
 
 def test_votes_that_a_domain_gave_before_it_stopped_count() -> None:
-    """Every vote counts, of every domain that is not convicted: it did nothing wrong by dying."""
+    """The votes of every domain count unless it is proven faulty, and a crash proves nothing."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -196,7 +196,7 @@ def apply(state: CellState, entry: CellEntry) -> list[str]:
 
 
 def test_l5_the_entry_that_leaves_too_few_active_opens_the_round_itself() -> None:
-    """No planner has to notice first; nobody else can shift the count in between."""
+    """No planner has to notice first, so no other entry can change the count in between."""
     state = CellState(2, 10)
     assert apply(state, Stopped("s0.g1", "killed", 0)) == ["RoleChanged", "RoundOpened"]
     assert state.round is not None
@@ -210,7 +210,7 @@ def test_a_passive_domain_that_stops_opens_no_round() -> None:
     assert state.round is None
 
 
-def test_l2_no_more_offers_are_accepted_than_are_missing_and_none_of_a_former_round() -> None:
+def test_l2_only_the_missing_number_of_offers_is_accepted_and_none_of_an_earlier_round() -> None:
     """Every server offers at once; all managers accept the same ones."""
     state = CellState(2, 10)
     apply(state, Stopped("s0.g1", "killed", 0))
@@ -224,8 +224,8 @@ def test_l2_no_more_offers_are_accepted_than_are_missing_and_none_of_a_former_ro
     assert active == {"s1.g2", "s2.g1", "s2.g2"}
 
 
-def test_an_offer_of_a_server_that_left_is_void() -> None:
-    """Its domains are retired for ever."""
+def test_an_offer_of_a_server_that_left_is_ignored() -> None:
+    """Its domains are retired forever."""
     state = CellState(2, 10)
     apply(state, Stopped("s0.g1", "killed", 0))
     apply_agreed(state, 2, ServerLeft(1, False))
@@ -236,8 +236,8 @@ def test_an_offer_of_a_server_that_left_is_void() -> None:
 # -- frames ------------------------------------------------------------------------------------------------------
 
 
-def test_updates_name_up_to_where_they_reach_across_read_only_requests_and_commands() -> None:
-    """Low entry: numbers without effect leave gaps in a batch, and none in the feed."""
+def test_a_batch_of_updates_covers_read_only_requests_and_commands() -> None:
+    """Numbers without an effect leave gaps in a batch, but none in the feed."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -251,7 +251,7 @@ def test_updates_name_up_to_where_they_reach_across_read_only_requests_and_comma
 
 
 def test_a_frame_that_does_not_follow_the_one_before_is_noticed() -> None:
-    """Low entry: frames carry the previous number; a domain that missed one must not go on."""
+    """Frames carry the previous number; a domain that missed one must not continue."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -261,8 +261,8 @@ def test_a_frame_that_does_not_follow_the_one_before_is_noticed() -> None:
         cell.submit(0, sink, client, 2, b"append a x")
 
 
-def test_the_state_at_a_point_is_that_before_it_however_much_is_under_way_behind() -> None:
-    """Low entry: `TakeState(point)` is the state after every entry before the point, in every domain."""
+def test_a_snapshot_contains_exactly_the_entries_before_its_position() -> None:
+    """`TakeState(point)` yields the same state in every domain, however many later requests are in progress."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     clients = [cell.open_client(0, sink) for _ in range(6)]

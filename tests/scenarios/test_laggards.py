@@ -1,7 +1,7 @@
-"""A live server that stands still: its agreement stage answers, and it has nothing stable any more.
+"""A lagging server: its agreement stage answers, but no more requests become stable on it.
 
-Without a bound the others keep every request and value for it until their memory is full.
-Source: docs/protocol.md, L12, S2.
+Without a bound, the others would keep every request and value for it until their memory is full. Source:
+docs/protocol.md, L12, S2.
 """
 
 from dataclasses import replace
@@ -36,11 +36,11 @@ class Cell(LockstepCell):
         self.number = 0
 
     def stand_still(self, *servers: int) -> None:
-        """These servers read nothing of the order from here on."""
+        """Stop delivering entries to these servers."""
         self.is_unread = lambda server: server in servers
 
     def ask(self, count: int, payload: bytes = b"append a x") -> None:
-        """Requests come one after the other, each when there is an answer to the one before."""
+        """Send requests one at a time, each after the reply to the previous one."""
         for _ in range(count):
             self.number += 1
             self.submit(0, self.sink, self.client, self.number, payload)
@@ -56,8 +56,8 @@ class Cell(LockstepCell):
         return sum(outcome is Outcome.ANSWERED for _, _, outcome, _ in self.sink.replies)
 
 
-def test_a_server_that_stands_still_leaves_and_what_was_kept_for_it_goes() -> None:
-    """Clients are answered all along; the memory is bounded by the patience."""
+def test_a_server_that_makes_no_progress_is_evicted_and_its_backlog_is_dropped() -> None:
+    """Clients are answered throughout, and the timeout bounds the memory."""
     cell = Cell()
     cell.ask(10)
     cell.stand_still(1)
@@ -74,8 +74,8 @@ def test_a_server_that_stands_still_leaves_and_what_was_kept_for_it_goes() -> No
     assert cell.answered == cell.number
 
 
-def test_a_server_that_is_behind_within_the_patience_stays() -> None:
-    """It reads late, again and again, and more than the bound is kept for it meanwhile."""
+def test_a_server_that_catches_up_within_the_timeout_stays() -> None:
+    """It is late repeatedly, and its backlog exceeds the bound each time."""
     cell = Cell(lag=replace(LAG, requests_max=5, patience_ms=4_000))
     beyond = 0
     for _ in range(8):
@@ -89,7 +89,7 @@ def test_a_server_that_is_behind_within_the_patience_stays() -> None:
 
 
 def test_a_server_that_is_far_behind_by_few_requests_stays() -> None:
-    """What is kept for it costs nothing."""
+    """Its backlog is small."""
     cell = Cell()
     cell.stand_still(1)
     cell.ask(15)
@@ -98,7 +98,7 @@ def test_a_server_that_is_far_behind_by_few_requests_stays() -> None:
     assert not cell.told("server_lags")
 
 
-def test_few_large_requests_are_too_many_too() -> None:
+def test_a_few_large_requests_also_exceed_the_bound() -> None:
     cell = Cell(lag=replace(LAG, requests_max=1_000, bytes_max=20_000))
     cell.stand_still(1)
     cell.ask(60, b"set a " + b"x" * 900)
@@ -116,8 +116,8 @@ def test_numbers_that_hold_no_request_are_not_counted() -> None:
     assert not cell.told("server_lags")
 
 
-def test_the_cell_does_not_give_up_whom_it_needs_and_takes_no_more_requests_then() -> None:
-    """One server has left and may run somewhere: a second departure like that could make a wrong answer stable."""
+def test_the_cell_refuses_requests_instead_of_evicting_a_server_that_it_needs() -> None:
+    """One server has left and may still run. A second such departure could make a wrong answer stable."""
     cell = Cell(f=2)
     cell.ask(3)
     cell.order_change(ServerLeft(2, False))
@@ -140,7 +140,7 @@ def test_the_cell_does_not_give_up_whom_it_needs_and_takes_no_more_requests_then
     assert cell.answered == before + 3, "it has caught up, and the cell goes on"
 
 
-def test_what_is_under_way_is_kept_too_and_counts_before_it_is() -> None:
+def test_requests_in_progress_count_towards_the_backlog() -> None:
     """Many clients at once do not get past the bound at which intake refuses."""
     cell = Cell(f=2)
     cell.ask(3)
@@ -160,8 +160,8 @@ def test_what_is_under_way_is_kept_too_and_counts_before_it_is() -> None:
     assert LAG.requests_max < cell.cores[0].requests.kept_count <= 2 * LAG.requests_max
 
 
-def test_the_cell_does_not_give_up_a_server_while_the_others_lack_domains() -> None:
-    """T equal votes must be possible without it: a suspected sleeper is not relied on."""
+def test_the_cell_evicts_no_server_while_the_others_lack_domains() -> None:
+    """T equal votes must be possible without it: a suspected passive replica is not relied on."""
     cell = Cell()
     cell.ask(3)
     cell.fresh_domain = lambda _domain: None
@@ -173,8 +173,8 @@ def test_the_cell_does_not_give_up_a_server_while_the_others_lack_domains() -> N
 
 
 @pytest.mark.parametrize("is_one_gone", [False, True])
-def test_a_fenced_departure_is_no_objection(is_one_gone: bool) -> None:
-    """Who surely does not run votes for nothing."""
+def test_a_fenced_departure_does_not_prevent_an_eviction(is_one_gone: bool) -> None:
+    """A server that certainly does not run casts no votes."""
     cell = Cell(f=2)
     if is_one_gone:
         cell.order_change(ServerLeft(2, True))
@@ -184,8 +184,8 @@ def test_a_fenced_departure_is_no_objection(is_one_gone: bool) -> None:
     assert set(cell.leaving) == {1}
 
 
-def test_what_is_kept_is_counted_down_to_nothing() -> None:
-    """Count and bytes follow the records themselves, whatever becomes of these."""
+def test_the_backlog_counters_return_to_zero() -> None:
+    """The count and the bytes follow the records, however these are dropped."""
     cell = Cell()
     cell.ask(30, b"set a " + b"x" * 100)
     for core in cell.cores:

@@ -1,4 +1,4 @@
-"""An offer that is ordered together with the `Stalled` whose round it is for: one wait for the order, not two."""
+"""An offer is ordered together with the `Stalled` that opens its round, which saves one round of agreement."""
 
 from collections.abc import Sequence
 
@@ -30,21 +30,21 @@ def cell_with_a_lie() -> tuple[LockstepCell, RecordingSink]:
 
 
 def test_when_votes_diverge_the_offer_is_ordered_before_the_round_is_opened() -> None:
-    """All have voted: there is nobody to be let offer first."""
+    """All active domains have voted, so no other server needs to offer first."""
     cell, sink = cell_with_a_lie()
     assert [reply[2] for reply in sink.replies] == [Outcome.ANSWERED]
     assert steps(cell).index("offer_ordered") < steps(cell).index("round_opened")
 
 
-def test_one_offer_is_accepted_and_those_that_come_too_late_change_nothing() -> None:
+def test_one_offer_is_accepted_and_late_ones_change_nothing() -> None:
     cell, _ = cell_with_a_lie()
     activated = {data["domain"] for data in cell.told("role_changed") if data["role"] == Role.ACTIVE.value}
     assert len(activated) == 1
     assert [data["round"] for data in cell.told("round_opened")] == [1, 1]
 
 
-def test_an_offer_that_was_lost_is_made_again_when_the_round_has_its_time() -> None:
-    """Whatever becomes of the first one: the order may have refused it."""
+def test_a_lost_offer_is_repeated_in_its_round() -> None:
+    """Agreement may have refused the first one."""
     cell, sink = LockstepCell(1), RecordingSink()
     client = cell.open_client(0, sink)
     cell.domains[LIAR].rows[b"a"] = b"planted"
@@ -59,7 +59,7 @@ def test_an_offer_that_was_lost_is_made_again_when_the_round_has_its_time() -> N
 
 
 def test_while_a_domain_is_silent_only_the_round_calls_for_offers() -> None:
-    """Its server may have the better sleeper: the others wait for it, as before."""
+    """The silent domain's server may have the better passive replica, so the others wait for it."""
     cell, sink = LockstepCell(1), RecordingSink()
     client = cell.open_client(0, sink)
     cell.muted.add(LIAR)
@@ -69,8 +69,8 @@ def test_while_a_domain_is_silent_only_the_round_calls_for_offers() -> None:
     assert steps(cell).index("round_opened") < steps(cell).index("offer_ordered")
 
 
-def test_stalled_and_offer_leave_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In this order: the other way round the offer would be void."""
+def test_stalled_and_offer_are_proposed_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the opposite order, the offer would be ignored."""
     proposed: list[list[type]] = []
     take = ManagerCore.take_output
 

@@ -1,4 +1,4 @@
-"""A request that kills whoever executes it: held, until an operator decides.
+"""A request that crashes every domain that executes it is quarantined until an operator decides.
 
 Source: docs/protocol.md, L13.
 """
@@ -27,7 +27,7 @@ ACTIVE_1, PASSIVE_1 = DomainId("s1.g1"), DomainId("s1.g2")
 
 
 class Vulnerable(FakeDomain):
-    """Dies of one key."""
+    """Crashes on one key."""
 
     is_mended = False
 
@@ -45,7 +45,7 @@ class NeverHolds(Poison):
 
 
 class PoisonedCell:
-    """A cell in which a client has sent the request that kills; something was stored before."""
+    """A cell with some state, in which a client has sent the crashing request."""
 
     def __init__(
         self,
@@ -80,14 +80,14 @@ class PoisonedCell:
         return [outcome for _, _, outcome, _ in self.sink.replies]
 
     def next_outcome(self) -> Outcome:
-        """Of another client's next request."""
+        """Return the outcome of another client's next request."""
         self.cell.submit(0, self.other_sink, self.other, 4, b"append a y")
         self.cell.pass_time(1_000)
         return self.other_sink.replies[-1][2] if self.other_sink.replies[-1][1] == 4 else Outcome.UNAVAILABLE
 
 
 def test_l13_a_request_that_killed_more_than_f_domains_is_fed_to_no_further_one() -> None:
-    """The bound is exceeded: the rest keep their state."""
+    """The fault bound is exceeded; the remaining domains keep their state."""
     poisoned = PoisonedCell()
     cell = poisoned.cell
     state = cell.cores[0].cell
@@ -99,7 +99,7 @@ def test_l13_a_request_that_killed_more_than_f_domains_is_fed_to_no_further_one(
 
 
 def _one_died_while_the_other_is_slow() -> tuple[LockstepCell, RecordingSink]:
-    """Of the two active domains; the sleepers are already called for in the dead one's place."""
+    """One of two active domains has crashed, and passive replicas are already being activated in its place."""
     cell = LockstepCell(is_repairing=False)
     for domain in cell.domains.values():
         domain.__class__ = Vulnerable
@@ -113,8 +113,8 @@ def _one_died_while_the_other_is_slow() -> tuple[LockstepCell, RecordingSink]:
     return cell, sink
 
 
-def test_l13_who_takes_a_dead_ones_place_is_not_fed_what_it_died_of_before_another_one_has_lived_through_it() -> None:
-    """The second one to die may be slow: by then the sleepers would have died before it, and no state be left."""
+def test_l13_a_replacement_gets_the_crashing_request_only_after_another_domain_has_survived_it() -> None:
+    """The second active domain may crash late. Had the passive replicas crashed by then, no state would be left."""
     cell, sink = _one_died_while_the_other_is_slow()
     cell.proceed(ACTIVE_1)
     cell.pass_time(5_000)
@@ -126,8 +126,8 @@ def test_l13_who_takes_a_dead_ones_place_is_not_fed_what_it_died_of_before_anoth
     assert len(sink.replies) == 1
 
 
-def test_l13_what_only_one_domain_died_of_is_answered_as_soon_as_another_one_has_lived_through_it() -> None:
-    """It was that domain's own fault, at that moment by chance."""
+def test_l13_a_request_that_crashed_one_domain_is_answered_once_another_has_survived_it() -> None:
+    """The crash was that domain's own fault, and only coincided with the request."""
     cell, sink = _one_died_while_the_other_is_slow()
     for name in (ACTIVE_1, PASSIVE_0, PASSIVE_1):
         cell.domains[name].__class__ = FakeDomain
@@ -138,23 +138,23 @@ def test_l13_what_only_one_domain_died_of_is_answered_as_soon_as_another_one_has
     assert cell.told("request_held") == []
 
 
-def test_l13_planted_without_holding_it_kills_every_domain(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The scenario above finds it: all state is lost."""
+def test_l13_planted_without_quarantine_the_request_kills_every_domain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the rule, all state is lost."""
     monkeypatch.setattr(Feed, "_waits_for_survivor", lambda _feed, _record: False)
     state = PoisonedCell(poison=NeverHolds).cell.cores[0].cell
     assert {record.role for record in state.domains.values()} == {Role.RETIRED}
 
 
-def test_l13_a_held_request_makes_nobody_late() -> None:
-    """No stall, no suspicion: nobody is fed it."""
+def test_l13_a_quarantined_request_makes_no_domain_late() -> None:
+    """There is no stall and no suspicion, because no domain receives it."""
     poisoned = PoisonedCell()
     poisoned.cell.pass_time(20_000)
     assert poisoned.cell.told("vote_stalled") == []
     assert poisoned.cell.told("domain_suspected") == []
 
 
-def test_l13_donors_of_a_repair_are_not_blamed_while_the_request_is_held_and_give_their_state_after() -> None:
-    """They cannot be at the point before an operator has decided."""
+def test_l13_donors_are_not_blamed_during_a_quarantine_and_send_their_snapshots_afterwards() -> None:
+    """They cannot reach the snapshot position before an operator has decided."""
     poisoned = PoisonedCell(is_repairing=True)
     poisoned.cell.pass_time(50_000)
     assert poisoned.cell.told("repair_ordered"), "each server wants a sleeper"
@@ -166,8 +166,8 @@ def test_l13_donors_of_a_repair_are_not_blamed_while_the_request_is_held_and_giv
     assert poisoned.next_outcome() is Outcome.ANSWERED
 
 
-def test_l13_skipped_it_has_an_error_reply_and_no_update_and_the_cell_goes_on() -> None:
-    """Every server consents, for it is stable nowhere."""
+def test_l13_a_skipped_request_has_an_error_reply_and_no_update_and_the_cell_continues() -> None:
+    """Every server consents, because the request is stable nowhere."""
     poisoned = PoisonedCell()
     assert {resolved["objection"] for resolved in poisoned.resolve("skip")} == {""}
     assert poisoned.outcomes() == [Outcome.SKIPPED]
@@ -176,7 +176,7 @@ def test_l13_skipped_it_has_an_error_reply_and_no_update_and_the_cell_goes_on() 
         assert poisoned.cell.domains[sleeper].rows == {b"a": b"xxxy"}
 
 
-def test_l13_a_client_that_repeats_a_skipped_request_hears_the_same() -> None:
+def test_l13_a_client_that_repeats_a_skipped_request_gets_the_same_reply() -> None:
     """At most once: it is not executed later."""
     poisoned = PoisonedCell()
     poisoned.resolve("skip")
@@ -186,7 +186,7 @@ def test_l13_a_client_that_repeats_a_skipped_request_hears_the_same() -> None:
     assert [outcome for _, _, outcome, _ in again.replies] == [Outcome.SKIPPED] * 2
 
 
-def test_l13_tried_again_after_the_service_was_mended_it_is_answered() -> None:
+def test_l13_a_retried_request_is_answered_after_the_service_was_fixed() -> None:
     """Domains may be fed it again."""
     poisoned = PoisonedCell()
     for domain in poisoned.cell.domains.values():
@@ -198,7 +198,7 @@ def test_l13_tried_again_after_the_service_was_mended_it_is_answered() -> None:
     assert poisoned.next_outcome() is Outcome.ANSWERED
 
 
-def test_l13_who_executed_a_skipped_request_is_given_up_but_not_convicted() -> None:
+def test_l13_a_domain_that_executed_a_skipped_request_is_retired_but_not_proven_faulty() -> None:
     """f = 2: a2 survives it, and has its effects in its state, which the others have not."""
     survivor, fresh = DomainId("s2.g1"), DomainId("s2.g2")
     poisoned = PoisonedCell(2, immune=(survivor,))
@@ -221,7 +221,7 @@ def test_l13_a_number_that_every_server_has_stable_is_not_open(action: str) -> N
 
 
 def test_l13_a_number_that_is_stable_on_one_server_is_not_skipped() -> None:
-    """Somebody may have been answered."""
+    """A client may have received its reply."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -236,8 +236,8 @@ def test_l13_a_number_that_is_stable_on_one_server_is_not_skipped() -> None:
     assert cell.cores[1].buffer.prefix >= sequence, "frozen for the question only"
 
 
-def test_l13_what_every_domain_has_executed_is_not_skipped() -> None:
-    """Four different answers: more than f faults, and no state without it to go on from."""
+def test_l13_a_request_that_every_domain_has_executed_is_not_skipped() -> None:
+    """Four different answers mean more than f faults, and no domain has a state without the request."""
     cell = LockstepCell(1, is_repairing=False)
     for name, domain in cell.domains.items():
         domain.rows[b"a"] = name.encode()
@@ -274,14 +274,14 @@ class SlowRequest:
         self.cell.order_entry(Resolve(self.sequence, action, token))
 
     def objections(self) -> dict[object, object]:
-        """By token."""
+        """Return the objections by token."""
         return {told["token"]: told["objection"] for told in self.cell.told("request_resolved")}
 
     def outcomes(self) -> list[Outcome]:
         return [outcome for _, _, outcome, _ in self.writer_sink.replies]
 
     def read(self, number: int) -> bytes:
-        """Return what a read says then, after everything that had to happen."""
+        """Return the reply to a read, once the cell is idle."""
         self.cell.submit(1, self.reader_sink, self.reader, number, b"get k")
         self.cell.pass_time(10_000)
         return self.reader_sink.replies[-1][3]
@@ -293,7 +293,7 @@ def _require_nobody_blamed(cell: LockstepCell) -> None:
 
 
 def test_l13_no_client_sees_what_a_skipped_request_did() -> None:
-    """It ends just when servers are asked: a read behind it would show it, and the next one would not."""
+    """It finishes just when the servers are asked: one read would show its effect, and the next one would not."""
     slow = SlowRequest()
     cell = slow.cell
     cell.is_unread = lambda server: cell.cores[server].cell.poison.is_being_skipped(slow.sequence)
@@ -307,7 +307,7 @@ def test_l13_no_client_sees_what_a_skipped_request_did() -> None:
     _require_nobody_blamed(cell)
 
 
-def test_l13_who_executed_a_skipped_request_is_not_blamed_for_what_it_said_behind_it() -> None:
+def test_l13_a_domain_that_executed_a_skipped_request_is_not_blamed_for_its_later_votes() -> None:
     """One had finished it, the other had not."""
     slow = SlowRequest()
     slow.cell.proceed(ACTIVE_0)
@@ -316,8 +316,8 @@ def test_l13_who_executed_a_skipped_request_is_not_blamed_for_what_it_said_behin
     _require_nobody_blamed(slow.cell)
 
 
-def test_l13_whoever_thinks_better_of_a_skip_gets_the_answer() -> None:
-    """A consent to the first order that comes after the second one ends nothing."""
+def test_l13_a_withdrawn_skip_lets_the_request_be_answered() -> None:
+    """A consent to the first command that arrives after the second one has no effect."""
     slow = SlowRequest()
     cell = slow.cell
     cell.is_unread = lambda server: server == 1
@@ -335,7 +335,7 @@ def test_l13_whoever_thinks_better_of_a_skip_gets_the_answer() -> None:
     _require_nobody_blamed(cell)
 
 
-def test_l13_who_ended_before_a_skip_is_not_blamed_for_what_it_had_said_behind_the_number() -> None:
+def test_l13_a_domain_that_crashed_before_a_skip_is_not_blamed_for_its_later_votes() -> None:
     """Its votes are still there."""
     slow = SlowRequest()
     slow.cell.proceed(ACTIVE_0)
@@ -348,8 +348,8 @@ def test_l13_who_ended_before_a_skip_is_not_blamed_for_what_it_had_said_behind_t
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("f", [1, 2])
-def test_l13_somebody_keeps_a_state_without_a_request_that_all_but_one_domain_die_of(f: int, version: int) -> None:
-    """The one that lives through it, perhaps the faulty one, lets others be fed it: one dies where one died before."""
+def test_l13_one_domain_keeps_a_state_without_a_request_that_only_one_domain_survives(f: int, version: int) -> None:
+    """The survivor, which may be the faulty one, lets others receive the request, and one of them crashes too."""
     cell = LockstepCell(f, is_repairing=False)
     cell.order_entry(VersionRaised(version, 0))
     for name, domain in cell.domains.items():
@@ -408,10 +408,10 @@ class Collecting(LockstepCell):
 
 
 @pytest.mark.parametrize("first_read", [0, 2])
-def test_l13_a_request_that_kills_behind_others_whose_answers_are_lost_meets_no_sleeper(first_read: int) -> None:
-    """The dead have come to different numbers, it seems, or all to a harmless one.  An operator may skip them in turn.
+def test_l13_a_crashing_request_behind_lost_answers_reaches_no_passive_replica(first_read: int) -> None:
+    """The domains seem to have crashed at different numbers, or all at a harmless one. An operator may skip each.
 
-    `first_read`: how many of the four requests a second domain has answered when it dies.
+    `first_read`: how many of the four requests a second domain has answered when it crashes.
     """
     cell = Collecting(1, first_read)
     cell.order_entry(VersionRaised(2, 0))

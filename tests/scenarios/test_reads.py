@@ -367,7 +367,7 @@ def test_r2_a_client_that_only_reads_is_not_evicted():
 
 
 @pytest.mark.parametrize("liar", [ACTIVE_0, ACTIVE_1])
-def test_r3_a_lie_that_the_repetition_shows_convicts_only_the_liar(liar):
+def test_r3_a_lie_that_the_repetition_shows_proves_only_the_liar_faulty(liar):
     cell = ReadingCell()
     cell.domains[liar].lies_on = (Executed, ReadDone)
     cell.reader.send(b"get a")
@@ -394,7 +394,7 @@ def test_r3_a_lie_on_reads_alone_replaces_all_voters_but_not_again_at_once():
     assert {cell.cores[0].cell.domains[domain].role for domain in cell.suspected} == {Role.RETIRED}
 
 
-def test_r3_a_baseline_suspects_nobody_because_it_cannot_replace_a_domain():
+def test_r3_a_baseline_suspects_no_domain_because_it_cannot_replace_one():
     cell = ReadingCell("appbft")
     cell.domains[ACTIVE_1].lies_on = (ReadDone,)
     assert (cell.reader.send(b"get a"), cell.suspected) == (b"old", set())
@@ -476,7 +476,7 @@ def test_r4_a_write_behind_a_read_that_ends_the_wrappers_is_not_blamed(is_killed
     assert cell.writer.result.endswith(b":new")
 
 
-def test_r4_a_deadly_read_cannot_take_the_answer_to_an_earlier_write_with_it():
+def test_r4_a_crashing_read_does_not_lose_the_answer_to_an_earlier_write():
     """The domains answer what they have received in one batch, or not at all."""
     cell = ReadingCell(resolves_held=True)
     cell.pause(ACTIVE_0, ACTIVE_1)

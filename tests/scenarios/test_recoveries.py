@@ -1,4 +1,4 @@
-"""Every domain is replaced by a fresh one from a clean image while clients notice nothing, whatever goes wrong.
+"""A recovery replaces every domain by a fresh one from a clean image. Clients notice nothing, even with faults.
 
 Source: SPARE §4.5; docs/protocol.md, L6, L10.
 """
@@ -43,13 +43,13 @@ def recover(cell: LockstepCell, kind: str = LIGHTWEIGHT, ms: int = 20_000) -> No
 
 
 def roles(cell: LockstepCell) -> dict[DomainId, Role]:
-    """Return the roles of those that are not retired."""
+    """Return the roles of the domains that are not retired."""
     records = cell.cores[-1].cell.domains.values()
     return {record.domain: record.role for record in records if record.role is not Role.RETIRED}
 
 
 def outcomes(cell: LockstepCell) -> list[tuple[str, object, object]]:
-    """Return kind, servers renewed and servers given up of every recovery that has ended, as server 0 saw it."""
+    """Return the kind, the renewed servers and the omitted servers of every finished recovery, as server 0 saw it."""
     return [
         (str(data["recovery"]), data["renewed"], data["given_up"])
         for server, kind, data in cell.events
@@ -58,7 +58,7 @@ def outcomes(cell: LockstepCell) -> list[tuple[str, object, object]]:
 
 
 def donors(cell: LockstepCell) -> list[object]:
-    """Return who gave its state at each recovery point."""
+    """Return the donors of each recovery."""
     return [data["donors"] for server, kind, data in cell.events if server == 0 and kind == "recovery_ordered"]
 
 
@@ -71,7 +71,7 @@ def serves(cell: LockstepCell) -> bool:
 
 
 def assert_renewed(cell: LockstepCell, *, rows: int = ROWS) -> None:
-    """Redundancy is whole, all states are equal, and the cell serves."""
+    """Assert that redundancy is restored, all states are equal, and the cell serves."""
     present = roles(cell)
     assert sorted(role.value for role in present.values()) == ["active", "active", "passive", "passive"]
     assert serves(cell)
@@ -85,8 +85,8 @@ def assert_renewed(cell: LockstepCell, *, rows: int = ROWS) -> None:
 # -- the two mechanisms --------------------------------------------------------------------------------------------
 
 
-def test_sleepers_take_over_and_fresh_domains_sleep_in_their_place() -> None:
-    """Lightweight: active domains give no state, and are gone at the end."""
+def test_passive_replicas_take_over_and_fresh_domains_become_passive() -> None:
+    """In a lightweight recovery, the active domains send no snapshot and are gone at the end."""
     cell = stored()
     recover(cell)
     assert outcomes(cell) == [(LIGHTWEIGHT, [0, 1], {})]
@@ -100,8 +100,8 @@ def test_sleepers_take_over_and_fresh_domains_sleep_in_their_place() -> None:
     assert_renewed(cell)
 
 
-def test_how_slow_domains_may_be_is_not_forgotten_with_those_that_were_replaced() -> None:
-    """At the next recovery the machines are as busy as at this one; who is suspected for that has yet another boot."""
+def test_the_observed_slowness_of_domains_outlasts_their_replacement() -> None:
+    """The machines will be as busy at the next recovery, and a domain that is suspected for that costs another boot."""
     cell = stored()
     for core in cell.cores:
         for domain in (ACTIVE_0, ACTIVE_1):
@@ -111,7 +111,7 @@ def test_how_slow_domains_may_be_is_not_forgotten_with_those_that_were_replaced(
     assert all(core.faults.clock.limit_ms > 3_000 for core in cell.cores)
 
 
-def test_every_domain_of_the_beginning_is_gone_after_two_recoveries_and_their_disks_with_them() -> None:
+def test_all_initial_domains_and_their_disks_are_gone_after_two_recoveries() -> None:
     cell = stored()
     recover(cell)
     assert serves(cell)
@@ -122,7 +122,7 @@ def test_every_domain_of_the_beginning_is_gone_after_two_recoveries_and_their_di
     assert_renewed(cell)
 
 
-def test_active_domains_give_their_state_too_in_a_resilient_one() -> None:
+def test_active_domains_also_send_snapshots_in_a_resilient_recovery() -> None:
     cell = stored()
     recover(cell, RESILIENT)
     assert outcomes(cell) == [(RESILIENT, [0, 1], {})]
@@ -131,7 +131,7 @@ def test_active_domains_give_their_state_too_in_a_resilient_one() -> None:
 
 
 def test_requests_are_answered_at_every_moment_of_a_recovery() -> None:
-    """Nobody waits for it: each is answered before the next tick."""
+    """Each request is answered before the next tick."""
     cell = stored()
     sink = RecordingSink()
     client = cell.open_client(1, sink)
@@ -147,7 +147,7 @@ def test_requests_are_answered_at_every_moment_of_a_recovery() -> None:
 
 
 def test_a_cell_without_requests_is_renewed_too() -> None:
-    """Not even an old domain's successor needs one to show that it can vote."""
+    """An old domain's successor needs no request to show that it can vote."""
     cell = LockstepCell()
     recover(cell)
     assert outcomes(cell) == [(LIGHTWEIGHT, [0, 1], {})]
@@ -155,7 +155,7 @@ def test_a_cell_without_requests_is_renewed_too() -> None:
 
 
 def test_servers_switch_one_after_the_other() -> None:
-    """At no time do two old domains wait for their end."""
+    """At no time do two old domains wait to be retired."""
     cell = stored()
     cell.cores[0].order_recovery(LIGHTWEIGHT, 7)
     most = 0
@@ -168,7 +168,7 @@ def test_servers_switch_one_after_the_other() -> None:
 
 
 def test_an_old_domain_stays_until_its_successor_can_do_without_it() -> None:
-    """The successor has no CPU time yet: the old one goes on answering."""
+    """The successor has no CPU time yet: the old one continues answering."""
     cell = stored()
     cell.pause(PASSIVE_0)
     recover(cell, ms=5_000)
@@ -181,7 +181,7 @@ def test_an_old_domain_stays_until_its_successor_can_do_without_it() -> None:
 
 
 def test_a_domain_that_answers_when_its_recovery_has_ended_has_done_nothing_wrong() -> None:
-    """It is given up, for part of a state is in it; what it was asked before it may answer (seed 720384)."""
+    """It is retired, because it holds part of a snapshot. It may still answer earlier messages (seed 720384)."""
     cell = stored()
     cell.is_boot_slow = True
     cell.cores[0].order_recovery(LIGHTWEIGHT, 7)
@@ -214,8 +214,8 @@ def convicted(cell: LockstepCell) -> set[object]:
     return {data["domain"] for data in cell.told("role_changed") if str(data["reason"]).startswith("convicted")}
 
 
-def test_a_corrupt_sleeper_is_found_and_named_by_the_recovery_that_follows_an_aborted_one() -> None:
-    """f + 1 sleepers that differ cannot say who is wrong; 2f + 2 domains can."""
+def test_a_corrupt_passive_replica_is_found_and_named_by_the_recovery_that_follows_an_aborted_one() -> None:
+    """f + 1 passive replicas that differ do not show which one is wrong; 2f + 2 domains do."""
     cell = stored()
     cell.cores[0].order_checkpoint(1)
     cell.pass_time(1_000)
@@ -228,7 +228,7 @@ def test_a_corrupt_sleeper_is_found_and_named_by_the_recovery_that_follows_an_ab
 
 
 def test_l10_a_domain_whose_state_lost_the_vote_is_never_made_active() -> None:
-    """The next generation takes the convicted one's place, and the active domain, whose state was right, stays."""
+    """The next generation replaces the faulty domain. The active domain, whose state was right, stays."""
     cell = stored()
     cell.cores[0].order_checkpoint(1)
     cell.pass_time(1_000)
@@ -258,13 +258,13 @@ def test_a_corrupt_active_domain_is_found_and_named_by_a_resilient_recovery() ->
 
 
 def told_to_differ(cell: LockstepCell) -> list[set[object]]:
-    """Return who was named, each time that more states differed than the bound allows."""
+    """Return the domains that were named each time that more states differed than the bound allows."""
     alarms = cell.told("state_vote_exceeded")
     return [{*data["domains"], *data["others"]} for data in alarms]  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("slow", [(), (PASSIVE_0, PASSIVE_1), (ACTIVE_0, ACTIVE_1), (ACTIVE_0,), (PASSIVE_1,)])
-def test_l10_when_sleepers_and_active_domains_differ_nobody_is_convicted_and_it_is_said(
+def test_l10_when_passive_and_active_domains_differ_it_is_reported_and_none_is_proven_faulty(
     slow: tuple[DomainId, ...],
 ) -> None:
     """Two states of two domains each: whichever pair streams faster, both are as likely right."""
@@ -287,8 +287,8 @@ def test_l10_when_sleepers_and_active_domains_differ_nobody_is_convicted_and_it_
     assert serves(cell)
 
 
-def test_l10_a_corrupt_domain_is_convicted_when_another_one_is_silent() -> None:
-    """That one is suspected, and not waited for any more."""
+def test_l10_a_corrupt_domain_is_proven_faulty_when_another_one_is_silent() -> None:
+    """The silent one is suspected, and the recovery stops waiting for it."""
     cell = stored()
     cell.cores[0].order_checkpoint(1)
     cell.pass_time(1_000)
@@ -313,7 +313,7 @@ class EndsEarly(FakeDomain):
 
 
 class StallsHalfWay(FakeDomain):
-    """Gives no part after the second one."""
+    """Sends no part after the second one."""
 
     def receive(self, frame: ToWrapper) -> list[FromWrapper]:
         """Fall silent."""
@@ -336,10 +336,10 @@ class NeverEnds(FakeDomain):
 @pytest.mark.parametrize("planted", [EndsEarly, StallsHalfWay, NeverEnds])
 @pytest.mark.parametrize("faulty", [PASSIVE_0, PASSIVE_1, ACTIVE_1])
 @pytest.mark.parametrize("kind", [LIGHTWEIGHT, RESILIENT])
-def test_the_cell_is_clean_after_a_domain_that_gives_a_wrong_state(
+def test_the_cell_is_clean_after_a_domain_sends_a_wrong_snapshot(
     kind: str, faulty: DomainId, planted: type[FakeDomain]
 ) -> None:
-    """Parts that end early, half-way, or never: whoever gives them is gone, and all others are renewed or right."""
+    """The snapshot ends early, stalls, or never ends. Its donor is gone, and all others are renewed or correct."""
     cell = stored()
     cell.domains[faulty].__class__ = planted
     recover(cell, kind, ms=150_000)
@@ -362,7 +362,7 @@ def test_a_next_generation_that_does_not_boot_is_tried_again() -> None:
     assert_renewed(cell)
 
 
-def test_a_recovery_goes_on_without_a_server_whose_next_generations_all_end() -> None:
+def test_a_recovery_continues_without_a_server_whose_next_generations_all_crash() -> None:
     """The others are renewed; a recovery that follows renews it when its machine boots again."""
     cell = stored()
     cell.fresh_domain = lambda domain: None if domain.startswith("s1") else FakeDomain(domain)
@@ -374,7 +374,7 @@ def test_a_recovery_goes_on_without_a_server_whose_next_generations_all_end() ->
 
 
 def test_no_more_next_generations_are_tried_than_allowed() -> None:
-    """Each that said Hello and ended counts."""
+    """Each domain that sent Hello and then crashed counts."""
     cell = stored()
     cell.cores[0].order_recovery(LIGHTWEIGHT, 7)
     ended = 0
@@ -392,7 +392,7 @@ def test_no_more_next_generations_are_tried_than_allowed() -> None:
     assert ended == BOOTS_MAX
 
 
-def test_a_recovery_that_is_asked_for_while_one_is_under_way_is_refused() -> None:
+def test_a_recovery_is_refused_while_another_is_in_progress() -> None:
     """The operator is told by the token."""
     cell = stored()
     cell.cores[0].order_recovery(LIGHTWEIGHT, 7)
@@ -406,8 +406,8 @@ def test_a_recovery_that_is_asked_for_while_one_is_under_way_is_refused() -> Non
 # -- what decides ----------------------------------------------------------------------------------------------------
 
 
-def test_l10_a_donor_that_has_not_given_its_state_is_waited_for_and_never_made_active_unproven() -> None:
-    """Enough others agree; this one may still turn out to be wrong, and is: no `Switch` before that."""
+def test_l10_a_donor_is_not_made_active_before_its_snapshot_is_verified() -> None:
+    """Enough others agree, but this one may still be wrong, and is. No `Switch` may come before its snapshot."""
     cell = stored()
     cell.cores[0].order_checkpoint(1)
     cell.pass_time(1_000)
@@ -423,8 +423,8 @@ def test_l10_a_donor_that_has_not_given_its_state_is_waited_for_and_never_made_a
     assert_renewed(cell)
 
 
-def test_a_donor_that_never_gives_its_state_is_suspected_and_replaced_first() -> None:
-    """It gets no proof, and no role either."""
+def test_a_donor_that_never_sends_its_snapshot_is_suspected_and_replaced_first() -> None:
+    """Its state is never verified, so it gets no role."""
     cell = stored()
     cell.cores[0].order_checkpoint(1)
     cell.pass_time(1_000)
@@ -436,8 +436,8 @@ def test_a_donor_that_never_gives_its_state_is_suspected_and_replaced_first() ->
     assert_renewed(cell)
 
 
-def test_a_donor_that_gives_a_part_now_and_then_does_not_hold_a_recovery_up_for_ever() -> None:
-    """Each of its parts is in time, and the state as a whole is not: others were through long ago."""
+def test_a_donor_that_sends_parts_slowly_does_not_block_a_recovery_forever() -> None:
+    """Each part is in time, but the whole snapshot is not: the others finished long ago."""
     cell = stored()
     cell.cores[0].order_recovery(RESILIENT, 7)
     cell.pass_time_with_a_slow_domain(PASSIVE_0, 60_000, 4_000)
@@ -446,8 +446,8 @@ def test_a_donor_that_gives_a_part_now_and_then_does_not_hold_a_recovery_up_for_
     assert_renewed(cell)
 
 
-def test_sleepers_of_which_one_was_active_do_not_suffice() -> None:
-    """Its state is what it executed, not what was voted on: the recovery that was to be lightweight compares all."""
+def test_passive_replicas_do_not_suffice_if_one_of_them_was_active() -> None:
+    """Its state is what it executed, not what was voted on, so the lightweight recovery compares all domains."""
     cell = stored()
     cell.cores[0].order_activation(PASSIVE_0)
     cell.settle()
@@ -461,8 +461,8 @@ def test_sleepers_of_which_one_was_active_do_not_suffice() -> None:
     assert_renewed(cell)
 
 
-def test_a_cell_with_one_server_left_renews_it_with_its_own_states_alone_if_they_are_enough() -> None:
-    """Its sleeper alone is fewer than the votes that are needed."""
+def test_the_last_server_recovers_from_its_own_domains_if_they_are_enough() -> None:
+    """Its passive replica alone provides too few votes."""
     cell = stored()
     cell.order_change(ServerLeft(1, False))
     cell.pass_time(2_000)
@@ -472,8 +472,8 @@ def test_a_cell_with_one_server_left_renews_it_with_its_own_states_alone_if_they
     assert sorted(role.value for role in present.values()).count("passive") == 1
 
 
-def test_a_recovery_whose_donors_take_long_is_not_taken_for_a_server_that_has_vanished() -> None:
-    """Nobody is about to join: its next generations are those of live servers."""
+def test_a_recovery_with_slow_donors_is_not_mistaken_for_a_vanished_server() -> None:
+    """No server is about to join: the next generations belong to live servers."""
     cell = stored()
     cell.pause(PASSIVE_0)
     recover(cell, ms=15_000)
@@ -484,7 +484,7 @@ def test_a_recovery_whose_donors_take_long_is_not_taken_for_a_server_that_has_va
 
 
 def test_redundancy_is_restored_while_an_old_domain_still_waits_for_its_successor() -> None:
-    """The new sleeper ends just then; the successor has no CPU time, and must not hold the repair up."""
+    """The new passive replica crashes just then. The successor has no CPU time, and must not delay the repair."""
     cell = stored()
     sink = RecordingSink()
     client = cell.open_client(1, sink)

@@ -1,4 +1,4 @@
-"""Redundancy is restored at once, from clean images, with a state that was voted on; whatever goes wrong meanwhile.
+"""A repair restores redundancy at once, from clean images and a voted snapshot, even with further faults.
 
 Source: docs/protocol.md, M12, L10, L6, M7.
 """
@@ -52,7 +52,7 @@ def role(cell: LockstepCell, domain: DomainId) -> Role:
 
 
 def donors(cell: LockstepCell) -> list[list[DomainId]]:
-    """Of each repair point, as server 0 saw them."""
+    """Return the donors of each repair, as server 0 saw them."""
     found = []
     for server, kind, data in cell.events:
         if kind == "repair_ordered" and server == 0:
@@ -80,7 +80,7 @@ def assert_repaired(cell: LockstepCell, fresh: DomainId, like: DomainId) -> None
 # -- the rule ----------------------------------------------------------------------------------------------------
 
 
-def test_a_dead_sleeper_is_replaced_by_a_fresh_domain_with_the_agreed_state() -> None:
+def test_a_dead_passive_replica_is_replaced_by_a_fresh_domain_with_the_agreed_state() -> None:
     """At once; the clients notice nothing."""
     cell = stored()
     kill(cell, PASSIVE_0)
@@ -90,7 +90,7 @@ def test_a_dead_sleeper_is_replaced_by_a_fresh_domain_with_the_agreed_state() ->
     assert serves(cell)
 
 
-def test_a_fresh_domain_is_fed_on_from_its_point_and_can_vote() -> None:
+def test_a_fresh_domain_is_fed_from_its_snapshot_position_and_can_vote() -> None:
     """M7: `DomainReady` makes it passive; it is as good as any other."""
     cell = stored()
     kill(cell, PASSIVE_0)
@@ -102,15 +102,15 @@ def test_a_fresh_domain_is_fed_on_from_its_point_and_can_vote() -> None:
     assert cell.domains[FRESH_0].rows == cell.domains[ACTIVE_0].rows
 
 
-def test_m12_sleepers_give_their_state_first_and_active_ones_only_as_far_as_they_are_needed() -> None:
-    """f = 1, one sleeper left: one active domain, the host's own, whose parts need not travel."""
+def test_m12_passive_replicas_are_donors_first_and_active_ones_only_as_needed() -> None:
+    """f = 1, one passive replica left: one active domain, the host's own, whose parts need not travel."""
     cell = stored()
     kill(cell, PASSIVE_0)
     cell.pass_time(500)
     assert [set(names) for names in donors(cell)] == [{PASSIVE_1, ACTIVE_0}]
 
 
-def test_m12_a_suspected_sleeper_is_not_asked_while_others_are_enough() -> None:
+def test_m12_a_suspected_passive_replica_is_not_asked_while_others_are_enough() -> None:
     """It may never answer; its own replacement would wait for it first."""
     cell = stored()
     cell.order_entry(Suspected(PASSIVE_0, "late", 0))
@@ -119,7 +119,7 @@ def test_m12_a_suspected_sleeper_is_not_asked_while_others_are_enough() -> None:
 
 
 class RetiresOnSuspicion(DomainTable):
-    """Planted: `M12` taken out: the suspect is given up first."""
+    """Planted: `M12` taken out: the suspect is retired first."""
 
     def suspect(self, record: DomainRecord, reason: str) -> DomainSuspected:
         return self.change(record, Role.RETIRED, reason, 0)  # type: ignore[return-value]
@@ -139,13 +139,13 @@ def sleepers_of_server_0_at_the_worst(cell: LockstepCell, table: type[DomainTabl
     return fewest
 
 
-def test_m12_a_suspected_sleeper_is_replaced_first_and_retired_after() -> None:
+def test_m12_a_suspected_passive_replica_is_replaced_first_and_retired_after() -> None:
     """Never destroyed on suspicion alone: it may be the one that is needed meanwhile."""
     assert sleepers_of_server_0_at_the_worst(stored(), DomainTable) == 1
 
 
-def test_m12_planted_a_suspect_that_is_retired_at_once_leaves_a_server_without_sleeper() -> None:
-    """The scenario above finds it."""
+def test_m12_planted_a_suspect_that_is_retired_at_once_leaves_a_server_without_passive_replica() -> None:
+    """Shows that the previous test depends on its rule."""
     assert sleepers_of_server_0_at_the_worst(stored(), RetiresOnSuspicion) == 0
 
 
@@ -161,7 +161,7 @@ def test_repair_may_be_left_to_the_next_recovery() -> None:
 
 
 class LiesAboutItsState(FakeDomain):
-    """Executes well, and gives something else."""
+    """Executes correctly, but sends a wrong snapshot."""
 
     def receive(self, frame: ToWrapper) -> list[FromWrapper]:
         answers = super().receive(frame)
@@ -193,10 +193,10 @@ class GivesNoState(FakeDomain):
 
 @pytest.mark.parametrize("liar", [ACTIVE_0, PASSIVE_1])
 @pytest.mark.parametrize("kind", [LiesAboutItsState, TruncatesItsState])
-def test_l10_b_a_donor_that_lies_about_its_state_is_convicted_and_nothing_of_it_gets_in(
+def test_l10_b_a_donor_with_a_wrong_snapshot_is_proven_faulty_and_none_of_it_is_loaded(
     kind: type[FakeDomain], liar: DomainId
 ) -> None:
-    """States are counted like replies; two that differ are not enough, so everybody is asked."""
+    """Snapshots are voted on like replies. Two that differ are not enough, so all domains are asked."""
     cell = stored()
     cell.domains[liar].__class__ = kind
     kill(cell, PASSIVE_0)
@@ -210,8 +210,8 @@ def test_l10_b_a_donor_that_lies_about_its_state_is_convicted_and_nothing_of_it_
     assert serves(cell)
 
 
-def test_a_donor_that_does_not_give_its_state_is_suspected_and_another_one_asked() -> None:
-    """No proof, so it is replaced, not convicted."""
+def test_a_donor_that_sends_no_snapshot_is_suspected_and_another_one_is_asked() -> None:
+    """Silence proves nothing, so it is replaced but not proven faulty."""
     cell = stored()
     cell.domains[PASSIVE_1].__class__ = GivesNoState
     kill(cell, PASSIVE_0)
@@ -223,8 +223,8 @@ def test_a_donor_that_does_not_give_its_state_is_suspected_and_another_one_asked
     assert role(cell, FRESH_1) is Role.PASSIVE
 
 
-def test_a_donor_that_gives_a_part_now_and_then_does_not_hold_a_repair_up_for_ever() -> None:
-    """Each of its parts is in time; the other donor was through long ago, and everybody is asked then."""
+def test_a_donor_that_sends_parts_slowly_does_not_block_a_repair_forever() -> None:
+    """Each of its parts is in time, but the other donor finished long ago, so all domains are asked."""
     cell = stored()
     kill(cell, PASSIVE_0)
     cell.pass_time_with_a_slow_domain(PASSIVE_1, 40_000, 4_000)
@@ -234,7 +234,7 @@ def test_a_donor_that_gives_a_part_now_and_then_does_not_hold_a_repair_up_for_ev
 
 
 def test_a_donor_that_dies_is_not_waited_for() -> None:
-    """The next attempt asks everybody, before any patience is used up."""
+    """The next attempt asks all domains, before any timeout expires."""
     cell = stored()
     cell.pause(PASSIVE_1)
     kill(cell, PASSIVE_0)
@@ -245,8 +245,8 @@ def test_a_donor_that_dies_is_not_waited_for() -> None:
     assert_repaired(cell, FRESH_0, ACTIVE_0)
 
 
-def test_l6_a_stall_needs_no_sleeper_that_is_busy_giving_its_state() -> None:
-    """The donor is activated while its state streams: it votes, and the repair goes on."""
+def test_l6_a_donor_can_be_activated_while_it_sends_its_snapshot() -> None:
+    """It votes, and the repair continues."""
     cell = stored()
     cell.pause(PASSIVE_1)
     kill(cell, PASSIVE_0)
@@ -289,7 +289,7 @@ def lose(cell: LockstepCell, kind: type[ManagerMessage], count: int) -> list[int
     return receivers
 
 
-def test_a_question_for_a_part_that_is_lost_is_asked_again_and_the_fresh_domain_stays() -> None:
+def test_a_lost_request_for_a_part_is_repeated_and_the_fresh_domain_stays() -> None:
     """It has done nothing wrong: nothing was handed to it."""
     cell = cell_whose_own_copy_is_wrong()
     asked = lose(cell, FetchPart, 4)
@@ -300,8 +300,8 @@ def test_a_question_for_a_part_that_is_lost_is_asked_again_and_the_fresh_domain_
     assert len(cell.domains[FRESH_0].rows) == ROWS
 
 
-def test_digests_that_are_lost_are_told_again() -> None:
-    """With a connection, or because the point was not delivered yet."""
+def test_lost_digests_are_sent_again() -> None:
+    """They are lost with a connection, or because the snapshot's entry was not delivered yet."""
     cell = stored()
     lose(cell, StateDigests, 2)
     kill(cell, PASSIVE_0)
@@ -310,8 +310,8 @@ def test_digests_that_are_lost_are_told_again() -> None:
     assert cell.told("repair_retried") == []
 
 
-def test_digests_of_a_large_state_are_told_again_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of them at once would soon be more than everything else that servers say."""
+def test_digests_of_a_large_snapshot_are_sent_again_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sent all at once, they would soon exceed all other traffic between servers."""
     monkeypatch.setattr(domain_answers, "REPEATED_PARTS", 4)
     cell = stored()
     told: list[StateDigests] = []
@@ -332,8 +332,8 @@ def told_first(told: list[StateDigests], lost: int, _sender: int, _receiver: int
     return len(told) <= lost
 
 
-def test_a_server_whose_link_is_new_is_told_all_digests_at_once() -> None:
-    """It may have missed any of them, and later ones are of no use to it without."""
+def test_a_server_with_a_new_link_is_sent_all_digests_at_once() -> None:
+    """It may have missed any of them, and cannot use later ones without the earlier ones."""
     cell = stored()
     told: list[StateDigests] = []
     cell.is_lost = partial(told_first, told, 1_000_000)
@@ -348,7 +348,7 @@ def test_a_server_whose_link_is_new_is_told_all_digests_at_once() -> None:
 
 
 def test_a_full_disk_loses_a_copy_and_another_servers_is_read() -> None:
-    """Failing hardware: said, and worked around."""
+    """The failure is reported and worked around."""
     cell = cell_whose_own_copy_is_lost()
     kill(cell, PASSIVE_0)
     cell.pass_time(1_000)
@@ -356,10 +356,10 @@ def test_a_full_disk_loses_a_copy_and_another_servers_is_read() -> None:
     assert cell.told("state_part_damaged")
 
 
-def test_a_state_of_which_single_parts_cannot_be_read_anywhere_is_given_up_once() -> None:
-    """The readable ones, of which more are on their way, do not have the others asked for again (seed 704318).
+def test_a_snapshot_with_parts_that_cannot_be_read_anywhere_is_aborted_once() -> None:
+    """Readable parts that are still in flight cause no new requests for the others (seed 704318).
 
-    Agreement takes its time to say that the fresh domain is given up.
+    Agreement is slow to deliver the retirement of the fresh domain.
     """
     cell = stored()
     cell.order_change(ServerLeft(1, fenced=True))
@@ -386,8 +386,8 @@ def ordered(cell: LockstepCell) -> list[CellEntry]:
     return [decode_entry(agreed.payload) for agreed in cell.agreed if isinstance(agreed, Entry)]
 
 
-def test_parts_are_forgotten_when_their_point_has_ended() -> None:
-    """On every server; so are the digests of a state, which are many if it is large."""
+def test_parts_are_dropped_when_their_transfer_has_ended() -> None:
+    """Every server drops them, and also their digests, of which a large snapshot has many."""
     cell = stored()
     kill(cell, PASSIVE_0)
     cell.pass_time(2_000)
@@ -402,7 +402,7 @@ def test_parts_are_forgotten_when_their_point_has_ended() -> None:
 
 
 class Hangs(FakeDomain):
-    """Takes one part in, and nothing more."""
+    """Loads one part, and then hangs."""
 
     def receive(self, frame: ToWrapper) -> list[FromWrapper]:
         if isinstance(frame, SetPart | Ping) and frame != Ping(0) and getattr(frame, "index", 0):
@@ -415,7 +415,7 @@ def boots(kinds: dict[DomainId, type[FakeDomain]]) -> Callable[[DomainId], FakeD
 
 
 @pytest.mark.parametrize("start", [stored, cell_whose_own_copy_is_lost], ids=["own copy", "remote copy"])
-def test_a_fresh_domain_that_hangs_is_given_up_and_another_one_booted(start: Callable[[], LockstepCell]) -> None:
+def test_a_fresh_domain_that_hangs_is_retired_and_another_one_is_booted(start: Callable[[], LockstepCell]) -> None:
     """Wherever the parts come from."""
     cell = start()
     cell.fresh_domain = boots({FRESH_0: Hangs})
@@ -428,10 +428,12 @@ def test_a_fresh_domain_that_hangs_is_given_up_and_another_one_booted(start: Cal
     assert len(cell.domains[successor].rows) == ROWS
 
 
-def test_a_point_that_a_former_life_ordered_is_not_taken_for_that_of_a_domain_that_still_boots() -> None:
-    """It had used the same name, and agreement was slow (`L9`): the new domain would be filled before it runs.
+def test_a_snapshot_that_an_earlier_run_ordered_is_not_used_for_a_domain_that_still_boots() -> None:
+    """The earlier process used the same name, and agreement was slow (`L9`), so the new domain would get parts before
+    it runs.
 
-    Nor is a point of its own ordered: the cell has what the former one has said of itself, and another name is free.
+    The new domain gets no snapshot of its own either: the cell state describes the earlier one, and another name is
+    free.
     """
     cell = stored()
     cell.is_boot_slow = True
@@ -449,7 +451,7 @@ def test_a_point_that_a_former_life_ordered_is_not_taken_for_that_of_a_domain_th
     assert_repaired(cell, DomainId("s0.g4"), ACTIVE_0)
 
 
-def test_a_fresh_domain_that_cannot_be_booted_is_tried_again_more_and_more_rarely() -> None:
+def test_a_fresh_domain_that_cannot_be_booted_is_retried_with_backoff() -> None:
     """A full disk or a broken image must not keep the server busy; names are never used twice."""
     cell = stored()
     tried: list[tuple[int, DomainId]] = []
@@ -470,8 +472,8 @@ def test_a_fresh_domain_that_cannot_be_booted_is_tried_again_more_and_more_rarel
     assert any(record.is_clean_passive for record in cell.cores[0].cell.domains_of(0))
 
 
-def test_a_repair_that_fails_again_and_again_is_tried_more_and_more_rarely() -> None:
-    """Booting costs those that serve CPU time."""
+def test_a_repair_that_keeps_failing_is_retried_with_backoff() -> None:
+    """Booting takes CPU time from the domains that serve."""
     cell = stored()
     tried: list[int] = []
 
@@ -487,7 +489,7 @@ def test_a_repair_that_fails_again_and_again_is_tried_more_and_more_rarely() -> 
     assert longer[:3] == [1_000, 2_000, 4_000]
 
 
-def test_a_fresh_domain_is_not_relied_on_before_its_server_has_stable_what_it_cannot_vote_on() -> None:
+def test_a_fresh_domain_is_not_ready_until_all_requests_in_its_snapshot_are_stable_locally() -> None:
     """Its state holds an earlier number that is open here: `DomainReady` waits."""
     cell = stored()
     sink = RecordingSink()
@@ -508,7 +510,7 @@ def test_a_fresh_domain_is_not_relied_on_before_its_server_has_stable_what_it_ca
 
 
 class DiesAtOnce(LockstepCell):
-    """The first fresh domain ends when its point was asked for, and has not been delivered."""
+    """The first fresh domain crashes after its snapshot was proposed, but before that entry is delivered."""
 
     has_died = False
 
@@ -519,8 +521,8 @@ class DiesAtOnce(LockstepCell):
             core.on_domain_gone(domain, "it crashed")
 
 
-def test_a_fresh_domain_that_ends_before_its_point_is_delivered_leaves_no_point_open() -> None:
-    """Nobody would ever end it: no server could be repaired, no checkpoint made."""
+def test_a_fresh_domain_that_crashes_before_its_snapshot_is_ordered_leaves_no_transfer_open() -> None:
+    """No server would end the transfer, and it would block all repairs and checkpoints."""
     cell = stored(cell=DiesAtOnce(1))
     kill(cell, PASSIVE_0)
     cell.pass_time(200)
@@ -534,7 +536,7 @@ def test_a_fresh_domain_that_ends_before_its_point_is_delivered_leaves_no_point_
 
 
 def test_two_servers_that_need_a_repair_are_repaired_one_after_the_other() -> None:
-    """The second one's point is refused while the first one's is open; waiting is no failed attempt."""
+    """The second transfer is refused while the first one is open. Waiting does not count as a failed attempt."""
     cell = stored(2)
     cell.pause(DomainId("s2.g2"))
     kill(cell, PASSIVE_0, PASSIVE_1)
@@ -547,7 +549,7 @@ def test_two_servers_that_need_a_repair_are_repaired_one_after_the_other() -> No
     assert cell.told("repair_retried") == []
 
 
-def test_a_checkpoint_that_a_domain_keeps_open_gives_way_to_a_repair() -> None:
+def test_a_repair_preempts_a_checkpoint_that_a_domain_keeps_open() -> None:
     """One faulty domain must not cost the cell its redundancy.  Parts for the checkpoint may still come, late."""
     cell = stored()
     cell.pause(PASSIVE_1)

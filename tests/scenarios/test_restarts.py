@@ -1,4 +1,4 @@
-"""L4: a cell that comes back from its disks goes on with everything that was acknowledged, however far each disk is."""
+"""L4: a cell that restarts from its disks keeps everything that was acknowledged, however far each disk is."""
 
 from contextlib import suppress
 
@@ -64,8 +64,8 @@ def _require_alive(cell: RestartedCell) -> None:
     assert all(core.buffer.prefix == core.cell.sequence for core in cell.cores), "a number stays open"
 
 
-def test_disks_that_are_equally_far_go_on_from_there() -> None:
-    """And everybody votes on what is left of the log."""
+def test_disks_at_the_same_position_continue_from_there() -> None:
+    """All domains vote on the rest of the log."""
     former, _ = _former()
     cursor = former.sequence + 1
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), cursor))
@@ -74,10 +74,10 @@ def test_disks_that_are_equally_far_go_on_from_there() -> None:
 
 
 def test_disks_of_different_progress_end_in_the_same_state() -> None:
-    """Two domains have everything, two have nothing: what all servers held stable is asked of nobody again.
+    """Two domains have everything and two have nothing. What was stable on all servers is not voted on again.
 
-    The server whose domains are ahead cannot get values that its peer has dropped: both said before the cut that they
-    had them.
+    The server whose domains are ahead cannot get values that its peer has dropped: before the power cut, both reported
+    that they had them.
     """
     former, _ = _former()
     assert former.cores[0].cell.stable_all > REQUESTS // 2
@@ -89,11 +89,11 @@ def test_disks_of_different_progress_end_in_the_same_state() -> None:
     _require_alive(cell)
 
 
-def test_who_is_made_passive_before_it_has_caught_up_executes_what_is_settled_all_the_same(
+def test_a_domain_that_is_demoted_before_it_has_caught_up_still_executes_settled_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Of what is settled there are no updates any more: fed those alone, a slow domain had skipped what it had not
-    been handed when others turned out to suffice.  More was to be executed than is handed to a domain at a time.
+    """Settled requests have no updates any more. If the demoted domain got only updates, it would skip the requests
+    that it had not received yet. The test needs more requests than a domain receives at a time.
     """
     monkeypatch.setattr(feed, "EXECUTES_IN_FLIGHT_MAX", 4)
     former, _ = _former()
@@ -109,7 +109,7 @@ def test_who_is_made_passive_before_it_has_caught_up_executes_what_is_settled_al
 
 
 def _restarted_with_slow_sleepers(version: int) -> RestartedCell:
-    """A cell whose sleepers have long to execute what the active domains had on their disks."""
+    """A cell whose passive replicas have long to execute what the active domains had on their disks."""
     former = LockstepCell()
     former.order_entry(VersionRaised(version, 0))
     sink = RecordingSink()
@@ -137,10 +137,8 @@ def _let_slow_sleepers_execute(cell: RestartedCell, ms: int) -> None:
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("victim", [P0, A1])
-def test_the_end_of_a_domain_that_executes_again_what_was_settled_holds_nobody_up(
-    victim: DomainId, version: int
-) -> None:
-    """What it was handed may have killed it; but somebody had lived through that before, and will not vote again."""
+def test_a_crash_while_settled_requests_are_executed_again_blocks_no_domain(victim: DomainId, version: int) -> None:
+    """The request may have crashed the domain, but another domain survived it earlier and will not vote again."""
     cell = _restarted_with_slow_sleepers(version)
     core = cell.cores[int(victim[1])]
     cell.paused.pop(victim, None)
@@ -152,7 +150,7 @@ def test_the_end_of_a_domain_that_executes_again_what_was_settled_holds_nobody_u
     _require_alive(cell)
 
 
-def test_the_end_of_a_server_while_others_execute_again_leaves_no_number_open() -> None:
+def test_a_server_crash_while_others_execute_again_leaves_no_number_open() -> None:
     """Two of three that could vote on a number were on it."""
     cell = _restarted_with_slow_sleepers(2)
     cell.is_unread = lambda server: server == 1
@@ -164,8 +162,8 @@ def test_the_end_of_a_server_while_others_execute_again_leaves_no_number_open() 
     assert core.buffer.prefix == core.cell.sequence
 
 
-def test_what_is_executed_again_is_not_kept_for_a_vote_that_never_comes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of what is settled nobody votes: answers that were held until then would use up what a domain may have open."""
+def test_answers_to_settled_requests_are_not_kept_for_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Settled requests get no votes, so the kept answers would use up the domain's window."""
     former, _ = _former()
     monkeypatch.setattr(domain_answers, "ANSWER_BYTES_FREE", 0)
     monkeypatch.setattr(open_answers, "ANSWER_BYTES_MAX", 40)
@@ -192,7 +190,7 @@ def test_logs_that_begin_at_different_checkpoints_end_in_the_same_state() -> Non
 
 
 def test_a_request_that_was_executed_and_not_answered_is_not_executed_again() -> None:
-    """Repeating it tells that its reply is lost."""
+    """The repeated request is answered with a lost reply."""
     former, client = _former()
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
     cell.come_back()
@@ -211,8 +209,8 @@ def test_a_domain_without_a_disk_is_replaced() -> None:
     _require_alive(cell)
 
 
-def test_where_no_machine_boots_nobody_is_given_up() -> None:
-    """Memory is short, or a mount is late: the disks of who is retired are deleted, and these hold the only state."""
+def test_no_domain_is_retired_while_no_machine_boots() -> None:
+    """Memory is short, or a mount is late. The disks of retired domains are deleted, and these hold the only state."""
     former, _ = _former()
     former.order_entry(VersionRaised(2, 0))
     cell = RestartedCell(former.agreed, {})
@@ -225,8 +223,8 @@ def test_where_no_machine_boots_nobody_is_given_up() -> None:
     _require_alive(cell)
 
 
-def test_programs_of_version_1_are_told_nothing_of_domains_that_are_back() -> None:
-    """They do not know the message, and would end the link."""
+def test_servers_at_version_1_get_no_message_about_restarted_domains() -> None:
+    """They do not know the message, and would close the link."""
     former, _ = _former()
     for version in (1, 2):
         cell, told = RestartedCell(former.agreed, {A1: 5, P1: 5}), list[object]()
@@ -237,8 +235,8 @@ def test_programs_of_version_1_are_told_nothing_of_domains_that_are_back() -> No
         former.order_entry(VersionRaised(2, 0))
 
 
-def test_what_the_order_tells_of_a_former_restart_gives_nobody_up() -> None:
-    """The power goes again at every moment of a restart, and then no machine boots: who was back then is not now."""
+def test_entries_of_an_earlier_restart_retire_no_domain() -> None:
+    """The power fails again at each moment of a restart, and then no machine boots. The earlier boots do not count."""
     former, _ = _former()
     former.order_entry(VersionRaised(2, 0))
     first = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
@@ -250,8 +248,8 @@ def test_what_the_order_tells_of_a_former_restart_gives_nobody_up() -> None:
         assert not cell.cores[0].cell.domains_in(Role.RETIRED), f"{known} entries were known to be decided"
 
 
-def test_a_server_on_which_no_machine_boots_leaves_a_cell_that_can_go_on() -> None:
-    """It comes back as somebody new."""
+def test_a_server_on_which_no_machine_boots_leaves_a_cell_that_can_continue() -> None:
+    """It joins again as a new member."""
     former, _ = _former()
     former.order_entry(VersionRaised(2, 0))
     cell = RestartedCell(former.agreed, dict.fromkeys((A1, P1), former.sequence + 1))
@@ -262,8 +260,8 @@ def test_a_server_on_which_no_machine_boots_leaves_a_cell_that_can_go_on() -> No
 
 
 def test_a_domain_that_claims_more_than_was_ever_ordered_decides_nothing() -> None:
-    """One more has lost its disk, so that all who are back would be needed for a vote: by the word of this one all that
-    was yet to come had been settled, and nobody had voted on it.
+    """Another domain has lost its disk, so a vote would need all remaining ones. If this domain were believed, future
+    requests would count as settled without any vote.
     """
     former, _ = _former()
     cell = RestartedCell(former.agreed, {A0: former.sequence + 1, P1: former.sequence})
@@ -278,7 +276,7 @@ def test_a_domain_that_claims_more_than_was_ever_ordered_decides_nothing() -> No
     _require_alive(cell)
 
 
-def test_power_that_goes_again_during_the_restart_changes_nothing() -> None:
+def test_another_power_cut_during_the_restart_changes_nothing() -> None:
     """At any time from its beginning to a while after its end; disks were not written in between."""
     former, client = _former()
     disks = {A0: former.sequence + 1, P0: 5, A1: 9, P1: 7}
@@ -295,10 +293,10 @@ def test_power_that_goes_again_during_the_restart_changes_nothing() -> None:
         assert again.states() == again.states()[:1] * 4
 
 
-def test_the_end_of_the_log_may_tell_of_an_earlier_restart() -> None:
-    """It is known when the servers have met: domains do not go on from the cursors that they had then.
+def test_the_end_of_the_log_may_contain_an_earlier_restart() -> None:
+    """The servers learn this when they connect, and domains do not continue from the cursors of that restart.
 
-    Nor is a disk that is ahead of what a server knows alone misbehaviour.
+    A disk that is ahead of what one server knows is not misbehaviour.
     """
     former, client = _former()
     first = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), 5))
@@ -313,8 +311,10 @@ def test_the_end_of_the_log_may_tell_of_an_earlier_restart() -> None:
         assert again.domains[P0].rows[b"k0"] == b"x" * 10 + b"zy"
 
 
-def test_a_disk_that_lacks_what_the_log_does_not_hold_is_given_up() -> None:
-    """A server joined, and the state that it filled a domain with has not reached the disk: it would vote wrongly."""
+def test_a_domain_is_retired_if_its_disk_lacks_requests_that_the_log_has_dropped() -> None:
+    """A server joined, and the snapshot that its domain loaded has not reached the disk, so the domain would vote
+    wrongly.
+    """
     former, _ = _former()
     base = 20
     assert former.cores[0].cell.durable_all < base
@@ -326,7 +326,9 @@ def test_a_disk_that_lacks_what_the_log_does_not_hold_is_given_up() -> None:
 
 
 def test_a_learner_is_heard_before_its_departure_is_delivered_here() -> None:
-    """It has read that its former self left, this server has not yet: nobody would order its entry a second time."""
+    """The learner knows that its earlier incarnation has left, and this server does not yet. Its entry is proposed only
+    once.
+    """
     core = LockstepCell().cores[0]
     entry = encode_entry(RepairPoint(["s1.g3"], 0, 1))
     core.on_peer_message(1, StatusMessage(MemberState.LEARNING.value, 0), 0)
@@ -337,7 +339,7 @@ def test_a_learner_is_heard_before_its_departure_is_delivered_here() -> None:
     assert entry not in core.take_output().proposals
 
 
-def test_what_was_in_a_cache_when_processes_were_killed_is_not_on_the_disk_yet() -> None:
+def test_data_in_the_page_cache_of_a_killed_process_does_not_count_as_durable() -> None:
     """A domain comes back from pages that the kernel still has to write: its cursor is durable after its next sync."""
     former, _ = _former()
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
@@ -348,8 +350,8 @@ def test_what_was_in_a_cache_when_processes_were_killed_is_not_on_the_disk_yet()
     assert cell.cores[0].cell.durable_all == before, "what only a cache holds is called durable"
 
 
-def test_who_hears_that_a_peer_serves_before_it_has_read_the_end_of_the_restart_reads_on() -> None:
-    """It would leave the cell for no reason, and come back with two fresh domains: a fault that nobody made."""
+def test_a_server_that_hears_of_a_serving_peer_before_the_restart_is_delivered_keeps_reading() -> None:
+    """Otherwise it would leave the cell without a fault, and return with two fresh domains."""
     former, _ = _former()
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
     ahead, behind = cell.cores
@@ -375,16 +377,16 @@ def _asked_to_skip() -> tuple[list[Entry | Change], int]:
 
 
 @pytest.mark.parametrize("is_on_disks", [False, True])
-def test_a_cut_while_servers_are_asked_to_skip_a_request_leaves_no_number_open(is_on_disks: bool) -> None:
-    """Nobody is asked any more, so nobody keeps it from being executed."""
+def test_a_power_cut_while_servers_are_asked_to_skip_a_request_leaves_no_number_open(is_on_disks: bool) -> None:
+    """The restart ends the poll, so the request is executed."""
     agreed, asked = _asked_to_skip()
     cell = RestartedCell(agreed, {A0: asked + is_on_disks, A1: asked + is_on_disks, P0: 1, P1: 1})
     cell.come_back()
     _require_alive(cell)
 
 
-def test_who_reads_its_log_again_does_not_say_whether_a_request_is_open() -> None:
-    """It may have been stable here, and answered, before the power went."""
+def test_a_server_that_replays_its_log_does_not_report_whether_a_request_is_open() -> None:
+    """The request may have been stable here, and answered, before the power cut."""
     core = ManagerCore(core_settings(0, 1), 0, MemberState.RETURNING, life=9)
     for sequence, entry in enumerate(_asked_to_skip()[0], 1):
         core.deliver(sequence, entry)

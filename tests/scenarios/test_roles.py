@@ -1,4 +1,4 @@
-"""Back to normal: who is active, who leaves, and commands that come too late.
+"""The return to normal operation: which domains are active, which servers leave, and stale commands.
 
 Source: docs/protocol.md, L3, L5, M13, S1.
 """
@@ -53,7 +53,7 @@ def apply(state: CellState, entry: CellEntry) -> tuple[Effect, ...]:
 # -- S1 ----------------------------------------------------------------------------------------------------------
 
 
-def test_s1_two_bad_domains_on_one_server_are_two_faults_which_f_2_bears() -> None:
+def test_s1_two_bad_domains_on_one_server_are_two_faults_which_f_2_tolerates() -> None:
     """The bound counts faults, not servers; with f = 1 the same two would be beyond it."""
     cell = LockstepCell(2)
     for domain in (ACTIVE_0, PASSIVE_0):
@@ -75,7 +75,7 @@ class Stays(Membership):
     """Planted: `L3` taken out."""
 
     def maybe_leave(self, output: CoreOutput) -> None:
-        """Stay, with nobody who could vote."""
+        """Stay, although no local domain can vote."""
 
 
 def outcome_when_two_servers_lose_their_domains(membership: type[Membership]) -> list[Outcome]:
@@ -93,13 +93,13 @@ def outcome_when_two_servers_lose_their_domains(membership: type[Membership]) ->
     return [outcome for _, _, outcome, _ in sink.replies]
 
 
-def test_l3_a_server_none_of_whose_domains_can_vote_leaves_and_the_others_go_on() -> None:
+def test_l3_a_server_none_of_whose_domains_can_vote_leaves_and_the_others_continue() -> None:
     """It counts as crashed: T follows."""
     assert outcome_when_two_servers_lose_their_domains(Membership) == [Outcome.ANSWERED]
 
 
 def test_l3_planted_a_server_that_stays_without_domains_blocks_the_cell() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert outcome_when_two_servers_lose_their_domains(Stays) == []
 
 
@@ -118,7 +118,7 @@ def test_l3_a_server_asks_once_and_only_when_its_last_domain_is_gone() -> None:
 
 
 def test_l3_the_last_server_stays() -> None:
-    """There is nobody whom its leaving would help."""
+    """Its departure would help no other server."""
     cell = LockstepCell(1, is_repairing=False)
     cell.order_change(ServerLeft(0, True))
     kill(cell, PASSIVE_1, ACTIVE_1)
@@ -152,18 +152,18 @@ def active_when_a_conviction_comes_before_a_demotion(state: CellState) -> int:
     return len(active(state))
 
 
-def test_l5_a_demotion_that_a_conviction_has_overtaken_is_void() -> None:
-    """Else every request would stall until a round has ended."""
+def test_l5_a_demotion_that_a_proven_fault_has_overtaken_is_ignored() -> None:
+    """Otherwise every request would stall until a round has ended."""
     assert active_when_a_conviction_comes_before_a_demotion(state_with_one_too_many()) == 2
 
 
 def test_l5_planted_an_unguarded_demotion_leaves_too_few() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert active_when_a_conviction_comes_before_a_demotion(state_with_one_too_many(DemotesWhatIsAsked)) == 1
 
 
 def test_l5_a_demotion_in_time_is_carried_out_once() -> None:
-    """Two planners, around a departure, order the same or another one: the second is void."""
+    """Around a departure, two planners may each order a demotion. The second one is ignored."""
     state = state_with_one_too_many()
     seen = state.sequence
     assert apply(state, Demote(PASSIVE_1, seen))
@@ -191,8 +191,8 @@ def active_after_two_planners(state: CellState) -> int:
     return len(active(state))
 
 
-def test_l5_of_two_planners_promotions_one_counts() -> None:
-    """Both wanted one more, and saw the same."""
+def test_l5_only_one_of_two_concurrent_promotions_counts() -> None:
+    """Both planners saw the same state, and wanted one more active domain."""
     assert active_after_two_planners(CellState(1, 10)) == 3
     assert active_after_two_planners(PromotesWhatIsAsked(1, 10)) == 4, "planted: the guard taken out"
 
@@ -210,7 +210,7 @@ def test_l5_of_two_planners_promotions_one_counts() -> None:
     ids=lambda entry: type(entry).__name__,
 )
 def test_l5_a_role_round_or_membership_entry_overtakes(overtaking: CellEntry | ServerLeft) -> None:
-    """Void at or after `seen`; what the proposer had seen does not overtake."""
+    """An entry at or after `seen` makes the command stale; entries that the proposer had seen do not."""
     for seen, is_obsolete in ((0, True), (1, False)):
         state = CellState(1, 10)
         if isinstance(overtaking, ServerLeft):
@@ -278,8 +278,8 @@ def test_m13_without_extra_ones_the_planner_keeps_as_many_as_the_threshold() -> 
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_m13_sleepers_may_be_kept_running(is_kept: bool) -> None:
-    """`passive_mode = "running"`: no wake-up in a fault; they are fed updates alone all the same."""
+def test_m13_passive_replicas_may_be_kept_running(is_kept: bool) -> None:
+    """`passive_mode = "running"`: a fault needs no wake-up, and they still receive only updates."""
     cell = LockstepCell(1, replace(FEED, is_passive_kept_running=is_kept))
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -291,8 +291,8 @@ def test_m13_sleepers_may_be_kept_running(is_kept: bool) -> None:
     assert cell.domains[PASSIVE_0].executed == []
 
 
-def test_m13_a_server_with_an_extra_active_domain_gets_another_sleeper() -> None:
-    """Without one nothing on that server could step in, and a roll-out would wait for it for ever."""
+def test_m13_a_server_with_an_extra_active_domain_gets_another_passive_replica() -> None:
+    """Without one nothing on that server could step in, and a roll-out would wait for it forever."""
     cell = LockstepCell(1, FEED, replace(FAULTS, extra_active=1))
     cell.pass_time(5_000)
     state = cell.cores[0].cell

@@ -1,4 +1,4 @@
-"""A patched image comes into the running cell domain by domain; one that deviates is halted, and the old one is back.
+"""A roll-out replaces one domain at a time. If the new image deviates, it halts and the old image returns.
 
 Source: SPARE §4.5.4; docs/protocol.md, M5.
 """
@@ -32,7 +32,7 @@ VOTES = 100
 
 
 class Deviates(FakeDomain):
-    """A wrong patch: after so many requests it replies otherwise."""
+    """A wrong patch: after some requests, its replies differ."""
 
     right_replies = 0
 
@@ -45,7 +45,7 @@ class Deviates(FakeDomain):
 
 
 class DeviatesLater(Deviates):
-    """It takes a while."""
+    """Deviates after more requests."""
 
     right_replies = 60
 
@@ -79,7 +79,7 @@ class Bench:
         return self.programs.get(self.cell.images[domain], FakeDomain)(domain)
 
     def roll(self, image: str = NEW, *servers: int, ms: int = 60_000) -> None:
-        """Order a roll-out on some servers, or all, and let it go on under load until it has ended."""
+        """Order a roll-out on some servers, or all, and let it continue under load until it has ended."""
         chosen = servers or range(len(self.cell.cores))
         self.cell.cores[0].order_roll_out(dict.fromkeys(chosen, image), 7)
         self.cell.settle()
@@ -120,21 +120,21 @@ class Bench:
         self.together_max = max(self.together_max, len(unproven))
 
     def images(self) -> dict[DomainId, str]:
-        """What the domains that are there were booted from, as the cell has it."""
+        """Return the images of the current domains, according to the cell state."""
         return {domain: self.state.domains[domain].image for domain in roles(self.cell)}
 
     def kinds(self) -> list[str]:
-        """What server 0 told of the roll-out, in order."""
+        """Return the kinds of server 0's roll-out events, in order."""
         told = ("roll_out", "rolled_back", "image_proved")
         return [kind for server, kind, _ in self.cell.events if server == 0 and kind.startswith(told)]
 
     def outcome(self) -> tuple[str, str]:
-        """What came of the newest roll-out, and why it was halted."""
+        """Return the outcome of the newest roll-out, and why it was halted."""
         ended = self.state.roll_outs.ended[-1]
         return ended.outcome, ended.halted
 
     def assert_on(self, image: str) -> None:
-        """All domains are on this image, as is what boots next, and the cell is whole."""
+        """Assert that all current and future domains use this image, and that redundancy is restored."""
         assert set(self.images().values()) == {image}
         assert set(self.state.roll_outs.settled.values()) == {image}
         assert_renewed(self.cell)
@@ -153,8 +153,8 @@ def test_a_patched_image_replaces_every_domain_while_all_requests_are_answered()
     bench.assert_on(NEW)
 
 
-def test_m5_one_domain_alone_runs_an_image_that_has_proven_nothing() -> None:
-    """f+1 equal bugs would be a majority: of the domain beside it the sleeper is still on the old image."""
+def test_m5_only_one_domain_runs_an_unproven_image() -> None:
+    """f+1 equal bugs would be a majority, so the passive replica on the same server keeps the old image."""
     bench = Bench()
     bench.roll()
     assert bench.together_max == 1
@@ -169,7 +169,7 @@ def test_m5_with_two_faults_tolerated_too() -> None:
     assert set(bench.images().values()) == {NEW}
 
 
-def test_an_image_is_taken_for_good_only_when_it_has_given_its_votes() -> None:
+def test_an_image_is_settled_only_after_enough_correct_votes() -> None:
     """The next server follows after that; without requests it waits."""
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW, 1: NEW}, 7)
@@ -210,7 +210,7 @@ def test_the_domain_that_is_replaced_answers_until_its_successor_can() -> None:
     assert ACTIVE_0 not in roles(bench.cell)
 
 
-def test_fresh_domains_boot_what_is_settled_and_not_what_the_configuration_names_meanwhile() -> None:
+def test_fresh_domains_boot_the_settled_image_even_if_the_configuration_has_changed() -> None:
     """Approving or building an image changes nothing; a repair and a recovery boot the old one."""
     bench = Bench()
     bench.cell.cores[0].on_domain_gone(PASSIVE_0, "killed")
@@ -230,7 +230,7 @@ def test_the_first_recovery_after_a_change_of_image_compares_what_was_executed()
     assert kinds[-1] == LIGHTWEIGHT or bench.state.recoveries.owes_comparison is False
 
 
-def test_a_recovery_that_is_asked_for_meanwhile_is_refused() -> None:
+def test_a_recovery_is_refused_during_a_roll_out() -> None:
     """It would move roles, and the new image with them."""
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
@@ -247,7 +247,7 @@ def test_a_recovery_that_is_asked_for_meanwhile_is_refused() -> None:
         ({0: NEW, 5: NEW}, "server 5 is not in the cell"),
     ],
 )
-def test_what_cannot_be_rolled_out_is_refused_with_a_reason(images: dict[int, str], objection: str) -> None:
+def test_an_impossible_roll_out_is_refused_with_a_reason(images: dict[int, str], objection: str) -> None:
     bench = Bench()
     bench.cell.cores[0].rolling.asked[7] = None
     bench.cell.cores[0].order_roll_out(images, 7)
@@ -256,7 +256,7 @@ def test_what_cannot_be_rolled_out_is_refused_with_a_reason(images: dict[int, st
     assert bench.state.roll_outs.current is None
 
 
-def test_a_second_roll_out_is_refused_while_one_is_under_way() -> None:
+def test_a_second_roll_out_is_refused_while_one_is_in_progress() -> None:
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
     bench.cell.settle()
@@ -275,8 +275,8 @@ def test_a_cell_whose_domains_are_run_by_a_command_has_nothing_to_roll_out() -> 
     assert cell.cores[0].rolling.asked[7] == "server 0 has not told which image its domains run"
 
 
-def test_a_baseline_without_sleepers_rolls_nothing_out() -> None:
-    """Nobody would step in for a new image that is wrong."""
+def test_a_baseline_without_passive_replicas_rolls_nothing_out() -> None:
+    """No domain could take over from a wrong new image."""
     state = CellState(1, 10, mode="appbft")
     state.version = 2  # programs of version 1 begin it, and wait for ever
     for server in state.live_servers:
@@ -292,7 +292,7 @@ def test_a_baseline_without_sleepers_rolls_nothing_out() -> None:
 
 
 def test_an_image_that_deviates_is_halted_and_the_old_one_comes_back() -> None:
-    """Its first wrong vote convicts it; the sleeper, on the old image, steps in; clients see nothing of it."""
+    """Its first wrong vote proves it faulty. The passive replica on the old image takes over, unnoticed by clients."""
     bench = Bench()
     bench.programs[NEW] = Deviates
     bench.roll()
@@ -321,8 +321,8 @@ def test_a_bad_image_is_not_booted_again_until_the_operator_orders_it() -> None:
     bench.assert_on(NEW)
 
 
-def test_an_image_that_deviates_after_it_has_been_proven_on_one_server_goes_back_there_too() -> None:
-    """Of three servers the first one runs it for good, the second one proves it."""
+def test_an_image_that_deviates_later_is_also_rolled_back_where_it_was_proven() -> None:
+    """The image is settled on the first of three servers, and on trial on the second."""
     bench = Bench(f=2)
     broken = False
 
@@ -365,7 +365,7 @@ def test_an_image_that_is_silent_is_halted() -> None:
     bench.load(60_000, until=lambda: FRESH_0 not in roles(bench.cell))
 
 
-def test_an_image_that_ends_is_halted() -> None:
+def test_an_image_that_crashes_is_halted() -> None:
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW, 1: NEW}, 7)
     bench.cell.settle()
@@ -379,8 +379,8 @@ def test_an_image_that_ends_is_halted() -> None:
 
 
 @pytest.mark.parametrize("moment", ["booting", "booted", "filled", "switched", "proving", "sleeper", "second"])
-def test_an_operator_halts_it_at_any_moment(moment: str) -> None:
-    """Whatever was on its way to the new image is given up, and what runs it is replaced."""
+def test_an_operator_can_halt_a_roll_out_at_any_moment(moment: str) -> None:
+    """Domains that are booting the new image are retired, and those that run it are replaced."""
     bench = Bench()
     bench.cell.is_boot_slow = moment == "booting"
     bench.cell.cores[0].order_roll_out({0: NEW, 1: NEW}, 7)
@@ -410,7 +410,7 @@ def test_an_operator_halts_it_at_any_moment(moment: str) -> None:
     bench.assert_on(OLD)
 
 
-def test_a_roll_back_whose_old_image_is_gone_ends_and_says_so() -> None:
+def test_a_roll_back_whose_old_image_is_gone_ends_with_a_reason() -> None:
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW, 1: NEW}, 7)
     bench.cell.settle()
@@ -438,8 +438,8 @@ def test_a_server_that_leaves_is_left_out_and_the_image_is_not_to_blame() -> Non
     assert bench.state.roll_outs.settled == {0: OLD, 1: OLD, 2: NEW}
 
 
-def test_an_unproven_image_is_not_left_alone_with_the_answers() -> None:
-    """The other server has left, and one vote is enough: the sleeper, on the old image, takes over at once."""
+def test_an_unproven_image_never_answers_alone() -> None:
+    """The other server has left, and one vote is enough: the passive replica, on the old image, takes over at once."""
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
     bench.cell.settle()
@@ -483,8 +483,8 @@ def test_an_image_that_is_about_to_prove_itself_does_not_serve_when_a_server_lea
     assert NEW not in bench.images().values()
 
 
-def test_whoever_waits_for_the_domain_that_proves_an_image_does_not_count_as_one_who_stays() -> None:
-    """Its end was ordered when a server left: one domain alone would have been left of two (seed 741349)."""
+def test_a_domain_that_waits_to_be_replaced_by_an_unproven_one_does_not_count_as_staying() -> None:
+    """Its retirement was ordered when a server left, so only one of two domains would have remained (seed 741349)."""
     bench = Bench()
     for core in bench.cell.cores:
         core.cell.version = 2  # programs of version 1 count it
@@ -505,8 +505,8 @@ def is_switching(bench: Bench) -> bool:
     return current is not None and bool(current.leaving)
 
 
-def test_a_domain_that_reads_only_former_states_is_not_filled_with_newer_ones() -> None:
-    """Its point was on its way when the roll-out ended and the format was raised (seed 742668)."""
+def test_a_domain_that_reads_only_old_formats_is_not_sent_a_newer_one() -> None:
+    """Its snapshot was being ordered when the roll-out ended and the format was raised (seed 742668)."""
     cell = LockstepCell()
     state = cell.cores[0].cell
     for core in cell.cores:
@@ -521,7 +521,7 @@ def test_a_domain_that_reads_only_former_states_is_not_filled_with_newer_ones() 
     assert FRESH_0 in state.domains
 
 
-def test_a_server_that_was_away_goes_back_too() -> None:
+def test_a_server_that_was_away_is_rolled_back_too() -> None:
     """It left on its new image, which was proven there, and came again with it before the roll-out was halted."""
     roll_out = RollOut(1, 7, 5, {0: NEW, 1: NEW}, {0: OLD, 1: OLD}, proved=[1])
     roll_out.leave_out(1, "it left the cell")
@@ -536,7 +536,7 @@ def test_a_server_that_was_away_goes_back_too() -> None:
     assert plan_roll_out(roll_out, records, (0, 1), 1) == RollStep(1, Role.ACTIVE, OLD)
 
 
-def test_a_roll_out_that_goes_back_waits_for_a_server_that_joins_on_the_new_image() -> None:
+def test_a_roll_back_waits_for_a_server_that_joins_on_the_new_image() -> None:
     """It may be named with that image a moment after the roll-out was halted (seed 551)."""
     roll_out = RollOut(1, 7, 5, {0: NEW}, {0: OLD}, proved=[0])
     roll_out.turn_back("doubts")
@@ -554,8 +554,8 @@ def test_a_roll_out_that_goes_back_waits_for_a_server_that_joins_on_the_new_imag
     assert isinstance(plan_roll_out(roll_out, [gone, *others], (1,), 0), Done)
 
 
-def test_a_roll_out_ends_only_when_nobody_is_on_his_way_with_the_former_image() -> None:
-    """Its boot began before the new image had proven itself: it is replaced when it sleeps (seed 721833)."""
+def test_a_roll_out_ends_only_when_no_domain_is_booting_the_old_image() -> None:
+    """Its boot began before the new image was proven. It is replaced once it is passive (seed 721833)."""
     roll_out = RollOut(1, 7, 5, {0: NEW}, {0: OLD}, proved=[0])
     active = DomainRecord(ACTIVE_0, Role.ACTIVE, True, "", image=NEW)
     coming = DomainRecord(PASSIVE_0, Role.STARTING, True, "", image=OLD)
@@ -569,7 +569,7 @@ def test_a_roll_out_ends_only_when_nobody_is_on_his_way_with_the_former_image() 
 
 
 def test_where_repairs_wait_for_the_next_recovery_a_roll_out_waits_for_it_too() -> None:
-    """A recovery is refused while the image proves itself, and allowed when a sleeper is missing."""
+    """A recovery is refused while the image proves itself, and allowed when a passive replica is missing."""
     bench = Bench(is_repairing=False)
     bench.cell.cores[0].order_roll_out({0: NEW, 1: NEW}, 7)
     bench.cell.settle()
@@ -604,7 +604,7 @@ def test_a_server_with_two_active_domains_changes_both() -> None:
     assert bench.together_max == 1
 
 
-def test_what_the_cell_knows_of_images_comes_back_from_a_snapshot() -> None:
+def test_the_state_of_a_roll_out_survives_a_snapshot_of_the_cell() -> None:
     """At every position of a roll-out that is halted: a server that reads on from there decides alike."""
     bench = Bench()
     bench.programs[NEW] = DeviatesLater
@@ -623,7 +623,7 @@ def test_what_the_cell_knows_of_images_comes_back_from_a_snapshot() -> None:
 
 
 class WithStock(FakeDomain):
-    """The next version of the service: it writes its states otherwise, and still reads and writes the former ones."""
+    """The next version of the service. It has a new state format, and still reads and writes the old one."""
 
     newest_format = 2
 
@@ -635,13 +635,13 @@ class OfTheFuture(FakeDomain):
 
 
 def formats(bench: Bench) -> list[object]:
-    """Return the formats in which states were given, without repetition."""
+    """Return the distinct formats of the snapshots that were sent."""
     found = [data["state_format"] for server, kind, data in bench.cell.events if server == 0 and "state_format" in data]
     return list(dict.fromkeys(found))
 
 
-def test_states_are_given_in_the_former_format_until_every_domain_reads_the_new_one() -> None:
-    """Digests of two formats would never be equal: a state is asked for in the same one from all."""
+def test_snapshots_use_the_old_format_until_every_domain_reads_the_new_one() -> None:
+    """Digests of two formats would never be equal, so all donors are asked for the same format."""
     bench = Bench()
     bench.programs[NEW] = WithStock
     bench.roll()
@@ -664,7 +664,7 @@ def test_the_format_stays_while_a_server_still_runs_the_former_image() -> None:
     bench.assert_on(NEW)
 
 
-def test_a_roll_out_that_goes_back_has_changed_no_format() -> None:
+def test_a_roll_back_changes_no_format() -> None:
     bench = Bench()
 
     class Wrong(WithStock, DeviatesLater):
@@ -677,7 +677,7 @@ def test_a_roll_out_that_goes_back_has_changed_no_format() -> None:
 
 
 def test_an_image_that_is_older_than_the_format_of_the_cell_is_refused() -> None:
-    """Its domains could neither be filled nor compared: the roll-out of it is halted before they are."""
+    """Its domains could neither load nor compare snapshots, so the roll-out is halted before that."""
     bench = Bench()
     bench.programs[NEW] = WithStock
     bench.roll()
@@ -702,7 +702,7 @@ def test_a_new_cell_of_a_service_in_its_second_format_uses_that() -> None:
     assert_renewed(cell)
 
 
-def test_a_hello_tells_which_states_a_domain_reads() -> None:
+def test_a_hello_lists_the_state_formats_that_a_domain_reads() -> None:
     hello = WithStock("s0.g3").hello()
     assert isinstance(hello, WrapperHello)
     assert hello.state_format == 2

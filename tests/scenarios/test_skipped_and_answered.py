@@ -1,4 +1,4 @@
-"""An operator skips a request that some client was told the result of, or that somebody has executed unseen.
+"""An operator skips a request whose result a client may have seen, or that a domain has executed unnoticed.
 
 Source: docs/protocol.md, L13.
 """
@@ -20,7 +20,7 @@ A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 
 
 class JoinedCell(LockstepCell):
-    """Remembers whether a server has fresh domains to join with, and who begins anew."""
+    """Records whether a server has fresh domains to join with, and which servers start their join again."""
 
     joins_with: object = None
     rejoining: tuple[int, ...] = ()
@@ -32,8 +32,8 @@ class JoinedCell(LockstepCell):
             self.rejoining += (core.settings.server,)
 
 
-def test_who_is_about_to_join_begins_anew_if_it_has_executed_what_is_skipped() -> None:
-    """It counts votes itself, and nobody asks it for its consent."""
+def test_a_learner_starts_again_if_it_has_executed_a_skipped_request() -> None:
+    """It counts votes itself, and is not asked for its consent."""
     cell = JoinedCell()
     cell.order_entry(VersionRaised(2, 0))
     sink = RecordingSink()
@@ -69,7 +69,7 @@ def test_who_is_about_to_join_begins_anew_if_it_has_executed_what_is_skipped() -
     assert cell.rejoining == (1,)
 
 
-def test_what_a_server_may_have_answered_before_it_left_is_not_skipped() -> None:
+def test_a_request_that_a_server_may_have_answered_before_it_left_is_not_skipped() -> None:
     """Its last messages are lost."""
     cell = LockstepCell(is_repairing=False)
     cell.order_entry(VersionRaised(2, 0))
@@ -89,7 +89,7 @@ def test_what_a_server_may_have_answered_before_it_left_is_not_skipped() -> None
     assert "may have been answered by one that has left" in objection
 
 
-def test_what_a_later_reply_has_revealed_is_not_skipped() -> None:
+def test_a_request_that_a_later_reply_has_revealed_is_not_skipped() -> None:
     """The votes on the write are lost, and those on the read after it arrive."""
     cell = LockstepCell(is_repairing=False)
     cell.order_entry(VersionRaised(NEWEST_VERSION, 0))
@@ -109,7 +109,7 @@ def test_what_a_later_reply_has_revealed_is_not_skipped() -> None:
     assert [outcome for _, _, outcome, _ in sink.replies] == [Outcome.ANSWERED] * 2
 
 
-def test_what_may_have_been_answered_before_a_restart_is_not_skipped() -> None:
+def test_a_request_that_may_have_been_answered_before_a_restart_is_not_skipped() -> None:
     """It is in the log, and on no domain's disk."""
     former = LockstepCell(is_repairing=False)
     former.order_entry(VersionRaised(2, 0))
@@ -132,7 +132,7 @@ def test_what_may_have_been_answered_before_a_restart_is_not_skipped() -> None:
     assert all(core.buffer.prefix == core.cell.sequence for core in cell.cores), "it is executed"
 
 
-def test_a_domain_that_executed_what_no_log_has_any_more_is_given_up() -> None:
+def test_a_domain_that_executed_entries_that_all_logs_have_lost_is_retired() -> None:
     """`--accept-loss`: entries of the restart itself have been ordered in the places of those that were lost."""
     former = LockstepCell(is_repairing=False)
     former.order_entry(VersionRaised(2, 0))

@@ -1,4 +1,4 @@
-"""A server that goes on from a snapshot does exactly what the others do; time and seeds are the cell's.
+"""A server that continues from a snapshot behaves exactly like the others, including its time and seeds.
 
 Source: docs/protocol.md, S6, M9.
 """
@@ -50,12 +50,12 @@ def timestamps_after_a_rejoin(state: CellState) -> tuple[int, int]:
 
 
 def test_s6_a_rejoined_server_adjusts_a_slow_clock_as_the_others_do() -> None:
-    """Otherwise its domain, correct, shows another date and is convicted, again after every repair."""
+    """Otherwise its correct domain would show another date and be proven faulty, again after every repair."""
     assert timestamps_after_a_rejoin(CellState(1, 10)) == (5_001, 5_001)
 
 
 def test_s6_planted_a_snapshot_without_the_last_timestamp_makes_them_differ() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert timestamps_after_a_rejoin(WithoutTimestamp(1, 10)) == (5_001, 3_000)
 
 
@@ -77,7 +77,7 @@ def test_m9_one_clock_a_year_ahead_does_not_freeze_time_for_a_year() -> None:
 
 
 def test_m9_planted_a_leader_that_trusts_every_clock_freezes_time() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert seconds_until_time_runs_again(lambda payload, _now_us, _skew_us: payload) > 10_000_000
 
 
@@ -87,7 +87,7 @@ def test_m9_a_clock_within_the_skew_is_left_alone() -> None:
     assert lower_timestamp(payload, 1_000_000, SKEW_US) is payload
 
 
-def test_m9_a_seed_cannot_be_told_from_what_a_client_knows() -> None:
+def test_m9_a_client_cannot_predict_a_seed() -> None:
     """Two cells with the same entries at the same positions, but for the intake server's random bytes."""
     seeds = []
     for random in (b"a" * 16, b"b" * 16):

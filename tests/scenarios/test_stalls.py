@@ -1,4 +1,4 @@
-"""When a vote counts as late, what is ordered then, and who answers.
+"""When a vote counts as late, what is ordered then, and which domain is activated.
 
 Source: docs/protocol.md, M1, M2, M3, M11, L2, L5.
 """
@@ -76,7 +76,7 @@ class CountsFromDelivery(StallClock):
 
 
 def after_a_pause_under_load(cell: LockstepCell, clock: type[StallClock] = StallClock) -> RecordingSink:
-    """M1: 90 requests are under way when the domains of every server get no CPU time for 300 ms."""
+    """M1: 90 requests are in progress when the domains of every server get no CPU time for 300 ms."""
     for core in cell.cores:
         core.faults.clock.__class__ = clock
     sink = RecordingSink()
@@ -91,7 +91,7 @@ def after_a_pause_under_load(cell: LockstepCell, clock: type[StallClock] = Stall
 
 
 def test_m1_one_pause_at_high_load_is_no_fault() -> None:
-    """The clock runs once another domain has voted: nobody was late."""
+    """The timer starts only when another domain has voted, so no domain was late."""
     cell = LockstepCell(1)
     sink = after_a_pause_under_load(cell)
     assert outcomes(sink) == [Outcome.ANSWERED] * 90
@@ -101,7 +101,7 @@ def test_m1_one_pause_at_high_load_is_no_fault() -> None:
 
 
 def test_m1_planted_a_clock_from_delivery_on_wakes_domains_on_overloaded_hosts() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     after_a_pause_under_load(cell, CountsFromDelivery)
     assert told(cell, "vote_stalled")
@@ -109,8 +109,8 @@ def test_m1_planted_a_clock_from_delivery_on_wakes_domains_on_overloaded_hosts()
 
 
 @pytest.mark.parametrize("silent", [ACTIVE_0, ACTIVE_1])
-def test_m1_a_vote_that_stays_out_after_anothers_stalls_in_time(silent: DomainId) -> None:
-    """The service goes on after the stall limit, not after `stall_max`; the silent one is suspected."""
+def test_m1_a_vote_that_is_missing_after_another_has_arrived_stalls_in_time(silent: DomainId) -> None:
+    """The service continues after the stall limit, not after `stall_max`; the silent one is suspected."""
     cell = LockstepCell(1, is_repairing=False)
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
@@ -124,8 +124,8 @@ def test_m1_a_vote_that_stays_out_after_anothers_stalls_in_time(silent: DomainId
     assert suspected(cell) == {silent}
 
 
-def test_l13_a_request_that_hangs_whoever_executes_it_is_held_and_the_sleepers_keep_their_state() -> None:
-    """Nobody votes: no sleeper is fed it; those that hang are stopped at the execution limit."""
+def test_l13_a_request_that_hangs_domains_is_quarantined_and_passive_replicas_keep_their_state() -> None:
+    """Without any vote, no passive replica receives it. The hanging domains are stopped at the execution limit."""
     cell = LockstepCell(2, is_repairing=False)
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
@@ -166,22 +166,23 @@ def after_a_pause_of_the_managers(cell: LockstepCell, clock: type[StallClock] = 
 
 
 def test_m1_a_pause_of_the_manager_itself_restarts_the_clocks() -> None:
-    """What it did not look at was not late."""
+    """A vote that the manager had no chance to read was not late."""
     cell = LockstepCell(1)
     assert outcomes(after_a_pause_of_the_managers(cell)) == [Outcome.ANSWERED]
     assert told(cell, "vote_stalled") == []
 
 
-def test_m1_planted_a_clock_that_goes_on_after_a_pause_blames_the_domains() -> None:
-    """The scenario above finds it."""
+def test_m1_planted_a_clock_that_continues_after_a_pause_blames_the_domains() -> None:
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     after_a_pause_of_the_managers(cell, GoesOnAfterAPause)
     assert told(cell, "vote_stalled")
 
 
 def test_the_time_that_a_stall_took_is_no_execution_time() -> None:
-    """The limit follows what active domains need; a sleeper's vote comes late by the stall: counted, each fault would
-    double the time that the next one takes."""
+    """The limit follows the time that active domains need. A passive replica's vote is late by the length of the stall;
+    if that counted, each fault would double the time that the next one takes.
+    """
     cell = LockstepCell(1)
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
@@ -208,7 +209,7 @@ def test_a_domain_that_is_always_slower_is_given_the_time_that_it_needs() -> Non
 
 
 class NeverLosesPatience(StallClock):
-    """Wrong: whoever answers ever more slowly sets the limit that it is measured by."""
+    """Planted: a domain that answers more and more slowly raises its own limit without bound."""
 
     def watch(self, sequence: int, now_ms: int, *, has_vote: bool) -> None:
         super().watch(sequence, now_ms, has_vote=has_vote)
@@ -235,14 +236,14 @@ def while_one_domain_takes_its_time(cell: LockstepCell, clock: type[StallClock],
 
 
 def test_a_domain_that_always_uses_up_the_limit_does_not_set_the_pace_of_the_cell() -> None:
-    """Patience is for services and machines that are slow, not for one domain while the others wait."""
+    """The limit grows for slow services and machines, not for one domain while the others wait."""
     cell = LockstepCell(1)
     assert while_one_domain_takes_its_time(cell, StallClock, 30_000) == 60
     assert told(cell, "domain_suspected")[0]["domain"] == ACTIVE_1
 
 
-def test_planted_endless_patience_lets_one_domain_set_the_pace() -> None:
-    """The scenario above finds it."""
+def test_planted_an_unbounded_timeout_lets_one_domain_set_the_pace() -> None:
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     assert while_one_domain_takes_its_time(cell, NeverLosesPatience, 30_000) < 20
     assert told(cell, "domain_suspected") == []
@@ -274,12 +275,12 @@ def stalls_of_many_open_numbers(cell: LockstepCell, handling: type[FaultHandling
 
 
 def test_m2_one_stalled_stands_for_all_higher_numbers() -> None:
-    """At most one of each server; none floods the order at the worst time."""
+    """Each server orders at most one, so that a stall does not flood the log."""
     assert 1 <= stalls_of_many_open_numbers(LockstepCell(1, is_repairing=False)) <= 2
 
 
-def test_m2_planted_one_stalled_for_each_number_floods_the_order() -> None:
-    """The scenario above finds it."""
+def test_m2_planted_one_stalled_for_each_number_floods_the_log() -> None:
+    """Shows that the previous test depends on its rule."""
     assert stalls_of_many_open_numbers(LockstepCell(1, is_repairing=False), StallsEveryNumber) >= 40
 
 
@@ -328,7 +329,7 @@ def test_m3_votes_that_diverge_again_open_the_next_round_at_once() -> None:
 
 
 def test_m3_planted_diverged_votes_that_wait_for_a_clock_are_not_answered_at_once() -> None:
-    """The scenarios above find it."""
+    """Shows that the previous test depends on its rule."""
     assert outcomes_when_votes_diverge(LockstepCell(1), [ACTIVE_1], WaitsForTheClock) == []
 
 
@@ -358,13 +359,13 @@ def outcomes_when_an_activated_domain_does_not_help(rounds: type[Rounds] = Round
     return outcomes(sink)
 
 
-def test_l2_the_second_round_is_not_blocked_by_who_was_activated_in_the_first() -> None:
+def test_l2_the_second_round_is_not_blocked_by_a_domain_activated_in_the_first() -> None:
     """Whether it helps is known only when it has voted."""
     assert outcomes_when_an_activated_domain_does_not_help() == [Outcome.ANSWERED]
 
 
-def test_who_was_activated_has_time_to_wake_and_to_catch_up() -> None:
-    """Else emulated machines, which need a second for that, are suspected one after the other."""
+def test_an_activated_domain_has_time_to_wake_and_to_catch_up() -> None:
+    """Otherwise emulated machines, which need a second for that, would be suspected one after the other."""
     cell = LockstepCell(1, is_repairing=False)
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
@@ -381,8 +382,8 @@ def test_who_was_activated_has_time_to_wake_and_to_catch_up() -> None:
     assert suspected(cell) <= {ACTIVE_1}
 
 
-def test_l2_planted_a_round_that_waits_for_who_was_activated_blocks_the_cell() -> None:
-    """The scenario above finds it."""
+def test_l2_planted_a_round_that_waits_for_an_activated_domain_blocks_the_cell() -> None:
+    """Shows that the previous test depends on its rule."""
     assert outcomes_when_an_activated_domain_does_not_help(TrustsWhoWasActivated) == []
 
 
@@ -400,29 +401,29 @@ def apply(state: CellState, entry: CellEntry, server: int = 0) -> list[str]:
 
 
 def test_l2_every_server_orders_a_stalled_and_one_round_is_opened() -> None:
-    """Void: a round for the same number was opened at a position that the proposer had not seen."""
+    """A `Stalled` is ignored if a round for its number was opened at a position that its proposer had not seen."""
     state, effects = state_with([Stalled(1, 0, ["s0.g1", "s1.g1"], 1, True) for _ in range(3)])
     assert [("RoundOpened" in names) for names in effects] == [True, False, False]
     assert state.domains[ACTIVE_2].suspicion
 
 
-def test_l2_a_stalled_for_a_higher_number_is_void_after_an_offer_for_a_lower_one() -> None:
+def test_l2_a_stalled_for_a_higher_number_is_ignored_after_an_offer_for_a_lower_one() -> None:
     """The domain activated for the lower number votes on the higher one too."""
     state, _ = state_with([Stalled(5, 0, [], 1, True), Offer("s0.g2", 1, 1)])
     assert apply(state, Stalled(6, 1, [], 1, True)) == []
     assert "RoundOpened" in apply(state, Stalled(4, 1, [], 1, True)), "but not on a lower one, perhaps"
 
 
-def test_l2_who_was_activated_after_what_the_proposer_had_seen_is_not_suspected_by_it() -> None:
-    """Roles at `seen`: it had no time to vote."""
+def test_l2_a_stalled_does_not_suspect_a_domain_activated_after_its_proposal() -> None:
+    """The roles at `seen` apply, because the domain had no time to vote."""
     state, _ = state_with([Stalled(5, 0, ["s0.g1", "s1.g1", "s2.g1"], 1, True), Offer("s0.g2", 1, 1)])
     assert state.domains[PASSIVE_0].role is Role.ACTIVE
     apply(state, Stalled(4, 1, [], 1, True))
     assert {record.domain for record in state.domains.values() if record.suspicion} == {ACTIVE_0, ACTIVE_1, ACTIVE_2}
 
 
-def test_a_stalled_for_what_every_server_has_stable_is_void() -> None:
-    """Nobody needs a round for it; its votes are dropped."""
+def test_a_stalled_for_a_number_that_is_stable_everywhere_is_ignored() -> None:
+    """No server needs a round for it, and its votes are dropped."""
     state = CellState(1, 10)
     apply(state, Stopped("s0.g9", "nobody", 0))
     for server in (0, 1):
@@ -432,7 +433,7 @@ def test_a_stalled_for_what_every_server_has_stable_is_void() -> None:
 
 
 class OffersAnyway(FaultHandling):
-    """Planted: a server that has the number stable offers a domain, and tells nobody."""
+    """Planted: a server that has the number stable offers a domain instead of sending a notice."""
 
     def on_round_opened(self, effect: RoundOpened, now_ms: int, output: CoreOutput) -> None:
         self._offer_due_ms = dict.fromkeys(self._feeds, now_ms)
@@ -458,22 +459,22 @@ def activations_when_another_server_has_it_stable(cell: LockstepCell, handling: 
     return len(roles(cell, Role.ACTIVE)) - 2
 
 
-def test_who_has_the_number_stable_says_so_and_no_domain_is_activated() -> None:
-    """9.2: replica managers are trusted, so a notice ends the stall."""
+def test_a_server_that_has_the_number_stable_sends_a_notice_and_no_domain_is_activated() -> None:
+    """Replica managers are trusted, so a notice ends the stall."""
     assert activations_when_another_server_has_it_stable(LockstepCell(1, FEED, PATIENT), FaultHandling) == 0
 
 
 def test_planted_without_the_notice_a_domain_is_activated_for_nothing() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert activations_when_another_server_has_it_stable(LockstepCell(1, FEED, PATIENT), OffersAnyway) == 1
 
 
 # -- L5: too few are active ----------------------------------------------------------------------------------------
 
 
-def test_l5_a_domain_that_stops_is_replaced_though_a_round_for_a_number_that_is_stable_by_now_is_open() -> None:
-    """1. A round for s is opened.  2. s becomes stable by itself: nobody offers.  3. An active domain stops: the round
-    is open still, so no other one is opened; whoever can offers in it.
+def test_l5_a_stopped_domain_is_replaced_while_a_round_for_a_stable_number_is_open() -> None:
+    """1. A round for s is opened. 2. s becomes stable without an offer. 3. An active domain stops. The round is still
+    open, so servers offer in it and no other round is opened.
     """
     cell = LockstepCell(1, is_repairing=False)
     sink = RecordingSink()
@@ -501,7 +502,7 @@ def test_l5_a_domain_that_stops_is_replaced_though_a_round_for_a_number_that_is_
 
 
 def test_l5_progress_that_closes_the_round_opens_another_one_while_too_few_are_active() -> None:
-    """The offers that were on their way for the closed one are void."""
+    """The offers that were in flight for the closed round are ignored."""
     state, _ = state_with([Stalled(1, 0, ["s0.g1", "s1.g1"], 1, True), Stopped("s0.g1", "killed", 0)], f=1)
     assert len(state.domains_in(Role.ACTIVE)) == 1
     apply(state, Progress(1, 1, 0, 0, b""), 0)
@@ -545,12 +546,12 @@ def test_m11_a_server_whose_active_domain_has_contributed_lets_others_offer_firs
 
 
 def test_m11_planted_without_the_delay_the_first_one_wins() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     assert server_that_helps(HASTY) == 0
 
 
-def test_m11_when_nobody_else_can_it_offers_after_the_delay() -> None:
-    """The delay is a courtesy, no refusal."""
+def test_m11_a_server_offers_after_the_delay_if_no_other_can() -> None:
+    """The delay only gives the other servers priority."""
     cell = LockstepCell(1, FEED, PATIENT, is_repairing=False)
     cell.cores[1].on_domain_gone(PASSIVE_1, "killed")
     cell.settle()
@@ -567,7 +568,7 @@ def test_m11_when_nobody_else_can_it_offers_after_the_delay() -> None:
     assert outcomes(sink) == [Outcome.ANSWERED]
 
 
-def test_m11_sleepers_are_woken_and_fed_at_half_the_limit() -> None:
+def test_m11_passive_replicas_are_woken_and_fed_at_half_the_limit() -> None:
     """In parallel with ordering: when the offer is accepted the domain is awake and nearly there."""
     cell = LockstepCell(1)
     sink = RecordingSink()
@@ -585,7 +586,7 @@ def test_m11_sleepers_are_woken_and_fed_at_half_the_limit() -> None:
     cell.muted.clear()
 
 
-def test_m11_who_was_woken_for_nothing_sleeps_again() -> None:
+def test_m11_a_replica_that_was_woken_needlessly_is_suspended_again() -> None:
     """The vote came in time after all."""
     cell = LockstepCell(1)
     sink = RecordingSink()
@@ -613,8 +614,8 @@ def cell_whose_sleeper_on_server_0_is_suspected() -> tuple[LockstepCell, Recordi
     return cell, sink
 
 
-def test_a_suspected_sleeper_is_offered_only_when_no_other_came_forward_and_in_the_same_round() -> None:
-    """Better than none.  Here the manager with the clean one is slow."""
+def test_a_suspected_passive_replica_is_offered_in_the_same_round_only_if_no_other_is() -> None:
+    """It is better than none. Here the manager with the clean one is slow."""
     cell, sink = cell_whose_sleeper_on_server_0_is_suspected()
     cell.cores[1].faults.offer = lambda *_args: None  # type: ignore[method-assign]
     pass_time(cell, 350)
@@ -625,7 +626,7 @@ def test_a_suspected_sleeper_is_offered_only_when_no_other_came_forward_and_in_t
     assert PASSIVE_0 in roles(cell, Role.ACTIVE)
 
 
-def test_a_clean_sleeper_is_taken_before_a_suspected_one() -> None:
+def test_a_clean_passive_replica_is_taken_before_a_suspected_one() -> None:
     """Whichever server hears of the round first."""
     cell, sink = cell_whose_sleeper_on_server_0_is_suspected()
     pass_time(cell, 350)
@@ -633,8 +634,8 @@ def test_a_clean_sleeper_is_taken_before_a_suspected_one() -> None:
     assert roles(cell, Role.ACTIVE) == {ACTIVE_0, ACTIVE_1, PASSIVE_1}
 
 
-def test_who_was_activated_for_a_stalled_number_stays_until_it_could_vote() -> None:
-    """A machine may take longer to wake and to execute than roles are quiet before the planner's next step."""
+def test_a_domain_activated_for_a_stalled_number_stays_active_until_it_could_vote() -> None:
+    """A machine may need longer to wake and execute than the planner waits before its next step."""
     cell = LockstepCell(1, is_repairing=False)
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)

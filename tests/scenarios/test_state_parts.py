@@ -1,4 +1,4 @@
-"""State parts: nobody can leave something out, or mix them up.  Source: docs/protocol.md, L11."""
+"""A donor can neither omit nor reorder snapshot parts. Source: docs/protocol.md, L11."""
 
 from hashlib import sha256
 
@@ -29,15 +29,15 @@ def test_l11_a_state_that_ends_early_has_another_last_digest() -> None:
 
 
 def test_l11_planted_digests_of_the_bytes_alone_do_not_tell() -> None:
-    """The scenario above finds it: seven, and eight, parts would match."""
+    """Without the rule, snapshots of seven and of eight parts would match."""
     truncated = [*PARTS[:7], StatePart(POINT, 7, True, PARTS[7].data)]
     bare = [sha256(part.data).digest() for part in truncated]
     assert bare == [sha256(part.data).digest() for part in PARTS[:8]]
 
 
 @pytest.mark.parametrize("other", [(8, 0, False), (7, 1, False), (7, 0, True)])
-def test_l11_a_part_digest_binds_point_index_and_end(other: tuple[int, int, bool]) -> None:
-    """A part of another point or place is no part of this one."""
+def test_l11_a_part_digest_binds_position_index_and_end(other: tuple[int, int, bool]) -> None:
+    """A part of another snapshot, or with another index, does not match."""
     assert part_digest(*other, b"row") != part_digest(7, 0, False, b"row")
 
 
@@ -45,14 +45,14 @@ def test_l11_a_part_digest_binds_point_index_and_end(other: tuple[int, int, bool
     "part",
     [StatePart(POINT, 1, False, b""), StatePart(POINT + 1, 0, False, b""), StatePart(POINT, 2, False, b"")],
 )
-def test_l11_parts_come_in_order_and_of_the_point_that_was_asked(part: StatePart) -> None:
+def test_l11_parts_must_arrive_in_order_and_belong_to_the_requested_snapshot(part: StatePart) -> None:
     """Anything else is the domain's misbehaviour."""
     with pytest.raises(StateOrderError):
         StateReader(POINT).take(part)
 
 
 def test_l11_nothing_comes_after_the_last_part() -> None:
-    """Else a state could be longer than what was voted on."""
+    """Otherwise a snapshot could be longer than the one that was voted on."""
     with pytest.raises(StateOrderError):
         read([*PARTS, StatePart(POINT, 10, True, b"more")])
 
@@ -64,7 +64,7 @@ def test_l11_where_parts_are_cut_is_part_of_the_content() -> None:
     assert one.content_digest != other.content_digest
 
 
-def test_a_domain_reports_one_state_per_point() -> None:
+def test_a_domain_reports_one_snapshot_per_position() -> None:
     """A second, different report changes nothing."""
     board = CheckpointBoard()
     first, second = DomainId("s0.g1"), DomainId("s1.g1")

@@ -1,4 +1,4 @@
-"""What counts as agreed: thresholds, contradictions, and who is believed.
+"""What counts as agreed: thresholds, contradictions, and which votes are accepted.
 
 Source: docs/protocol.md, S2, L10.
 """
@@ -65,7 +65,7 @@ def test_s2_one_slow_server_and_one_bad_domain_give_no_wrong_answer() -> None:
 
 
 def test_s2_planted_the_threshold_of_the_thesis_gives_a_wrong_answer() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     for core in cell.cores:
         core.cell.__class__ = ThresholdOfTheThesis
@@ -115,7 +115,7 @@ def test_l10_when_two_digests_reach_the_threshold_nothing_is_answered() -> None:
 
 
 def test_l10_planted_the_first_counted_wins() -> None:
-    """The scenario above finds it: somebody is believed."""
+    """Without the rule, one of the two replies is accepted."""
     cell = LockstepCell(1)
     for core in cell.cores:
         core.voter.__class__ = FirstCountedWins
@@ -124,7 +124,9 @@ def test_l10_planted_the_first_counted_wins() -> None:
 
 @pytest.mark.parametrize("f", [1, 2, 3])
 def test_a_wrong_majority_below_the_threshold_is_not_believed(f: int) -> None:
-    """f equal lies and one correct vote: the leading digest is the wrong one, until as many sleepers have voted."""
+    """f equal lies and one correct vote: the leading digest is the wrong one, until as many passive replicas have
+    voted.
+    """
     cell = LockstepCell(f)
     liars = [DomainId(f"s{server}.g1") for server in range(f)]
     corrupt(cell, *liars)
@@ -137,8 +139,8 @@ def test_a_wrong_majority_below_the_threshold_is_not_believed(f: int) -> None:
 
 
 @pytest.mark.parametrize("f", [1, 2, 3])
-def test_a_wrong_majority_leads_for_ever_when_nobody_else_can_vote(f: int) -> None:
-    """More than f faults: without sleepers the request stays open, and the disagreement is named."""
+def test_a_request_stays_open_when_a_wrong_majority_leads_and_no_other_domain_can_vote(f: int) -> None:
+    """More than f faults: without passive replicas the request stays open, and the disagreement is named."""
     cell = LockstepCell(f, is_repairing=False)
     kill(cell, *[DomainId(f"s{server}.g2") for server in range(f + 1)])
     corrupt(cell, *[DomainId(f"s{server}.g1") for server in range(f)])
@@ -201,7 +203,7 @@ def test_a_vote_that_comes_late_and_differs_is_named_and_changes_nothing() -> No
 
 
 def test_a_second_different_vote_does_not_replace_the_first() -> None:
-    """One vote per domain and number; equivocation is named.  No sleeper is there to end the vote otherwise."""
+    """One vote per domain and number; equivocation is named. No passive replica is there to end the vote otherwise."""
     cell = LockstepCell(1, is_repairing=False)
     kill(cell, PASSIVE_0, PASSIVE_1)
     sink = RecordingSink()
@@ -246,12 +248,12 @@ def sleepers_row_after_a_lie(cell: LockstepCell) -> bytes:
 
 
 def test_a_passive_domain_applies_no_update_that_is_not_stable() -> None:
-    """docs/protocol.md, L10: conflicting majorities."""
+    """Source: docs/protocol.md, L10."""
     assert sleepers_row_after_a_lie(LockstepCell(1)) == b""
 
 
 def test_planted_a_passive_domain_that_is_fed_what_its_neighbour_says_is_contaminated() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     for core in cell.cores:
         core.voter.__class__ = AppliesWhatItHas

@@ -47,7 +47,7 @@ def outcome_of(cell: LockstepCell, server: int, sink: RecordingSink, client: Cli
 
 
 def test_a_server_whose_own_domains_are_gone_answers_its_clients_at_once() -> None:
-    """M10: values are pushed to it; no timer passes here."""
+    """M10: values are pushed to it; no timer expires here."""
     sink = RecordingSink()
     cell = cell_whose_server_0_has_no_domain()
     client = cell.open_client(0, sink)
@@ -67,7 +67,7 @@ def test_without_pushed_values_such_a_server_answers_nothing_before_a_timer() ->
 
 
 def test_a_server_without_domains_holds_no_updates_for_them() -> None:
-    """Memory: nobody would ever be handed them."""
+    """No domain would ever receive them, so they would only use memory."""
     sink = RecordingSink()
     cell = cell_whose_server_0_has_no_domain()
     client = cell.open_client(0, sink)
@@ -124,7 +124,7 @@ def test_a_server_whose_own_domain_lies_asks_for_the_stable_value_at_once() -> N
 
 
 @pytest.mark.parametrize("kind", [FetchResult, Result])
-def test_a_lost_question_or_answer_is_asked_again_and_of_another_server(kind: type[ManagerMessage]) -> None:
+def test_a_lost_request_for_a_value_is_repeated_to_another_server(kind: type[ManagerMessage]) -> None:
     """Messages may be lost with a connection; a value has more than one holder."""
     cell = LockstepCell(2)
     for domain in (DomainId("s2.g2"), DomainId("s2.g1")):
@@ -176,7 +176,7 @@ def test_l12_lost_votes_come_again_without_a_stall(f: int) -> None:
 
 
 def test_l12_planted_votes_that_are_sent_once_leave_the_request_open() -> None:
-    """The scenario above finds it."""
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     for core in cell.cores:
         core.catch_up.__class__ = HelpsNobody
@@ -197,8 +197,8 @@ def test_votes_come_again_with_a_new_connection_at_once() -> None:
     assert [outcome for _, _, outcome, _ in sink.replies] == [Outcome.ANSWERED]
 
 
-def test_who_is_helped_in_vain_says_how_far_it_is() -> None:
-    """The message that said so was lost: the peer would go on helping for ever, in a cell where nothing happens."""
+def test_a_server_that_gets_needless_resends_reports_its_progress() -> None:
+    """Its earlier report was lost, so the peer would resend forever in an idle cell."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -217,12 +217,12 @@ class DropsWhatItHas(Retention):
     """Planted: `L12` taken out: what is stable here is dropped here."""
 
     def drop(self) -> None:
-        """Look at nobody else."""
+        """Ignore the progress of the other servers."""
         self._requests.forget_values_through(self._buffer.prefix)
 
 
 def lag_after_a_cut(cell: LockstepCell) -> int:
-    """1. Server 2 has no domain and hears nothing, while the others go on, report and refresh.  2. It hears again."""
+    """1. Server 2 has no domain and hears nothing, while the others continue, report and refresh. 2. It hears again."""
     for domain in (DomainId("s2.g2"), DomainId("s2.g1")):
         cell.cores[2].on_domain_gone(domain, "killed")
         cell.settle()
@@ -239,13 +239,13 @@ def lag_after_a_cut(cell: LockstepCell) -> int:
     return cell.cores[2].requests.last - cell.cores[2].buffer.prefix
 
 
-def test_l12_what_a_server_that_lags_needs_is_kept_for_it() -> None:
+def test_l12_values_are_kept_for_a_lagging_server() -> None:
     """Votes, digests and values are dropped below `stable_all`, nothing else."""
     assert lag_after_a_cut(LockstepCell(2)) == 0
 
 
-def test_l12_planted_values_dropped_after_the_local_refresh_can_be_fetched_by_nobody() -> None:
-    """The scenario above finds it."""
+def test_l12_planted_values_dropped_after_the_local_refresh_cannot_be_fetched() -> None:
+    """Shows that the previous test depends on its rule."""
     cell = LockstepCell(2)
     for core in cell.cores:
         core.retention.__class__ = DropsWhatItHas
@@ -266,7 +266,7 @@ def test_a_notice_before_its_entry_is_delivered_waits_for_it() -> None:
     assert record.stable_digest == b"d" * 32
 
 
-def test_votes_sent_again_and_again_before_their_entry_take_no_more_memory() -> None:
+def test_repeated_votes_before_their_entry_take_no_more_memory() -> None:
     """Bounded: a peer repeats what it gets no answer to."""
     core = LockstepCell(1).cores[0]
     for _ in range(100):
