@@ -15,6 +15,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect, is_local, members_of
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.members import in_parallel, servers_of, witnesses_of
+from replica_manager.admin.wording import without_error_codes
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
@@ -131,7 +132,7 @@ class CellView:
         errors += [(f"w{one}", error) for one, error in self.witness_errors.items()]
         shown = dict([*(pair for pair in errors if isinstance(pair[1], MemberReplaced)), *self.unreachable()])
         for name, error in shown.items():
-            names.setdefault(str(error), []).append(name)
+            names.setdefault(without_error_codes(str(error)), []).append(name)
         hints = dict.fromkeys(error.hint for error in shown.values() if error.hint)
         return [*(f"{', '.join(some)}: {text}" for text, some in names.items()), *(f"hint: {one}" for one in hints)]
 

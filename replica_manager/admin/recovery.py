@@ -7,13 +7,16 @@ from typing import Any
 
 from replica_manager.admin.cell_view import CellView, look_at_servers
 from replica_manager.admin.commands import order
+from replica_manager.admin.wording import step_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout
+from replica_manager.protocol.reasons import display_reason
 from replica_manager.system.host_load import LoadTimer
 
 POLL_S = 0.3
 PARTS_REPORT_S = 10.0
 """Progress that differs only in the number of parts is reported at this interval."""
+_STAGES = {"booting": "booting new domains", "filling": "transferring the state", "switching": "switching over"}
 _PART_COUNTS = re.compile(r"\d+ of \d+ parts")
 
 
@@ -77,7 +80,7 @@ def recovery_text(recovery: Mapping[str, Any] | None) -> str:
     """Return one line that describes the progress of a recovery; empty if there is none."""
     if not recovery:
         return ""
-    steps = [f"s{row['server']} {row['next'] + ' ' if row['next'] else ''}{row['step']}" for row in recovery["servers"]]
-    done = [f"s{server} is renewed" for server in recovery["renewed"]]
-    left = [f"s{server} is skipped: {reason}" for server, reason in recovery["given_up"].items()]
-    return f"{recovery['stage']}: " + "; ".join((*steps, *done, *left))
+    steps = [step_text(row["server"], row["next"], row["step"]) for row in recovery["servers"]]
+    done = [f"server {server} is renewed" for server in recovery["renewed"]]
+    left = [f"server {server} is skipped: {display_reason(why)}" for server, why in recovery["given_up"].items()]
+    return f"{_STAGES.get(recovery['stage'], recovery['stage'])}: " + "; ".join((*steps, *done, *left))

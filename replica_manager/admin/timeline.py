@@ -12,8 +12,9 @@ from typing import Any
 from replica_manager.admin.event_reader import TEXT_LENGTH_MAX, EventQuery, newest_of, read_events
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.members import OnMissing, ignore_missing
+from replica_manager.admin.wording import event_text
 from replica_manager.config.schema import Config
-from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
+from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX
 from replica_manager.records.events.catalog import EVENT_KINDS
 from replica_manager.records.events.severity import STEP_KINDS, Severity, is_at_least, severity_of
 
@@ -52,46 +53,6 @@ _CERTIFIED = frozenset(("view_began", "epoch_began", "server_equivocated", "requ
 """With `pbft` and `rebft`: the kinds that concern the cell, and that all correct servers log with the same text."""
 _DISPUTES = ("vote_diverged", "vote_contradicts")
 _ABOUT_A_REQUEST = (*_DISPUTES, "vote_exceeded", "request_disputed", "request_held", "request_skipped")
-_DISPUTED = "request {sequence} is disputed (spare explain {sequence})"
-_TEXTS = {
-    **dict.fromkeys(_DISPUTES, _DISPUTED),
-    "vote_exceeded": "too many votes on request {sequence} differ (spare explain {sequence})",
-    "request_disputed": "results differ for request {sequence}, {request}: {case} (spare explain {sequence})",
-    "request_held": "request {sequence} is quarantined (spare explain {sequence})",
-    "repair_began": "replacement {domain} is booting",
-    "domain_suspected": "{domain} is suspected: {reason}",
-    "domain_gone": "{domain} stopped: {reason}",
-    "domain_misbehaved": "{domain} misbehaved: {reason}",
-    "leader_changed": "the leader is {leader}",
-    "version_raised": "the cell uses protocol version {version}",
-    "service_time_released": "the service's time follows the clocks again; it was set back by {set_back_s} s",
-    "manager_started": "server started",
-    "manager_stopping": "server stopping: {reason}",
-    "witness_started": "witness started",
-    "keeper_started": "started",
-    "keeper_stopping": "stopping",
-    "peer_unreachable": "cannot reach {member}: {detail}",
-    "peer_down": "the link to {member} closed",
-    "proxy_untrusted": "the proxy at {address} is not in trusted_proxies, so its clients' addresses are ignored",
-    "server_suspected": "server {suspect} is silent",
-    "recovery_began": "{recovery} recovery {number} started",
-    "recovery_complete": "{recovery} recovery {number} finished",
-    "image_settled": "server {server} boots {image}",
-    "image_proved": "{domain} has proved {image} in {votes} votes",
-    "roll_out_step_began": "roll-out: a domain on {image} is booting",
-    "roll_out_step_complete": "roll-out: a domain on {image} is now {place}",
-    "roll_out_complete": "roll-out {number} is complete",
-    "view_began": "view {view} began; the leader is s{leader}",
-    "epoch_began": "epoch {epoch} began with the servers {servers}, f = {f}",
-    "passive_set_changed": "the passive servers are {passive} from slot {slot} on",
-    "replacement_began": "a new domain is being prepared: {reason}",
-    "link_unproven": "{name} at {address} has not proved a current key",
-    "domain_replaced": "{domain} has loaded the state after slot {slot}, and serves",
-    "signing_key_created": "created a signing key",
-    "signing_key_erased": "erased a retired signing key",
-    "server_equivocated": "server {server} has signed conflicting votes on slot {slot}",
-    "checkpoint_complete": "checkpoint at position {point} finished",
-}
 
 
 @dataclass(slots=True)
@@ -263,33 +224,7 @@ def _identity(kind: str, data: Mapping[str, Any]) -> str:
 
 def _entry(event: Event, data: Mapping[str, Any], *, is_of_cell: bool) -> Entry:
     kind, member, is_drill = event["kind"], member_of(event), "drill" in data
-    fields = {**data, "reason": display_reason(str(data["reason"]))} if "reason" in data else data
-    try:
-        text = ("drill: " if is_drill else "") + _template(kind, data).format_map(fields)
-    except KeyError:
-        text = str(event["text"])
+    text = event_text(kind, data, str(event["text"]))
     sequence = data.get("sequence") if kind in _ABOUT_A_REQUEST else None
     key, severity = f"{member}-{event['id']}-{event['at_us']}", severity_of(kind, data)
     return Entry(key, event["at_us"], severity, kind, safe_text(text), [member], is_of_cell, sequence, is_drill)
-
-
-def _template(kind: str, data: Mapping[str, Any]) -> str:
-    """Return the sentence for an event. Raise `KeyError` if the event's own text has to do."""
-    reason = str(data.get("reason"))
-    match kind, data:
-        case "role_changed", {"role": "active"} if reason.startswith(("offered", "promoted")):
-            return "passive replica {domain} was activated"
-        case "role_changed", _:
-            return (
-                "{domain} was {reason}" if reason.startswith(PROVEN_FAULTY_PREFIX) else "{domain} is {role}: {reason}"
-            )
-        case "state_changed", {"state": "serving"}:
-            return "redundancy is restored" if data["was"] == "degraded" else "serving with full redundancy"
-        case "state_changed", _:
-            return "the state is {state} (was {was})"
-        case "passive_set_changed", {"passive": []}:
-            return "all servers execute from slot {slot} on"
-        case "membership_changed", _:
-            change = "a server joined" if data["left_server"] is None else "server {left_server} left"
-            return change + "; live servers: {live_servers}, votes needed: {threshold}"
-    return _TEXTS[kind]

@@ -10,6 +10,7 @@ from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.recovery import merged_recovery
 from replica_manager.admin.rollout import roll_out_text
+from replica_manager.admin.wording import step_text
 from replica_manager.api.models import (
     Cell,
     Condition,
@@ -26,12 +27,6 @@ from replica_manager.protocol.drills import DrillState
 from replica_manager.protocol.health import SERVES, Effect
 from replica_manager.protocol.identifiers import generation_of, server_of
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
-
-_REPAIR_STEPS = {
-    "boots": "is booting",
-    "waits for agreed state": "is waiting for the vote on a snapshot",
-    "takes its state": "is loading the agreed state",
-}
 
 
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
@@ -163,7 +158,7 @@ def _tasks(view: CellView) -> Iterator[Task]:
     recovery = merged_recovery(view)
     for server, answer in sorted(view.answers.items()):
         if repair := answer.get("repair"):
-            text = f"{repair['domain']} {_REPAIR_STEPS.get(repair['step'], repair['step'])}"
+            text = step_text(server, repair["domain"], repair["step"])
             step = Step(text=text, done=repair.get("parts") or 0, total=repair.get("parts_total") or 0)
             yield Task(title=f"Fresh replica for server {server}", steps=[step])
         drill = (answer.get("drills") or {}).get("latest")
@@ -182,7 +177,7 @@ def _tasks(view: CellView) -> Iterator[Task]:
 
 def _recovery_steps(recovery: Mapping[str, Any]) -> Iterator[Step]:
     for row in recovery["servers"]:
-        yield Step(text=f"Server {row['server']}: {row['step']}")
+        yield Step(text=step_text(row["server"], row["next"], row["step"]))
     for server, reason in recovery["given_up"].items():
         yield Step(text=f"Server {server} is skipped: {_reason(reason)}")
     done = len(recovery["renewed"])

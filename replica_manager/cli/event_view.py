@@ -24,6 +24,7 @@ from replica_manager.admin.timeline import (
     member_of,
     timeline_of,
 )
+from replica_manager.admin.wording import event_text
 from replica_manager.cli.output import console, inert, paragraph, print_json, report_missing, state_text, time_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable
@@ -127,7 +128,8 @@ class EventListing:
                 click.echo(json.dumps(row))
             else:
                 details = f"{time_text(row['at_us'])}  {member_of(row):<2}  {inert(row['kind']):<24}"
-                _print_line(details, row["severity"], inert(row["text"]), is_wrapped=False)
+                text = event_text(row["kind"], row.get("data") or {}, row["text"])
+                _print_line(details, row["severity"], inert(text), is_wrapped=False)
         elif self.output == "wide":
             details = f"{time_text(row.at_us)}  {','.join(row.members):<5}  {inert(row.kind):<24}"
             _print_line(details, row.severity, row.text, is_wrapped=False)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import click
 
+from replica_manager.admin.wording import without_error_codes
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.output import inert
 from replica_manager.cli.system_failures import system_failure
@@ -86,4 +87,7 @@ def _code_of(error: Exception) -> ExitCode:
 
 def _with_hint(sentence: str, hint: str) -> list[str]:
     """Return the lines, escaped: an error may quote a domain's console."""
-    return [inert(sentence, multiline=True), *map(inert, f"hint: {hint}".splitlines() if hint else [])]
+    return [
+        inert(without_error_codes(sentence), multiline=True),
+        *map(inert, f"hint: {hint}".splitlines() if hint else []),
+    ]

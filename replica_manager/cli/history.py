@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from replica_manager.admin.wording import counted
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, is_wide, print_json, report_missing, state_text, table, time_text
@@ -287,7 +288,8 @@ def _show_verification(found: "Verification") -> None:
         for log in logs:
             state, place = "BROKEN" if log.problems else "intact", f"{log.host}:{log.file}" if log.host else log.file
             click.echo(
-                f"{member} {log.server}: {state}: {log.record_count} records in {place}; head {log.head or 'none'}"
+                f"{member} {log.server}: {state}: {counted(log.record_count, 'record')} in {place}; "
+                f"head {log.head or 'none'}"
             )
             for line in (*log.problems, *(f"note: {note}" for note in log.notes)):
                 click.echo(f"  {inert(line)}")

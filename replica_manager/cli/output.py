@@ -83,7 +83,9 @@ def print_service_output(data: bytes | str) -> None:
 
 def report_missing(member: object, error: Exception | str) -> None:
     """Tell on standard error that the output lacks a member."""
-    click.echo(inert(f"{member}: unknown: {error}"), err=True)
+    from replica_manager.admin.wording import without_error_codes
+
+    click.echo(inert(without_error_codes(f"{member}: unknown: {error}")), err=True)
 
 
 def inert(text: object, *, multiline: bool = False) -> str:

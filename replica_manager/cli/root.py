@@ -29,38 +29,54 @@ class _Lazy(NamedTuple):
     short_help: str
 
 
-COMMANDS: Mapping[str, _Lazy] = {
-    "init": _Lazy(".init", "init", "Write the cell file of a new cell."),
-    "deploy": _Lazy(".deploy", "deploy", "Install, upgrade or reconfigure a cell of hosts."),
-    "cell": _Lazy(".cell", "cell", "Start, stop and check a cell."),
-    "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
-    "witness": _Lazy(".run", "witness", "Run or replace a witness."),
-    "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
-    "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
-    "replicas": _Lazy(".status", "replicas", "Show every domain with its role and resource usage."),
-    "events": _Lazy(".history", "events", "Show the event log, or follow it with -f."),
-    "explain": _Lazy(".history", "explain", "Show the votes on one request."),
-    "history": _Lazy(".history", "history", "Show the audit log: changes of roles and members."),
-    "resolve": _Lazy(".commands", "resolve", "Skip or retry a request that has no agreed reply."),
-    "activate": _Lazy(".commands", "activate", "Make a passive domain active."),
-    "retire": _Lazy(".commands", "retire", "Replace a domain with a fresh one."),
-    "disks": _Lazy(".disks", "disks", "List and prune disks and logs that are set aside."),
-    "recover": _Lazy(".recover", "recover", "Start a proactive recovery."),
-    "clock": _Lazy(".clock", "clock", "Recover from wrong clocks."),
-    "drill": _Lazy(".drill", "drill", "Make a domain lie, hang or crash, and see it masked."),
-    "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains."),
-    "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),
-    "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
-    "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
-    "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
-    "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
-    "image": _Lazy(".image", "image", "Build, approve and roll out images."),
-    "service": _Lazy(".service", "service", "Describe and check an unmodified HTTP service."),
-    "keys": _Lazy(".keys", "keys", "Create and renew keys and certificates."),
-    "doctor": _Lazy(".doctor", "doctor", "Show what this machine lacks, and how to get it."),
-    "version": _Lazy(".about", "version", "Show the version."),
-    "completion": _Lazy(".about", "completion", "Print the completion script of a shell."),
+PLUGIN_GROUP = "Try, test and measure"
+"""The heading under which the commands of installed packages are listed."""
+GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
+    "Everyday commands": {
+        "init": _Lazy(".init", "init", "Write the cell file of a new cell."),
+        "cell": _Lazy(".cell", "cell", "Start, stop and check a cell."),
+        "deploy": _Lazy(".deploy", "deploy", "Install, upgrade or reconfigure a cell of hosts."),
+        "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
+        "events": _Lazy(".history", "events", "Show the event log, or follow it with -f."),
+        "explain": _Lazy(".history", "explain", "Show the votes on one request."),
+        "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
+        "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
+        "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
+        "service": _Lazy(".service", "service", "Describe and check an unmodified HTTP service."),
+        "image": _Lazy(".image", "image", "Build, approve and roll out images."),
+        "doctor": _Lazy(".doctor", "doctor", "Show what this machine lacks, and how to get it."),
+    },
+    "Inspect a cell": {
+        "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
+        "replicas": _Lazy(".status", "replicas", "Show every domain with its role and resource usage."),
+        "history": _Lazy(".history", "history", "Show the audit log: changes of roles and members."),
+        "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains."),
+    },
+    "Repair a cell": {
+        "recover": _Lazy(".recover", "recover", "Start a proactive recovery."),
+        "retire": _Lazy(".commands", "retire", "Replace a domain with a fresh one."),
+        "activate": _Lazy(".commands", "activate", "Make a passive domain active."),
+        "resolve": _Lazy(".commands", "resolve", "Skip or retry a request that has no agreed reply."),
+        "clock": _Lazy(".clock", "clock", "Recover from wrong clocks."),
+    },
+    "Manage members, keys and data": {
+        "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
+        "witness": _Lazy(".run", "witness", "Run or replace a witness."),
+        "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
+        "keys": _Lazy(".keys", "keys", "Create and renew keys and certificates."),
+        "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),
+        "disks": _Lazy(".disks", "disks", "List and prune disks and logs that are set aside."),
+    },
+    PLUGIN_GROUP: {
+        "drill": _Lazy(".drill", "drill", "Make a domain lie, hang or crash, and see it masked."),
+    },
+    "About this program": {
+        "version": _Lazy(".about", "version", "Show the version."),
+        "completion": _Lazy(".about", "completion", "Print the completion script of a shell."),
+    },
 }
+"""The built-in commands, under the headings and in the order of `spare --help`."""
+COMMANDS: Mapping[str, _Lazy] = {name: lazy for group in GROUPS.values() for name, lazy in group.items()}
 
 
 class SpareGroup(click.Group):
@@ -92,11 +108,14 @@ class SpareGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the commands with their short help, without importing a built-in one."""
-        rows = [(name, lazy.short_help) for name, lazy in COMMANDS.items()]
-        rows += [(name, plugin.load().get_short_help_str(formatter.width)) for name, plugin in _plugins().items()]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        """Write the commands by task with their short help, without importing a built-in one."""
+        width = max(map(len, COMMANDS))
+        for heading, commands in GROUPS.items():
+            rows = {name: lazy.short_help for name, lazy in commands.items()}
+            if heading == PLUGIN_GROUP:
+                rows |= {name: one.load().get_short_help_str(formatter.width) for name, one in _plugins().items()}
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), text) for name, text in rows.items()])
 
     def main(  # type: ignore[override]
         self, args: Sequence[str] | None = None, prog_name: str | None = "spare", **extra: Any
@@ -163,7 +182,9 @@ def _report(error: Exception) -> ExitCode:
 
 @click.group(
     cls=SpareGroup,
-    context_settings={"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "SPARE", "max_content_width": 100},
+    epilog="Exit codes: 0 ok, 1 error, 2 usage or configuration, 3 degraded but serving, 4 not serving, 5 timeout, "
+    "6 this release is older than the cell, 130 interrupted.",
+    context_settings={"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "SPARE", "max_content_width": 80},
 )
 @config_option
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
@@ -172,8 +193,6 @@ def spare(ctx: click.Context, debug: bool) -> None:
     """Byzantine fault tolerance for an existing service, at nearly the cost of crash tolerance.
 
     One file describes a cell. Name it with -c or SPARE_CONFIG; the default is spare.toml in the working directory.
-
-    Exit codes: 0 ok, 1 error, 2 usage or configuration, 3 degraded but serving, 4 not serving, 5 timeout,
-    6 this release is older than the cell, 130 interrupted.
+    `spare COMMAND --help` describes a command.
     """
     ctx.ensure_object(Settings)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import click
 
+from replica_manager.admin.wording import counted
 from replica_manager.cli.cell import up
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, load_option, output_option, plan_options
@@ -68,7 +69,7 @@ def export_command(
         print_json(done | (trial.document if trial else {}))
     else:
         size = bytes_text(done["bytes"])
-        click.echo(f"{done['file']}: {done['parts']} parts, {size}, at sequence {done['point']}")
+        click.echo(f"{done['file']}: {counted(done['parts'], 'part')}, {size}, at sequence {done['point']}")
         if trial is not None:
             click.echo(inert(trial.text))
         click.echo(f"digest {done['digest']}")
@@ -121,6 +122,6 @@ def show_command(file: Path, output: str) -> int:
     click.echo(f"service {service}, state format {head.state_format}, parts of at most {head.part_bytes_max} bytes")
     if head.service_time_us:
         click.echo(f"service clock {time_text(head.service_time_us)}")
-    click.echo(f"{found.part_count} parts, {bytes_text(found.byte_count)}: intact")
+    click.echo(f"{counted(found.part_count, 'part')}, {bytes_text(found.byte_count)}: intact")
     click.echo(f"digest {digest}")
     return ExitCode.OK

@@ -9,6 +9,7 @@ from replica_manager.admin.cell_view import CellView
 from replica_manager.admin.recovery import merged_recovery, recovery_text
 from replica_manager.admin.rollout import roll_out_text
 from replica_manager.admin.version_view import version_lines, version_of
+from replica_manager.admin.wording import step_text
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
 from replica_manager.protocol.health import Kind, offset_text
 from replica_manager.protocol.modes import mode_of
@@ -133,7 +134,7 @@ def trouble_lines(view: CellView) -> list[str]:
         if (clock := answer.get("clock")) and abs(lead_us := clock["now_us"] - now_us) > OWN_CLOCK_TOLERANCE_US:
             lines.append(f"warning: the clock of server {server} is {offset_text(lead_us)} that of this machine")
         if answer.get("repair"):
-            lines.append(f"server {server} repairs: {repair_text(answer['repair'])}")
+            lines.append(f"server {server} repairs: {repair_text(server, answer['repair'])}")
         if answer.get("export"):
             lines.append(f"server {server} exports: {export_text(answer['export'])}")
     lines += [f"warning: {line}" for line in versions]
@@ -168,16 +169,16 @@ def _domains(view: CellView, is_all: bool) -> list[Any]:
     return sorted(rows, key=lambda row: _place(row["domain"]))
 
 
-def repair_text(repair: Any) -> str:
+def repair_text(server: int, repair: Any) -> str:
     """Describe the progress of a repair."""
     parts = f", {repair['parts']} of {repair['parts_total']} parts" if repair.get("parts_total") else ""
-    return f"{repair['domain']} {repair['step']}{parts}"
+    return step_text(server, repair["domain"], repair["step"]) + parts
 
 
 def export_text(export: Any) -> str:
     """Describe the progress of an export."""
     if not export["parts_agreed"]:
-        return "waits for agreed state"
+        return "waiting for the vote on a snapshot"
     return f"{export['parts']} of {export['parts_agreed']} agreed parts written, {bytes_text(export['bytes'])}"
 
 

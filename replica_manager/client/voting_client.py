@@ -314,7 +314,8 @@ class VotingClient:
 
     def _save_handovers(self) -> None:
         membership = self.membership
-        self._on_note(Noted("epoch", -1, f"{membership.epoch}, with the servers {list(membership.weights)}"))
+        servers = ", ".join(map(str, membership.weights))
+        self._on_note(Noted("epoch", -1, f"{membership.epoch}, with the servers {servers}"))
         for server in membership.weights.keys() - self._addresses.keys():
             self._on_note(Noted("unreachable", server, "the configuration file lacks its address"))
         try:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from replica_manager.admin.wording import counted
 from replica_manager.config.marks import OWNER_MARK
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
 from replica_manager.hypervisor.domain_process import QEMU_NAMES
@@ -106,13 +107,13 @@ def end_leftovers(paths: CellPaths, network: CellNetwork, report: Callable[[str]
     """
     partitions = find_containers(paths)
     if count := sum(len(partition.containers()) for partition in partitions):
-        report(f"killing {count} containers that the cell left behind")
+        report(f"killing {counted(count, 'container')} that the cell left behind")
     # Containers come first, because a frozen process does not handle signals.
     end_containers(partitions)
     inside = network.processes()
     processes = {identity.pid: identity for identity in (*inside, *find_machines(paths), *find_marked(paths))}
     if processes:
-        report(f"killing {len(processes)} processes that the cell left behind")
+        report(f"killing {counted(len(processes), 'process')} that the cell left behind")
         end_all(processes.values(), 0.0, lambda _pid: None)
     for partition in partitions:
         partition.remove()

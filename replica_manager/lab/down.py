@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from replica_manager.admin.wording import counted
 from replica_manager.config.marks import OWNER_MARK, SERVED_MARK, is_marked
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
@@ -42,7 +43,7 @@ class DownPlan:
             *([f"stop the supervisor (process {self.keeper.pid})"] if self.keeper else []),
             *(f"stop {record.name} (process {record.identity.pid})" for record in self.members),
             *([f"destroy {self.machine_count} virtual machines"] if self.machine_count else []),
-            *([f"destroy {self.container_count} containers"] if self.container_count else []),
+            *([f"destroy {counted(self.container_count, 'container')}"] if self.container_count else []),
             *(f"unmount {mount}" for mount in self.mounts),
             "remove the cell's networks and runtime files",
             *(f"delete {directory} with everything in it" for directory in self.removed),

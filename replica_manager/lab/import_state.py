@@ -6,6 +6,7 @@ from pathlib import Path
 
 from replica_manager.admin.cell_view import look
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.wording import counted
 from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
@@ -33,7 +34,8 @@ def read_import(config: Config, path: Path, digest: str, report: Reporter) -> Im
     require_fit(state, file.name, config, time.time_ns() // 1000, digest)
     head = state.head
     report(
-        f"{path}: {state.part_count} parts, {state.byte_count} bytes, of cell {head.cell} before sequence {head.point}"
+        f"{path}: {counted(state.part_count, 'part')}, {counted(state.byte_count, 'byte')}, "
+        f"of cell {head.cell} before sequence {head.point}"
     )
     if warning := clock_warning(head, config, time.time_ns() // 1000):
         report(warning)

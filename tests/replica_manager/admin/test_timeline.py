@@ -61,7 +61,7 @@ def test_an_event_without_the_expected_fields_keeps_its_text() -> None:
 
 
 def test_the_tables_name_only_existing_kinds() -> None:
-    named = {*severity.STEP_KINDS, *severity._WARNINGS, *timeline._AGREED, *timeline._CONDITIONS, *timeline._TEXTS}
+    named = {*severity.STEP_KINDS, *severity._WARNINGS, *timeline._AGREED, *timeline._CONDITIONS}
     assert named - EVENT_KINDS == set()
     assert set() == severity._ERROR_ALARMS - ALARM_KINDS
 

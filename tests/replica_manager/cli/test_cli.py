@@ -10,7 +10,7 @@ import pytest
 
 from images.catalog import Catalog
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.root import COMMANDS
+from replica_manager.cli.root import COMMANDS, PLUGIN_GROUP, spare
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from tests.images.image_directories import put_image
@@ -38,6 +38,18 @@ def test_help_names_every_command_and_imports_none() -> None:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "[]"
     assert all(f"  {name} " in done.stdout for name in COMMANDS)
+
+
+def test_help_lists_the_everyday_commands_first_and_fits_80_columns_on_a_wide_terminal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("COLUMNS", "200")
+    with spare.make_context("spare", [], resilient_parsing=True) as context:
+        shown = context.get_help()
+    assert max(map(len, shown.splitlines())) <= 80
+    after_options = shown.partition("Options:")[2].split("\n\n")[1].splitlines()
+    assert (after_options[0], len(after_options[1:])) == ("Everyday commands:", 12)
+    assert "  demo " in shown.partition(PLUGIN_GROUP)[2]
 
 
 @pytest.mark.parametrize("name", sorted(COMMANDS))
@@ -192,7 +204,7 @@ def test_events_of_a_server_that_is_down_come_from_its_file(cell: FakeCell) -> N
     log.record("removed", configuration=2)
     log.close()
     cell.stop(1)
-    assert "removed: configuration 2" in cell.run("events", "-s", "1").output
+    assert "removed from the cell in configuration 2" in cell.run("events", "-s", "1").output
     cell.stop(0)
     result = cell.run("events")
     assert result.exit_code == 4

@@ -169,7 +169,7 @@ def test_status_says_what_is_wrong_and_how_far_the_repair_is(cell: FakeCell) -> 
     for line in (
         "s0.g1 is suspected: it did not vote on request 7 in time",
         "s1.g4 was proven faulty: differs",
-        "server 0 repairs: s0.g3 takes its state, 3 of 17 parts",
+        "server 0 repairs: s0.g3 is loading the agreed state, 3 of 17 parts",
         "server 0 says that server 1 cannot be fenced (2 attempts): no power",
         "server 1 has restarted and is waiting for server 0",
         f"server 1: {ends}",

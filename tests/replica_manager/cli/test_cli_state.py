@@ -85,7 +85,7 @@ def test_the_status_tells_of_an_export(cell: FakeCell) -> None:
     cell.servers[1].more_status = {"export": report}
     assert "server 1 exports: 17 of 40 agreed parts written, 4.0 KiB" in cell.run("status").stdout
     cell.servers[1].more_status = {"export": {**report, "parts": 0, "parts_agreed": 0}}
-    assert "server 1 exports: waits for agreed state" in cell.run("status").stdout
+    assert "server 1 exports: waiting for the vote on a snapshot" in cell.run("status").stdout
 
 
 # -- the file ----------------------------------------------------------------------------------------------------

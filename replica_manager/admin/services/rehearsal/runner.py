@@ -38,6 +38,7 @@ from replica_manager.admin.services.rehearsal.findings import Cause, Difference,
 from replica_manager.admin.services.rehearsal.messages import encode_request, printable, request_line, split_reply
 from replica_manager.admin.services.rehearsal.replica import Replica
 from replica_manager.admin.services.rehearsal.transcript import Execution, Request, Transcript
+from replica_manager.admin.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 
 WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
@@ -296,7 +297,7 @@ class Rehearsal:
             number = replica.wrapper.cursor - 1
             has_background_work = any(finding.cause is Cause.BACKGROUND for finding in self._result.divergences)
             cause = Cause.BACKGROUND if has_background_work else Cause.UNCAPTURED
-            evidence = f"the states differ after {number} requests, although the updates were equal"
+            evidence = f"the states differ after {counted(number, 'request')}, although the updates were equal"
             self._add_divergence(replica, Finding(cause, number, "", evidence), differences)
 
     # ── findings ──
