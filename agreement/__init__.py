@@ -11,7 +11,6 @@ detects a log that was restored from an older copy. The protocol is in `paxos`: 
 `paxos.witness.Witness` a witness.
 """
 
-from agreement.import_aliases import install
-from agreement.moved_names import MODULES, NAMES
+from agreement.import_aliases import install_on_demand
 
-install(__name__, MODULES, NAMES)
+install_on_demand(__name__)

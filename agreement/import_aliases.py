@@ -1,15 +1,21 @@
 """An import hook that keeps the module paths of earlier releases working.
 
-Each package that has moved modules lists them in its `moved_names` module and calls `install`. The hook is in
-`agreement` because this package depends on no other one.
+Each package that has moved modules lists them in its `moved_names` module and calls `install_on_demand`. A process that
+uses only current paths, as every member of a cell does, never loads these tables. The hook is in `agreement` because
+this package depends on no other one.
 """
 
 import importlib
 import sys
 from collections.abc import Mapping, Sequence
 from functools import reduce
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
+
+
+def install_on_demand(package: str) -> None:
+    """Call `install` with the tables in `package.moved_names` once an import finds no such module in `package`."""
+    sys.meta_path.insert(0, _MissWatcher(package))
 
 
 def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) -> None:
@@ -24,6 +30,25 @@ def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) 
             A former name may be `Class.member`.
     """
     sys.meta_path.insert(0, _AliasImporter(package, modules, names))
+
+
+class _MissWatcher:
+    """A finder that replaces itself with an `_AliasImporter` at the first import that has no source file."""
+
+    def __init__(self, package: str) -> None:
+        self._package = package
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith(f"{self._package}."):
+            return None
+        found = PathFinder.find_spec(name, path)
+        # A directory that an upgrade left behind with only `__pycache__` in it is found too, but has no origin.
+        if found is not None and found.origin is not None:
+            return None
+        tables = importlib.import_module(f"{self._package}.moved_names")
+        sys.meta_path.remove(self)
+        install(self._package, tables.MODULES, tables.NAMES)
+        return sys.meta_path[0].find_spec(name, path)
 
 
 class _AliasImporter:

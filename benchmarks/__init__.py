@@ -9,7 +9,6 @@ Owns:   `commands`, the command line; `harness`, what all benchmarks share; a pa
 Never:  is imported by the product, except when the operator runs one of these commands.
 """
 
-from agreement.import_aliases import install
-from benchmarks.moved_names import MODULES, NAMES
+from agreement.import_aliases import install_on_demand
 
-install(__name__, MODULES, NAMES)
+install_on_demand(__name__)

@@ -3,16 +3,17 @@
 The packages are layers; each imports only from the lines below it (docs/architecture.md):
 
     cli                                 the `spare` command
-    lab                                 a whole cell on one machine, with its supervisor
+    api, hosts, lab, rescue             dashboard; deployment to hosts; a cell on one machine; reading a dead cell
     admin, server, client               operator library; the server process; client library and proxy
+    byzantine                           replication logic of the modes `pbft` and `rebft`, without I/O
     core, hypervisor, intake, records   replication logic without I/O; drivers; listeners; file formats
     config                              the configuration file
     protocol, system                    identifiers and messages; operating system helpers
 
-Requests, replies, updates and snapshots are opaque bytes here. Source: SPARE §4.3.
+The replication logic compares replies, updates and snapshots only by their digests. docs/threat-model.md lists the few
+places in which a server parses the bytes of clients and domains. Source: SPARE §4.3.
 """
 
-from agreement.import_aliases import install
-from replica_manager.moved_names import MODULES, NAMES
+from agreement.import_aliases import install_on_demand
 
-install(__name__, MODULES, NAMES)
+install_on_demand(__name__)
