@@ -1,4 +1,6 @@
-"""Where the modules and names of release 0.1.0 are now. `agreement.import_aliases` explains both tables."""
+"""Where the modules and names of earlier releases are now. `agreement.import_aliases` explains both tables."""
+
+from typing import Any
 
 MODULES = {
     ".agreed_settings": ".server.storage.agreed_settings",
@@ -230,6 +232,7 @@ MODULES = {
     ".release": ".system.release",
     ".repair_shell": ".server.transfer.repair_shell",
     ".replica_server": ".server.replica",
+    ".server.storage.log_database": ".server.storage.stable_log",
     ".server_handlers": ".server.control.queries",
     ".server_report": ".server.control.status",
     ".server_settings": ".server.settings",
@@ -319,13 +322,6 @@ NAMES: dict[str, str] = {
     ".network.errors:NetworkError": ".lab.network.errors:NetworkError",
     ".operator_orders:OperatorOrders": ".server.control.commands:OperatorCommands",
     ".ordering.member_driver:MemberCore": "agreement.interface:MemberCore",
-    ".ordering.stable_log:ASYNC_SYNC_INTERVAL_S": ".server.storage.log_database:ASYNC_SYNC_INTERVAL_S",
-    ".ordering.stable_log:CACHE_KIB": ".server.storage.log_database:CACHE_KIB",
-    ".ordering.stable_log:CHECKPOINT_PAGES": ".server.storage.log_database:CHECKPOINT_PAGES",
-    ".ordering.stable_log:PAGE_BYTES": ".server.storage.log_database:PAGE_BYTES",
-    ".ordering.stable_log:PUTS_PER_STATEMENT_MAX": ".server.storage.log_database:PUTS_PER_STATEMENT_MAX",
-    ".ordering.stable_log:STATEMENT_CACHE_SIZE": ".server.storage.log_database:STATEMENT_CACHE_SIZE",
-    ".ordering.stable_log:StorageCounters": ".server.storage.log_database:StorageCounters",
     ".peer_messages:Presence": ".protocol.peer_messages:StatusMessage",
     ".protocol_version:ProgramTooOld": ".protocol.version:ReleaseTooOld",
     ".recovery.agreed_parts:convict": ".core.transfer.agreed_parts:mark_proven_faulty",
@@ -338,6 +334,9 @@ NAMES: dict[str, str] = {
     ".recovery.state_digests:StateReader": ".protocol.state_digest:StateReader",
     ".recovery.state_digests:part_digest": ".protocol.state_digest:part_digest",
     ".replica_server:MANAGER_MESSAGES": ".server.peers.messaging:MANAGER_MESSAGES",
+    ".server.storage.log_database:RECORD": ".server.storage.stable_log:SCHEMA",
+    ".server.storage.log_database:compile_sql": ".moved_names:compile_sql",
+    ".server.storage.log_database:driver_message": ".moved_names:driver_message",
     ".server_settings:MESSAGE_BYTES_MAX": ".server.ordering.settings:MESSAGE_BYTES_MAX",
     ".server_settings:agreement_settings": ".server.ordering.settings:agreement_settings",
     ".server_settings:first_members": ".server.ordering.settings:first_members",
@@ -346,3 +345,15 @@ NAMES: dict[str, str] = {
     ".wiring:SWEEP_INTERVAL_S": ".server.listeners:SWEEP_INTERVAL_S",
     ".wiring:run_server": ".server.main:run_server",
 }
+
+
+def compile_sql(statement: Any) -> str:
+    """Return the SQL of a SQLAlchemy statement. Release 0.2.0 built the statements of the agreement log with this."""
+    from sqlalchemy.dialects import sqlite
+
+    return str(statement.compile(dialect=sqlite.dialect(paramstyle="qmark")))
+
+
+def driver_message(error: Exception) -> str:
+    """Return the message of the database driver's error inside an error of SQLAlchemy, as release 0.2.0 did."""
+    return str(getattr(error, "orig", None) or error)

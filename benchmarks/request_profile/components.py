@@ -27,7 +27,6 @@ PLACES: Sequence[tuple[str, str]] = (
     ("exec_wrapper/protocol/framing.py", "encoding"),
     ("agreement/", "agreement"),
     ("replica_manager/server/storage/stable_log.py", "log on disk"),
-    ("replica_manager/server/storage/log_database.py", "log on disk"),
     ("replica_manager/server/storage/storage_worker.py", "log on disk"),
     ("replica_manager/server/peers/messaging.py", "manager's shell"),
     ("replica_manager/server/ordering/agreement_events.py", "manager's shell"),

@@ -9,8 +9,7 @@ from replica_manager.protocol.control_errors import AlreadyRuns
 from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.protocol.version import require_known
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
-from replica_manager.server.storage.log_database import Durability, LogCutShort, LogDamaged, LogInUse
-from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stable_log import Durability, LogCutShort, LogDamaged, LogInUse, SqliteStableStorage
 
 
 def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = False) -> SqliteStableStorage | str:

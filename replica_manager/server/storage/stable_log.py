@@ -1,10 +1,7 @@
-"""The agreement log on disk: `StableStorage` on SQLite, through SQLAlchemy Core.
+"""The agreement log on disk: `StableStorage` on SQLite.
 
 One table holds an ordered map of bytes. Each batch is one SQLite transaction. SQLite's write-ahead log turns it into
 one append and, with `durability = "sync"`, one `fdatasync`.
-
-The schema, statements and scans use SQLAlchemy Core. The hot path caches the compiled SQL and runs it directly on one
-driver cursor, because the writing thread blocks the event loop for as long as it runs Python code.
 
 A batch of puts is *one* statement in autocommit mode, `INSERT OR REPLACE … VALUES (…), (…)`, not `BEGIN`, many inserts
 and `COMMIT`. The driver releases the interpreter lock once per statement step, and regaining it from a busy event loop
@@ -15,41 +12,61 @@ Both are verified when the log is opened. Release 0.1.0 ignores the two columns 
 can open the other's log.
 """
 
+import os
 import secrets
+import shutil
 import sqlite3
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
+from typing import BinaryIO, Literal
 from zlib import crc32
 
 import msgspec
-import sqlalchemy as sa
 
 from agreement.errors import StorageError
 from agreement.progress import Run, with_run
 from agreement.storage import DeleteRange, Discard, Put, Write
-from replica_manager.server.storage.log_database import (
-    FILLER_KEY,
-    PUTS_PER_STATEMENT_MAX,
-    RECORD,
-    Durability,
-    LogCutShort,
-    LogDamaged,
-    LogInUse,
-    PeriodicSyncer,
-    StorageCounters,
-    compile_sql,
-    connect_database,
-    create_private,
-    driver_message,
-    preallocate_wal,
-    restore_wal,
-    sqlite_code,
-)
 from replica_manager.server.storage.log_tail import TailWriter, missing_end, read_tail
+from replica_manager.system.durable_files import sync_directory
+from replica_manager.system.histogram import DurationHistogram
 
+Durability = Literal["sync", "async", "none"]
+ASYNC_SYNC_INTERVAL_S = 0.010
+"""With `durability = "async"`, a power failure loses at most this interval of acknowledged writes."""
+PUTS_PER_STATEMENT_MAX = 128
+"""SQLite allows 32,766 parameters, but longer statements are no faster, and each length is compiled separately."""
+WAL_BYTES = 4 * 1024 * 1024
+"""Size of the write-ahead log at which a commit copies it into the database file. A larger value makes that commit
+slower and the others no faster.
+"""
+PAGE_BYTES = 1024
+"""The page size of a new log. A small commit appends two pages, which then mostly fit in one block of the disk."""
+CHECKPOINT_PAGES = WAL_BYTES // PAGE_BYTES
+CACHE_KIB = 4096
+"""The size of SQLite's page cache. The log is appended at its end and deleted at its start, so little is reused."""
+STATEMENT_CACHE_SIZE = PUTS_PER_STATEMENT_MAX + 32
+FILLER_KEY = b"\xff" * 16
+"""The temporary row of `preallocate_wal`. It remains only after a crash, until the next start.
+
+This key and all higher ones are reserved for the storage itself.
+"""
+SCHEMA = (
+    'CREATE TABLE IF NOT EXISTS record (\n\t"key" BLOB NOT NULL, \n\tvalue BLOB NOT NULL, '
+    '\n\tserial INTEGER, \n\tchecksum INTEGER, \n\tPRIMARY KEY ("key")\n)'
+)
+"""SQLite stores this text in the file, so it keeps the spacing of earlier releases."""
+_PUT = "INSERT OR REPLACE INTO record (key, value, serial, checksum) VALUES "
+_DELETE = "DELETE FROM record WHERE key >= ? AND key < ?"
+_DISCARD = "DELETE FROM record WHERE key IN (SELECT key FROM record WHERE key >= ? AND key < ? ORDER BY key LIMIT ?)"
+_SCAN = "SELECT key, value FROM record WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
+_READ_ALL = "SELECT rowid, key, value, serial, checksum FROM record"
+# NORMAL does not sync on commit. `PeriodicSyncer` syncs every `ASYNC_SYNC_INTERVAL_S` instead.
+_SYNCHRONOUS = {"sync": "FULL", "async": "NORMAL", "none": "OFF"}
 _RUNS_KEY = FILLER_KEY + b"runs"
 _SERIAL_KEY = FILLER_KEY + b"serial"
 """Written with every batch that deletes, because the batch may delete the rows with the highest serial number."""
@@ -64,6 +81,36 @@ SCAN_BYTES = 4 * 1024 * 1024
 """The most rows and bytes that `scan` fetches at once. Values may be large, and the log may exceed memory."""
 
 _Statement = tuple[str, tuple[bytes | int, ...]]
+
+
+class LogDamaged(StorageError):
+    """Raised when a log does not contain what was written to it. The failed open removes nothing from its files."""
+
+    def __init__(self, path: Path, finding: str) -> None:
+        """`finding` describes the damage."""
+        super().__init__(f"agreement log {path} is damaged: {finding}")
+        self.finding = finding
+
+
+class LogCutShort(LogDamaged):
+    """Raised when a log is intact except for a missing end. It can be opened with `accepts_loss`."""
+
+
+class LogInUse(StorageError):
+    """Raised when another process has the log open."""
+
+
+@dataclass(slots=True)
+class StorageCounters:
+    """Disk activity. Metrics read these counters from another thread, so they only ever increase."""
+
+    batch_count: int = 0
+    sync_count: int = 0
+    """Batches that were synced before `write` returned, or periodic syncs with `durability = "async"`."""
+    byte_count: int = 0
+    """Bytes of keys and values written."""
+    write_ms: DurationHistogram = field(default_factory=DurationHistogram)
+    """Duration of `write`; with `durability = "sync"` nearly all of it is the sync."""
 
 
 class SqliteStableStorage:
@@ -100,28 +147,14 @@ class SqliteStableStorage:
         self._discarded: dict[bytes, bytes] = {}
         """The discarded ranges, as the highest `end` for each `first`. A witness extends one with nearly every vote."""
         self._put_texts: dict[int, str] = {}
-        self._delete_text = compile_sql(
-            sa.delete(RECORD).where(RECORD.c.key >= sa.bindparam("first"), RECORD.c.key < sa.bindparam("end"))
-        )
-        self._discard_text = compile_sql(
-            sa.delete(RECORD).where(
-                RECORD.c.key.in_(
-                    sa.select(RECORD.c.key)
-                    .where(RECORD.c.key >= sa.bindparam("first"), RECORD.c.key < sa.bindparam("end"))
-                    .order_by(RECORD.c.key)
-                    .limit(DISCARDED_ROWS)
-                    .offset(0)
-                )
-            )
-        )
         self._resources = ExitStack()
         try:
             self._open(accepts_loss=accepts_loss)
         except BaseException as error:
             self.close()
-            if isinstance(error, sa.exc.SQLAlchemyError | sqlite3.Error | OSError):
+            if isinstance(error, sqlite3.Error | OSError):
                 kind = LogInUse if sqlite_code(error) == sqlite3.SQLITE_BUSY else StorageError
-                raise kind(f"agreement log {path} cannot be opened: {driver_message(error)}") from error
+                raise kind(f"agreement log {path} cannot be opened: {error}") from error
             raise
 
     def _open(self, *, accepts_loss: bool) -> None:
@@ -149,24 +182,17 @@ class SqliteStableStorage:
     def _connect_and_verify(self) -> bool:
         """Open the database and load `serial` and `runs`. Return whether a release without checksums wrote it last."""
         try:
-            self._connection = connect_database(self.path, self._durability, self._resources)
-            driver = self._connection.connection.driver_connection
-            assert isinstance(driver, sqlite3.Connection)
-            self._cursor = driver.cursor()
-            # Close the cursor first: it keeps a failed statement alive, which holds the file lock.
-            self._resources.callback(self._cursor.close)
+            self._cursor = connect_database(self.path, self._durability, self._resources)
             return self._verify()
-        except (sa.exc.SQLAlchemyError, sqlite3.Error, UnicodeDecodeError) as error:
+        except (sqlite3.Error, UnicodeDecodeError) as error:
             # An error without a code comes from the Python driver: a text field contains invalid bytes.
             if sqlite_code(error) in (None, *_DAMAGE_CODES):
-                raise LogDamaged(self.path, driver_message(error)) from error
+                raise LogDamaged(self.path, str(error)) from error
             raise
 
     def _verify(self) -> bool:
         newest = (0, False)
-        for rowid, key, value, serial, checksum in self._cursor.execute(
-            compile_sql(sa.select(sa.literal_column("rowid"), RECORD))
-        ):
+        for rowid, key, value, serial, checksum in self._cursor.execute(_READ_ALL):
             if key == FILLER_KEY:
                 continue
             is_foreign = serial is None and checksum is None
@@ -192,10 +218,10 @@ class SqliteStableStorage:
         self._execute([self._put((Put(_RUNS_KEY, msgspec.msgpack.encode(self.runs)),), serial)])
         self.serial = serial
         if self._durability == "sync":
-            preallocate_wal(self._connection)
+            preallocate_wal(self._cursor.connection)
         # Copy the run into the database file. If the write-ahead log is lost, the file must not look like one from an
         # older release, whose end is not checked.
-        self._connection.exec_driver_sql("PRAGMA wal_checkpoint(RESTART)").close()
+        self._cursor.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
 
     def _on_sync_failure(self, error: OSError) -> None:
         self.sync_failure = StorageError(f"agreement log {self.path} cannot be synced: {error.strerror}")
@@ -203,24 +229,19 @@ class SqliteStableStorage:
 
     def scan(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield `(key, value)` with `first <= key < end`, ascending; later writes may or may not be seen."""
-        rows = (
-            sa.select(RECORD.c.key, RECORD.c.value)
-            .where(RECORD.c.key < min(end, FILLER_KEY), RECORD.c.key >= sa.bindparam("from"))
-            .order_by(RECORD.c.key)
-            .limit(SCAN_ROWS)
-        )
+        end = min(end, FILLER_KEY)
         while True:
             page: list[tuple[bytes, bytes]] = []
             size = 0
             try:
-                with self._connection.execute(rows, {"from": first}) as result:
+                with closing(self._cursor.connection.execute(_SCAN, (first, end, SCAN_ROWS))) as result:
                     for key, value in result:
                         page.append((key, value))
                         size += len(value)
                         if size >= SCAN_BYTES:
                             break
-            except sa.exc.SQLAlchemyError as error:
-                raise StorageError(f"agreement log {self.path} cannot be read: {driver_message(error)}") from error
+            except sqlite3.Error as error:
+                raise StorageError(f"agreement log {self.path} cannot be read: {error}") from error
             yield from page
             if len(page) < SCAN_ROWS and size < SCAN_BYTES:
                 return
@@ -241,11 +262,11 @@ class SqliteStableStorage:
         started = time.perf_counter()
         serial = self.serial + 1
         statements = list(self._statements(batch, serial))
-        if self._discarded or statements[-1][0] is self._delete_text:
+        if self._discarded or statements[-1][0] is _DELETE:
             statements.append(self._put((Put(_SERIAL_KEY, b""),), serial))
         if self._discarded:
             first, end = next(iter(self._discarded.items()))
-            statements.append((self._discard_text, (first, end, DISCARDED_ROWS, 0)))
+            statements.append((_DISCARD, (first, end, DISCARDED_ROWS)))
         try:
             deleted_count = self._execute(statements)
             if self._discarded and deleted_count < DISCARDED_ROWS:
@@ -294,7 +315,7 @@ class SqliteStableStorage:
         """Convert a batch to statements, merging adjacent puts."""
         for kind, writes in groupby(batch, key=type):
             if kind is DeleteRange:
-                yield from ((self._delete_text, tuple(write)) for write in writes)
+                yield from ((_DELETE, tuple(write)) for write in writes)
             elif kind is Discard:
                 for first, end in writes:
                     self._discarded[first] = max(end, self._discarded.get(first, end))
@@ -310,11 +331,10 @@ class SqliteStableStorage:
         return self._put_text(len(puts)), tuple(parameters)
 
     def _put_text(self, count: int) -> str:
-        """Return the statement that stores `count` pairs, compiled once per count."""
+        """Return the statement that stores `count` pairs."""
         text = self._put_texts.get(count)
         if text is None:
-            rows = [{"key": b"", "value": b"", "serial": 0, "checksum": 0}] * count
-            text = compile_sql(sa.insert(RECORD).prefix_with("OR REPLACE").values(rows))
+            text = _PUT + ", ".join(["(?, ?, ?, ?)"] * count)
             self._put_texts[count] = text
         return text
 
@@ -324,3 +344,113 @@ class SqliteStableStorage:
         counters.sync_count += self._durability == "sync"
         counters.byte_count += sum(len(write.key) + len(write.value) for write in batch if isinstance(write, Put))
         counters.write_ms.observe(duration_ms)
+
+
+class PeriodicSyncer:
+    """Syncs the write-ahead log every 10 ms while it has new data (`durability = "async"`).
+
+    A failed sync is not retried: the kernel has dropped the dirty pages, so the next sync would succeed without them.
+    """
+
+    def __init__(self, path: Path, counters: StorageCounters, on_failure: Callable[[OSError], None]) -> None:
+        self._on_failure = on_failure
+        self._counters = counters
+        # A second descriptor is safe: closing it drops POSIX locks, but SQLite locks only the database file.
+        self._descriptor = os.open(path, os.O_RDONLY)
+        self._is_requested = threading.Event()
+        self._is_closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="stable-log-sync", daemon=True)
+        self._thread.start()
+
+    def request(self) -> None:
+        """Ask for a sync within the interval."""
+        self._is_requested.set()
+
+    def close(self) -> None:
+        """Sync once more and stop."""
+        self._is_closing.set()
+        self._is_requested.set()
+        self._thread.join()
+        os.close(self._descriptor)
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            self._is_requested.wait()
+            self._is_requested.clear()
+            is_last = self._is_closing.is_set()
+            try:
+                os.fdatasync(self._descriptor)
+            except OSError as error:
+                self._on_failure(error)
+                return
+            self._counters.sync_count += 1
+            self._is_closing.wait(ASYNC_SYNC_INTERVAL_S)
+
+
+def create_private(path: Path) -> None:
+    """Create the file with mode 0600, before SQLite creates it with the umask, and sync its directory."""
+    try:
+        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+    except FileExistsError:
+        return
+    sync_directory(path.parent)
+
+
+def restore_wal(wal: Path, found: BinaryIO | None) -> None:
+    """Restore the write-ahead log of a damaged log. SQLite deletes it on close, including frames that it did
+    not read.
+    """
+    if found is not None and not wal.exists():
+        create_private(wal)
+        with wal.open("wb") as copy:
+            shutil.copyfileobj(found, copy)
+
+
+def connect_database(path: Path, durability: Durability, resources: ExitStack) -> sqlite3.Cursor:
+    """Open and check the database, and create or extend the table. `resources` closes the connection."""
+    connection = sqlite3.connect(
+        path, timeout=1.0, isolation_level=None, check_same_thread=False, cached_statements=STATEMENT_CACHE_SIZE
+    )
+    resources.callback(connection.close)
+    # The cursor is closed first: it keeps a failed statement alive, which holds the file lock.
+    cursor = resources.enter_context(closing(connection.cursor()))
+    for pragma in (
+        # This must come first: it keeps the write-ahead log's index in memory, and locks other processes out.
+        "locking_mode = EXCLUSIVE",
+        f"page_size = {PAGE_BYTES}",
+        "journal_mode = WAL",
+        f"synchronous = {_SYNCHRONOUS[durability]}",
+        # Debian's SQLite overwrites deleted data with zeros, which would write the whole log two more times.
+        "secure_delete = OFF",
+        f"cache_size = -{CACHE_KIB}",
+    ):
+        cursor.execute(f"PRAGMA {pragma}")
+    (page_bytes,) = cursor.execute("PRAGMA page_size").fetchone()  # an existing log keeps its own
+    cursor.execute(f"PRAGMA wal_autocheckpoint = {WAL_BYTES // page_bytes}")
+    # Not `quick_check`: only the full check compares the table with the index through which records are found.
+    (finding,) = cursor.execute("PRAGMA integrity_check(1)").fetchone()
+    if finding != "ok":
+        raise LogDamaged(path, " ".join(str(finding).split()))
+    cursor.execute(SCHEMA)
+    # A log of release 0.1.0 has only the first two columns.
+    column_count = len(cursor.execute("PRAGMA table_info(record)").fetchall())
+    for column in ("key", "value", "serial", "checksum")[max(2, column_count) :]:
+        cursor.execute(f"ALTER TABLE record ADD COLUMN {column} INTEGER")
+    return cursor
+
+
+def preallocate_wal(connection: sqlite3.Connection) -> None:
+    """Grow the write-ahead log to its full 4 MiB now, which takes about 10 ms.
+
+    Later commits overwrite it from the start, so a sync does not have to record a new file size. That saves about 40%
+    of each sync.
+    """
+    connection.execute("INSERT OR REPLACE INTO record (key, value) VALUES (?, zeroblob(?))", (FILLER_KEY, WAL_BYTES))
+    connection.execute("DELETE FROM record WHERE key = ?", (FILLER_KEY,))
+
+
+def sqlite_code(error: Exception) -> int | None:
+    """Return SQLite's primary result code; None if the error does not come from SQLite."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    return None if code is None else code & 0xFF

@@ -197,5 +197,5 @@ def test_a_manager_does_not_load_what_only_others_need() -> None:
     """libvirt and the library that makes certificates are 12 MiB each, in every manager and witness."""
     program = "import sys, replica_manager.server.main, replica_manager.server.witness; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert "sqlalchemy" in loaded
-    assert not {"libvirt", "cryptography", "pyroute2", "rich"} & set(loaded)
+    assert "sqlite3" in loaded
+    assert not {"libvirt", "cryptography", "pyroute2", "rich", "sqlalchemy"} & set(loaded)

@@ -15,8 +15,7 @@ from agreement.errors import StorageError
 from agreement.progress import Progress
 from agreement.storage import DeleteRange, Discard, Put, Write
 from replica_manager.server.storage import log_tail
-from replica_manager.server.storage.log_database import PAGE_BYTES, LogCutShort, LogDamaged
-from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stable_log import PAGE_BYTES, LogCutShort, LogDamaged, SqliteStableStorage
 
 RECORDS = [(b"k%03d" % number, b"value %03d " % number * 20) for number in range(100)]
 FRAME_BYTES = PAGE_BYTES + 24

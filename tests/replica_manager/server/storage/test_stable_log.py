@@ -1,4 +1,4 @@
-"""What only the log on disk has: file mode, exclusive use, damage, a full disk, a kill."""
+"""The log on disk beyond the storage contract: format, file mode, locking, damage, a full disk and `kill -9`."""
 
 import os
 import signal
@@ -10,8 +10,13 @@ import pytest
 
 from agreement.errors import StorageError
 from agreement.storage import Discard, Put
-from replica_manager.server.storage.log_database import CHECKPOINT_PAGES, PAGE_BYTES
-from replica_manager.server.storage.stable_log import DISCARDED_ROWS, SqliteStableStorage
+from replica_manager.server.storage.stable_log import (
+    CHECKPOINT_PAGES,
+    DISCARDED_ROWS,
+    PAGE_BYTES,
+    Durability,
+    SqliteStableStorage,
+)
 
 WRITER = """
 import resource, sys
@@ -32,7 +37,7 @@ for number in range(1_000_000):
 """
 
 
-def test_the_files_are_readable_by_the_owner_alone(tmp_path: Path) -> None:
+def test_the_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log.db")
     storage.write([Put(b"a", b"1")])
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
@@ -40,7 +45,7 @@ def test_the_files_are_readable_by_the_owner_alone(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_a_second_opener_is_refused_while_the_first_lives(tmp_path: Path) -> None:
+def test_a_second_opener_is_refused_while_the_first_has_the_log_open(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log.db")
     with pytest.raises(StorageError, match="cannot be opened: database is locked"):
         SqliteStableStorage(tmp_path / "log.db")
@@ -98,7 +103,7 @@ def test_a_killed_writer_keeps_every_acknowledged_batch_whole(tmp_path: Path) ->
 
 
 def test_the_write_ahead_log_has_its_full_size_from_the_start_and_keeps_it(tmp_path: Path) -> None:
-    """A commit that makes the file longer takes half as long again: the file system writes down the new size."""
+    """A commit that extends the file takes 50% longer, because the file system must record the new size."""
     storage = SqliteStableStorage(tmp_path / "log.db")
     log = tmp_path / "log.db-wal"
     size = log.stat().st_size
@@ -111,7 +116,7 @@ def test_the_write_ahead_log_has_its_full_size_from_the_start_and_keeps_it(tmp_p
 
 
 def test_what_is_discarded_is_deleted_in_pieces_between_the_votes(tmp_path: Path) -> None:
-    """A vote that waited for a whole log to be deleted would stop the cell: all servers cut theirs at one entry."""
+    """All servers compact their logs at the same entry, so deleting all rows at once would stop the cell."""
     storage = SqliteStableStorage(tmp_path / "log.db")
     storage.write([Put(number.to_bytes(4, "big"), b"v") for number in range(3 * DISCARDED_ROWS)])
     storage.write([Discard(b"\0", b"\1")])
@@ -124,13 +129,27 @@ def test_what_is_discarded_is_deleted_in_pieces_between_the_votes(tmp_path: Path
 
 
 def test_what_is_deleted_is_not_overwritten(tmp_path: Path) -> None:
-    """That would write the whole log twice more; the disk of a host is the administrator's business."""
+    """Overwriting deleted rows would write the whole log two more times."""
     storage = SqliteStableStorage(tmp_path / "log.db")
-    assert storage._connection.exec_driver_sql("PRAGMA secure_delete").scalar_one() == 0
+    assert storage._cursor.execute("PRAGMA secure_delete").fetchall() == [(0,)]
     storage.close()
 
 
-def test_counters_tell_syncs_and_bytes(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("durability", "synchronous"), [("sync", 2), ("async", 1), ("none", 0)])
+def test_a_new_log_has_the_settings_and_the_table_of_earlier_releases(
+    tmp_path: Path, durability: Durability, synchronous: int
+) -> None:
+    storage = SqliteStableStorage(tmp_path / "log.db", durability)
+    wanted = {"locking_mode": "exclusive", "journal_mode": "wal", "synchronous": synchronous}
+    wanted |= {"page_size": 1024, "wal_autocheckpoint": 4096, "cache_size": -4096}
+    assert {name: storage._cursor.execute(f"PRAGMA {name}").fetchone()[0] for name in wanted} == wanted
+    columns = '"key" BLOB NOT NULL, \n\tvalue BLOB NOT NULL, \n\tserial INTEGER, \n\tchecksum INTEGER, '
+    table = f'CREATE TABLE record (\n\t{columns}\n\tPRIMARY KEY ("key")\n)'
+    assert storage._cursor.execute("SELECT sql FROM sqlite_master").fetchall() == [(table,), (None,)]
+    storage.close()
+
+
+def test_the_counters_count_syncs_and_bytes(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log.db")
     storage.write([Put(b"ab", b"cde"), Put(b"f", b"")])
     storage.write([Put(b"g", b"h")])
@@ -147,9 +166,9 @@ def test_async_durability_syncs_in_the_background(tmp_path: Path) -> None:
 
 
 def test_a_log_that_has_refused_a_write_is_released_when_it_is_closed(tmp_path: Path) -> None:
-    """Also while somebody still holds the object."""
+    """The lock is released even though the caller still holds the object."""
     full = SqliteStableStorage(tmp_path / "log", "none")
-    full._connection.exec_driver_sql("PRAGMA max_page_count = 5")
+    full._cursor.execute("PRAGMA max_page_count = 5").fetchall()
     with pytest.raises(StorageError, match="full"):
         full.write([Put(b"key", bytes(1_000_000))])
     full.close()
