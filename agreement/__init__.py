@@ -6,9 +6,12 @@ Owns:   ballots, promises, votes, configurations, leader election, at-most-once 
 Never:  uses a socket, file, clock, thread, logger or module-level randomness; interprets a payload.
 Source: Lamport, "Paxos Made Simple" (2001); Lamport and Massa, "Cheap Paxos" (2004); SPARE §4.2.4.
 
-`interface` is what a server uses, with the types in `changes`, `output`, `storage` and `identifiers`. `progress`
-detects a log that was restored from an older copy. The protocol is in `paxos`: `paxos.node.Node` is a server, and
-`paxos.witness.Witness` a witness.
+`interface` is what a server of the mode `spare` uses, with the types in `changes`, `output`, `storage` and
+`identifiers`. `progress` detects a log that was restored from an older copy. The protocol is in `paxos`:
+`paxos.node.Node` is a server, and `paxos.witness.Witness` a witness.
+
+The modes `pbft` and `rebft` use `pbft.replica.Replica`. It shares only `storage` and `errors` with Paxos, and its
+package describes its own inputs and outputs.
 """
 
 from agreement.import_aliases import install_on_demand

@@ -3,8 +3,8 @@
 A server creates its node in one place and uses it everywhere else as an `AgreementNode`. Entries and membership
 changes are in `changes`, a node's output and events in `output`, and its storage in `storage`.
 
-Paxos is the only protocol today, so `Message`, `Configuration`, `AgreementSettings` and the format of the stored log
-are those of `agreement.paxos`. This module is the only place where a user of the library needs to know that.
+Paxos is the only protocol with this interface, so `Message`, `Configuration`, `AgreementSettings` and the format of the
+stored log are those of `agreement.paxos`. This module is the only place where a user of the library needs to know that.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,9 +14,8 @@ from agreement.changes import Change
 from agreement.identifiers import Identity, MemberId
 from agreement.output import Output
 from agreement.paxos.configuration import Configuration
-from agreement.paxos.departure import undo_departure
 from agreement.paxos.messages import Accept, Message
-from agreement.paxos.records import PREFIX, PREFIX_END, put_slot, read_head, read_storage
+from agreement.paxos.records import PREFIX, PREFIX_END, put_slot, read_head, read_storage, undo_departure
 from agreement.paxos.settings import AgreementSettings
 from agreement.storage import StableStorage, Write
 

@@ -1,4 +1,4 @@
-"""Where the modules and names of release 0.1.0 are now. `agreement.import_aliases` explains both tables."""
+"""Where the modules and names of earlier releases are now. `agreement.import_aliases` explains both tables."""
 
 MODULES = {
     ".acceptor": ".paxos.acceptor",
@@ -13,6 +13,11 @@ MODULES = {
     ".messages": ".paxos.messages",
     ".node": ".paxos.node",
     ".origin": ".paxos.origin",
+    ".paxos.departure": ".paxos.records",
+    ".paxos.leaving": ".paxos.learner",
+    ".paxos.tally": ".paxos.quorum",
+    ".pbft.roles": ".pbft.voting",
+    ".pbft.supplying": ".pbft.catching_up",
     ".proposer": ".paxos.proposer",
     ".quorum": ".paxos.quorum",
     ".records": ".paxos.records",
@@ -21,7 +26,7 @@ MODULES = {
     ".serving": ".paxos.catch_up",
     ".settings": ".paxos.settings",
     ".starting": ".paxos.cold_start",
-    ".tally": ".paxos.tally",
+    ".tally": ".paxos.quorum",
     ".transferring": ".paxos.snapshot_transfer",
     ".voting": ".paxos.voting",
     ".witness": ".paxos.witness",

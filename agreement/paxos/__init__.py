@@ -13,15 +13,27 @@ each input to one of the components below, which share a `context`.
     acceptor (1b, 2b)        voting             acceptor
     candidate (1a)           election           proposer.Campaign
     leader (2a)              leader             proposer.Proposer
-    learner                  learner            tally, log
+    learner                  learner            quorum.Tally, log
     submitting entries       origin
     changing the members     reconfiguration    configuration, quorum
     helping lagging servers  catch_up           snapshot_transfer
     truncating witnesses     witness_release
 
 `messages` is the wire format, `records` the storage format, and `settings` has the timeouts and limits. `startup`
-checks the persistent state at a start, and `progress` detects storage that was restored from an older copy.
-`cold_start` restarts a cell without witnesses. `departure` revives a server that has left, when all others are lost.
+checks the persistent state at a start, and `cold_start` restarts a cell without witnesses.
+
+The roles of a server, and what changes them:
+
+    from                 to          when
+    (start)              LEARNER     the configuration does not list this incarnation
+    (start)              STARTING    it restarts in a cell without witnesses
+    (start), LEARNER     FOLLOWER    the configuration lists this incarnation
+    STARTING             FOLLOWER    all other servers have confirmed that they are starting too
+    FOLLOWER             CANDIDATE   the election timeout expires
+    CANDIDATE            LEADER      a quorum has promised, and this server has all slots that they know as decided
+    LEADER               CANDIDATE   a new configuration begins, or a member refuses it while a quorum still answers
+    CANDIDATE, LEADER    FOLLOWER    it is refused, learns of a higher ballot or its decision, or its disk hangs
+    any                  LEARNER     it is removed from the configuration
 
 Terms: an acceptor *votes* when it accepts a proposal. A slot is *decided* (chosen) once a quorum has voted for its
 batch in one ballot. A *position* is `(configuration number, slot)`. The *origin* of an entry is the server that

@@ -7,7 +7,7 @@ from agreement.paxos.records import delete_gap, discard_configurations, discard_
 from agreement.paxos.snapshot_transfer import SnapshotSender
 
 
-class Serving:
+class LogSupplier:
     """Answers a lagging server with decided batches, a snapshot, or a notice that its configuration has ended."""
 
     def __init__(self, context: Context) -> None:
@@ -100,3 +100,6 @@ class Serving:
         else:
             context.gap = base
             context.outbox.write(put_gap(base))
+
+
+Serving = LogSupplier  # The released name.

@@ -18,7 +18,7 @@ from agreement.paxos.context import Context, Role
 from agreement.paxos.messages import Resume, Starting
 
 
-class Restarting:
+class ColdStart:
     """Runs the restart handshake, and tracks the other servers' processes by their random `boot` ids."""
 
     def __init__(self, context: Context, on_resumed: Callable[[], None], vouched: frozenset[MemberId]) -> None:
@@ -112,3 +112,6 @@ class Restarting:
         for server in context.cell.server_ids:
             if server != context.own:
                 context.outbox.send_when_durable(server, message)
+
+
+Restarting = ColdStart  # The released name.

@@ -81,6 +81,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     @cached_property
     def rule(self) -> QuorumRule:
         """The quorum rule: any `f_c + 1` of the voting members. Without witnesses, that is all servers."""
+        assert len(self.incarnations) < 2 * len(self.servers), f"S3: two quorums of {self} could be disjoint"
         return QuorumRule(frozenset(self.incarnations), len(self.servers))
 
     def names(self, identity: Identity) -> bool:

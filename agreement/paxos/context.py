@@ -14,9 +14,9 @@ from agreement.paxos.configuration import Configuration
 from agreement.paxos.log import Log
 from agreement.paxos.messages import Message
 from agreement.paxos.proposer import Campaign, Proposer
+from agreement.paxos.quorum import Tally
 from agreement.paxos.records import StoredConfiguration
 from agreement.paxos.settings import AgreementSettings
-from agreement.paxos.tally import Tally
 
 
 class Role(Enum):
@@ -63,7 +63,7 @@ class Context:
         self.proposer: Proposer | None = None
         self.fenced: set[MemberId] = set()
         """Members of this configuration that are excluded from the quorum. Without witnesses, these are the fenced
-        servers. With witnesses, `Electing` adds the `vouched` servers and all witnesses if no majority is left.
+        servers. With witnesses, `Election` adds the `vouched` servers and all witnesses if no majority is left.
         """
         self.vouched: frozenset[MemberId] = frozenset()
         """In a cell with witnesses, the servers that the operator has declared lost and that have not left yet."""

@@ -30,7 +30,7 @@ class Leadership(Protocol):
         ...
 
 
-class Electing:
+class Election:
     """Tracks the current leader, and runs phase 1 as a candidate when the leader times out."""
 
     def __init__(self, context: Context, leadership: Leadership, start: Start) -> None:
@@ -151,6 +151,8 @@ class Electing:
     def campaign_with(self, ballot: Ballot) -> None:
         """Start phase 1 with `ballot`."""
         context = self._context
+        assert context.role not in (Role.LEARNER, Role.STARTING), f"S4, S5: {context.role} must not campaign"
+        assert ballot > context.acceptor.promised, f"A1: ballot {ballot} may have been used before"
         self.stand_down()
         context.role = Role.CANDIDATE
         if self._leaderless_ms is None:
@@ -201,6 +203,7 @@ class Electing:
             return
         if campaign.decided[0] > context.log.decided:
             return
+        assert context.acceptor.promised == campaign.ballot, "A4: a leader's own acceptor has promised its ballot"
         context.campaign = None
         context.role = Role.LEADER
         self._growth = 1.0
@@ -273,7 +276,7 @@ class Electing:
         # The message to itself cannot be lost. This server's own promise is only waiting for the storage.
         silent = sorted(context.rule.members - campaign.promised - {context.own})
         self._suspect(silent)
-        ask_witnesses = any(self._is_missed(member, campaign) for member in silent if member.is_server)
+        ask_witnesses = any(self._needs_substitute(member, campaign) for member in silent if member.is_server)
         for member in silent:
             if member.is_server or ask_witnesses:
                 context.outbox.send_when_durable(member, self._prepare(campaign))
@@ -296,7 +299,7 @@ class Electing:
             if server in self._last_heard_ms or not self._is_cell_new:
                 context.outbox.report(ServerSuspected(server.number, context.now_ms - self._leaderless_ms))
 
-    def _is_missed(self, server: MemberId, campaign: Campaign) -> bool:
+    def _needs_substitute(self, server: MemberId, campaign: Campaign) -> bool:
         """Return whether to ask witnesses in place of `server`, because it is silent and not merely slow to start."""
         context = self._context
         if server in context.vouched:
@@ -316,3 +319,6 @@ class Electing:
         self.await_leader()
         if self._leaderless_ms is not None:
             self._leaderless_ms = self._context.now_ms
+
+
+Electing = Election  # The released name.

@@ -14,10 +14,10 @@ from agreement.paxos.messages import Accept, Decision, Heartbeat, HeartbeatAck
 from agreement.paxos.proposer import Campaign, Proposal, Proposer
 from agreement.paxos.quorum import QuorumOutcome
 from agreement.paxos.voting import Voting
-from agreement.paxos.witness_release import Releasing
+from agreement.paxos.witness_release import WitnessRelease
 
 
-class Leading:
+class Leader:
     """Runs phase 2 for this server's ballot."""
 
     def __init__(self, context: Context, voting: Voting, admit: Callable[[bytes], bytes] | None) -> None:
@@ -29,7 +29,7 @@ class Leading:
         self._answered: set[MemberId] = set()
         """Members that have answered since this server became leader, or since this process was last paused."""
         self._suspected_ms: dict[MemberId, int] = {}
-        self.releasing = Releasing(context)
+        self.releasing = WitnessRelease(context)
         self._beat = 0
         self._beat_ms = 0
         self._resent_ms = 0
@@ -169,7 +169,7 @@ class Leading:
         self._led_ms = context.now_ms
         self._watch_own_storage()
         self._send_heartbeat()
-        self._use_witnesses_or_not()
+        self._update_witness_use()
         if context.now_ms - self._resent_ms >= context.settings.resend_ms:
             self._resent_ms = context.now_ms
             self._resend()
@@ -201,13 +201,13 @@ class Leading:
         for member in targets:
             through = context.tally.voted_through(member)
             late = [slot for slot in sorted(proposer.in_flight) if through < slot < self._resend_below]
-            if len(late) > context.settings.slots_in_flight_max and self._is_moving(member, through):
+            if len(late) > context.settings.slots_in_flight_max and self._is_advancing(member, through):
                 continue
             for slot in late:
                 self._send_again(member, proposer.in_flight[slot])
         self._resend_below = proposer.next_slot
 
-    def _is_moving(self, member: MemberId, through: int) -> bool:
+    def _is_advancing(self, member: MemberId, through: int) -> bool:
         """Return whether the votes of `member`, which reach up to slot `through`, have advanced recently."""
         now_ms = self._context.now_ms
         known_through, since_ms = self._voted.get(member, (None, 0))
@@ -224,7 +224,7 @@ class Leading:
 
     # --- witnesses ---------------------------------------------------------------------------------------------
 
-    def _use_witnesses_or_not(self) -> None:
+    def _update_witness_use(self) -> None:
         context = self._context
         silent = self.silent_servers(context.settings.witness_timeout_ms)
         if not silent or not context.configuration.witness_ids:
@@ -304,3 +304,6 @@ class Leading:
         self._contact_ms = dict.fromkeys(self._contact_ms, self._context.now_ms)
         self._answered.clear()
         self._watched_ms = self._context.now_ms
+
+
+Leading = Leader  # The released name.

@@ -8,19 +8,85 @@ Source: Lamport, "Paxos Made Simple" (2001), section 2.3.
 """
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Protocol
 
-from agreement.changes import Batch, decode_batch, decode_stored_batch
-from agreement.identifiers import MemberId
+from agreement.changes import Batch, ServerLeft, decode_batch, decode_stored_batch
+from agreement.identifiers import Ballot, MemberId
 from agreement.output import ConfigurationChanged, Removed
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.context import Context, Role
-from agreement.paxos.leaving import Leaving
-from agreement.paxos.messages import CatchUp, LogPart, Superseded
+from agreement.paxos.messages import CatchUp, Decision, LogPart, Superseded
 from agreement.paxos.records import StoredState, put_end, put_slot
 
 ROUNDS_FOR_THE_LOG = 2
 """How often a member asks each other server for the log before it accepts a snapshot. One request may be lost."""
+
+
+class Departure:
+    """Holds back the decided slot that removes this server, until another server has learned of it.
+
+    A removed server exits or sets its log aside. If it did so as soon as it had counted the votes, the cell could
+    stall:
+
+    1. The witness is down. s0 and s1 vote for `ServerLeft(s0)`, and s0 counts both votes.
+    2. The vote of s0 is lost on its way to s1, and s0 exits.
+    3. s1 would be a quorum of the next configuration by itself. It cannot learn that, because it is no quorum of this
+       one.
+
+    The departing server therefore does not deliver its own `ServerLeft` on the strength of votes. It goes on as an
+    acceptor and repeats the decision, which a server in a later configuration answers with `Superseded`. This cannot
+    harm safety: to the others, it is a server that has yet to hear of a decision. See docs/protocol.md, S9.
+    """
+
+    def __init__(self, context: Context, has_stopped: Callable[[MemberId], bool]) -> None:
+        """`has_stopped(server)` returns whether the incarnation in the configuration is known never to run again."""
+        self._context = context
+        self._has_stopped = has_stopped
+        self._decision: Decision | None = None
+        self._held: tuple[int, bytes, Batch] | None = None
+        self._since_ms = self._sent_ms = 0
+
+    def maybe_hold(self, ballot: Ballot, slot: int, raw: bytes, batch: Batch) -> bool:
+        """Hold back a slot that is decided in `ballot`, if it removes this server. Return whether it is held."""
+        context, change = self._context, batch.change
+        if not isinstance(change, ServerLeft) or change.server != context.own.number:
+            return False
+        if self._decision is None:
+            self._decision = Decision(context.number, context.identity.incarnation, ballot, slot)
+            self._held, self._since_ms = (slot, raw, batch), context.now_ms
+            self._send()
+        return True
+
+    def release(self) -> tuple[int, bytes, Batch] | None:
+        """Stop waiting. Return the held slot with its encoded and decoded batch, if there is one."""
+        held, self._held, self._decision = self._held, None, None
+        return held
+
+    @property
+    def is_in_vain(self) -> bool:
+        """Whether a slot is held, but no server is left that could learn of it."""
+        return self._held is not None and all(map(self._has_stopped, self._context.peers))
+
+    def has_waited(self, for_ms: int) -> bool:
+        """Return whether a slot has been held for at least `for_ms`."""
+        return self._held is not None and self._context.now_ms - self._since_ms >= for_ms
+
+    @property
+    def next_timer_ms(self) -> int | None:
+        """When `on_timer` is next due, or None."""
+        return None if self._decision is None else self._sent_ms + self._context.settings.heartbeat_ms
+
+    def on_timer(self) -> None:
+        """Repeat the decision, if that is due."""
+        due_ms = self.next_timer_ms
+        if due_ms is not None and self._context.now_ms >= due_ms:
+            self._send()
+
+    def _send(self) -> None:
+        assert self._decision is not None, "a slot is held"
+        self._sent_ms = self._context.now_ms
+        self._context.send_to_peers(self._decision)
 
 
 class ConfigurationListener(Protocol):
@@ -43,13 +109,13 @@ class ConfigurationListener(Protocol):
         ...
 
 
-class Learning:
+class Learner:
     """Turns votes and batches received from other servers into deliveries."""
 
     def __init__(self, context: Context, listener: ConfigurationListener) -> None:
         self._context = context
         self._listener = listener
-        self.leaving = Leaving(context, listener.has_stopped)
+        self.leaving = Departure(context, listener.has_stopped)
         self._known = (0, 0)
         """The highest position, `(configuration, next slot)`, that any member is known to have reached."""
         self._known_from: MemberId | None = None
@@ -121,6 +187,7 @@ class Learning:
     def _decide(self, slot: int, raw: bytes, batch: Batch) -> bool:
         """Deliver the next slot. Return whether it ended the configuration, in which case higher slots are ignored."""
         context = self._context
+        assert slot == context.log.state.next_slot, f"A1: slot {slot} is not the next one to deliver"
         deliveries = context.log.append(raw, batch)
         if deliveries:
             context.outbox.deliver(deliveries)
@@ -131,7 +198,7 @@ class Learning:
         return True
 
     def leave(self) -> None:
-        """Deliver this server's own departure, if `leaving` holds it back."""
+        """Deliver this server's own departure, if it is held back."""
         held = self.leaving.release()
         if held is not None:
             self._decide(*held)
@@ -288,3 +355,6 @@ class Learning:
         if not message.members.names(self._context.identity) and self._context.is_member:
             self._note_removed(message.members)
         self.note_ahead((message.members.number, 0), sender, is_urgent=True)
+
+
+Learning, Leaving = Learner, Departure  # The released names.

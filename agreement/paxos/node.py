@@ -64,9 +64,9 @@ class Node:
         base = LogState(cell, 0, 0, {}) if stored.base is None else LogState.of_record(stored.base)
         log = Log(base, settings.history_bytes_max)
         self._context = context = Context(identity, settings, cell, log, rng, now_ms)
-        life = begin_process_run(context.outbox, identity, stored, start)
+        restart_count = begin_process_run(context.outbox, identity, stored, start)
         self._router = self.router_type(
-            context, admit, stored, life, frozenset(MemberId.server(number) for number in vouched), start
+            context, admit, stored, restart_count, frozenset(MemberId.server(number) for number in vouched), start
         )
         self._router.settle()
 

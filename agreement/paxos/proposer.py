@@ -27,7 +27,7 @@ class Proposal(NamedTuple):
     batch: Batch
 
 
-class _Pieces:
+class _PromiseParts:
     """The parts of one member's promise that have arrived."""
 
     def __init__(self, decided: int, parts: int) -> None:
@@ -53,13 +53,13 @@ class Campaign:
         """
         self.started_ms = started_ms
         self.asked_ms = started_ms
-        self._promises: dict[MemberId, _Pieces] = {}
+        self._promises: dict[MemberId, _PromiseParts] = {}
 
     def record_promise(self, member: MemberId, promise: Promise) -> None:
         """Store one part of a promise. A part with a different `decided` or `parts` discards the earlier parts."""
         pieces = self._promises.get(member)
         if pieces is None or (pieces.decided, pieces.parts) != (promise.decided, promise.parts):
-            pieces = self._promises[member] = _Pieces(promise.decided, promise.parts)
+            pieces = self._promises[member] = _PromiseParts(promise.decided, promise.parts)
         pieces.votes[promise.part] = promise.votes
 
     @property
@@ -152,7 +152,7 @@ class Proposer:
                 last_numbers[server] = number
                 waiting.append(entry)
                 if server in self._early:
-                    self._add_early_ones(server)
+                    self._add_held_back(server)
             elif number > last:
                 self._hold_back(entry)
 
@@ -161,7 +161,7 @@ class Proposer:
         if len(early) < self._settings.own_entries_max:
             early[entry.number] = entry
 
-    def _add_early_ones(self, server: int) -> None:
+    def _add_held_back(self, server: int) -> None:
         early = self._early[server]
         last = self._last_numbers[server]
         while (entry := early.pop(last + 1, None)) is not None:
@@ -179,22 +179,22 @@ class Proposer:
 
     def propose_nothing(self) -> Proposal:
         """Return a proposal with an empty batch, in the next free slot."""
-        assert self.change is None, "no slot follows a change"
         return self._propose(EMPTY_BATCH)
 
     def next_proposal(self) -> Proposal | None:
         """Return a proposal with the next batch of waiting entries, or None if nothing can be proposed now."""
         if not self._waiting or self.change is not None or len(self.in_flight) >= self._settings.slots_in_flight_max:
             return None
-        return self._propose(Batch(self._cut()))
+        return self._propose(Batch(self._take_entries()))
 
     def _propose(self, batch: Batch) -> Proposal:
+        assert batch.change is self.change, "S3: the log of a configuration ends at its first change"
         proposal = Proposal(self.next_slot, encode_batch(batch), batch)
         self.in_flight[proposal.slot] = proposal
         self.next_slot += 1
         return proposal
 
-    def _cut(self) -> tuple[Entry, ...]:
+    def _take_entries(self) -> tuple[Entry, ...]:
         waiting, bytes_left = self._waiting, self._settings.batch_bytes_max
         entries: list[Entry] = []
         for _ in range(min(len(waiting), self._settings.batch_entries_max)):

@@ -1,6 +1,7 @@
-"""The quorum rule of a configuration.
+"""The quorum rule of a configuration, and the tally of durable votes that shows which slots are decided.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2.2 ("any two majorities have at least one acceptor in common").
+Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 ("any two majorities have at least one acceptor in common")
+        and 2.3 ("each acceptor, whenever it accepts a proposal, [may] respond to all learners").
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -8,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from agreement.identifiers import MemberId
+from agreement.identifiers import NO_BALLOT, Ballot, MemberId
 
 
 class QuorumOutcome(Enum):
@@ -36,7 +37,7 @@ class QuorumRule:
     - Without witnesses, a quorum is all servers. `without` excludes only servers that have stopped permanently, so any
       two quorums still share every running server.
 
-    The one exception needs the operator's consent; see `election.Electing._maybe_go_on_without_majority`. Quorums of
+    The one exception needs the operator's consent; see `election.Election._maybe_go_on_without_majority`. Quorums of
     different configurations need not intersect, because each configuration has its own log.
     """
 
@@ -64,3 +65,47 @@ class QuorumRule:
             return after
         throughs.sort(reverse=True)
         return max(after, throughs[self.needed - 1])
+
+
+class Tally:
+    """The votes in the highest ballot seen so far.
+
+    Votes in different ballots may be for different batches and must never be added up. Dropping the votes of an older
+    ballot loses nothing, because phase 1 of the newer ballot finds whatever the older one decided.
+    """
+
+    def __init__(self) -> None:
+        self.ballot = NO_BALLOT
+        self.runs: dict[MemberId, Run] = {}
+        self._announced = -1
+
+    def _switch_to(self, ballot: Ballot) -> bool:
+        if ballot > self.ballot:
+            self.ballot = ballot
+            self.runs = {}
+            self._announced = -1
+        return ballot == self.ballot
+
+    def record_votes(self, member: MemberId, ballot: Ballot, first: int, through: int) -> bool:
+        """Record that `member` has voted for `first … through` in `ballot`. Return whether that is new information."""
+        if not self._switch_to(ballot):
+            return False
+        known = self.runs.get(member)
+        if known is not None and (through, -first) <= (known.through, -known.first):
+            return False
+        self.runs[member] = Run(first, through)
+        return True
+
+    def record_decided(self, ballot: Ballot, through: int) -> None:
+        """Record that the leader of `ballot` has announced all slots up to `through` as decided."""
+        if self._switch_to(ballot) and through > self._announced:
+            self._announced = through
+
+    def decided_through(self, rule: QuorumRule, after: int) -> int:
+        """Return the highest slot of the decided prefix, given that all slots up to `after` are decided."""
+        return max(self._announced, rule.reached_through(self.runs, after))
+
+    def voted_through(self, member: MemberId) -> int:
+        """Return the highest slot that `member` is known to have voted for in this ballot, or -1."""
+        run = self.runs.get(member)
+        return -1 if run is None else run.through

@@ -14,7 +14,7 @@ from agreement.identifiers import Identity, MemberId
 from agreement.output import ChangeRefused, ServerRestarted
 from agreement.paxos.configuration import LAST_SERVER
 from agreement.paxos.context import Context, Role
-from agreement.paxos.leader import Leading
+from agreement.paxos.leader import Leader
 from agreement.paxos.messages import ForwardChange
 from agreement.paxos.quorum import QuorumOutcome
 
@@ -27,7 +27,7 @@ class _Wanted(NamedTuple):
     """Whether the local caller has requested it, and not only another server."""
 
 
-class _Learner(NamedTuple):
+class _Joiner(NamedTuple):
     incarnation: int
     position: tuple[int, int]
     heard_ms: int
@@ -41,24 +41,24 @@ def _subject(change: Change) -> MemberId:
             return MemberId.witness(witness)
 
 
-class Changing:
+class Reconfiguration:
     """Keeps each requested change until it is decided or has become impossible."""
 
-    def __init__(self, context: Context, leading: Leading, on_fewer_needed: Callable[[], None]) -> None:
+    def __init__(self, context: Context, leading: Leader, on_fewer_needed: Callable[[], None]) -> None:
         """`on_fewer_needed` is called when the quorum shrinks, so that votes and promises can be counted again."""
         self._context = context
-        self._on_fewer_needed = on_fewer_needed
-        self._leading = leading
+        self._on_quorum_shrunk = on_fewer_needed
+        self._leader = leading
         self._wanted: dict[tuple[type[Change], MemberId], _Wanted] = {}
-        self._learners: dict[MemberId, _Learner] = {}
+        self._learners: dict[MemberId, _Joiner] = {}
         self._asked_ms = context.now_ms
         self._is_silence_known = False
         """Whether the leader's timer has just run, so that its silence measurements can be trusted.
 
         At any other time the leader itself may have been paused, which makes healthy servers appear silent. Only the
-        timer detects such a pause; see `Leading.after_pause`.
+        timer detects such a pause; see `Leader.after_pause`.
         """
-        self._looked_ms = 0
+        self._checked_ms = 0
         """When the leader's timer last ran."""
         self._refused: Identity | None = None
         """The last witness that announced an outdated incarnation, so that the refusal is reported only once."""
@@ -94,14 +94,14 @@ class Changing:
             if isinstance(earlier.change, ServerLeft) and earlier.change.fenced:
                 change = earlier.change
         self._wanted[key] = _Wanted(change, self._context.configuration.latest_incarnation(subject), is_local)
-        self._count_without(change)
+        self._exclude_if_fenced(change)
 
     def is_fenced(self, server: MemberId) -> bool:
         """Return whether the removal of `server` is requested because it has stopped permanently."""
         wanted = self._wanted.get((ServerLeft, server))
         return wanted is not None and wanted.change == ServerLeft(server.number, fenced=True)
 
-    def _count_without(self, change: Change) -> None:
+    def _exclude_if_fenced(self, change: Change) -> None:
         """In a cell without witnesses, exclude a fenced server from the quorum. It cannot vote for its own removal."""
         context = self._context
         if not isinstance(change, ServerLeft) or not change.fenced or context.configuration.witnesses:
@@ -110,7 +110,7 @@ class Changing:
         if context.is_member and subject != context.own and subject not in context.fenced:
             context.fenced.add(subject)
             context.set_rule()
-            self._on_fewer_needed()
+            self._on_quorum_shrunk()
 
     def note_learner(self, identity: Identity, position: tuple[int, int]) -> None:
         """Record the position of a learner. If an older incarnation of it is still a member, request its removal.
@@ -123,7 +123,7 @@ class Changing:
         named = context.configuration.latest_incarnation(member)
         if incarnation <= named:
             return
-        self._learners[member] = _Learner(incarnation, position, context.now_ms)
+        self._learners[member] = _Joiner(incarnation, position, context.now_ms)
         if context.configuration.server_incarnation(member.number) is None:
             return
         left = ServerLeft(member.number, fenced=True)
@@ -154,15 +154,15 @@ class Changing:
         for key, wanted in list(self._wanted.items()):
             is_stale = configuration.latest_incarnation(key[1]) != wanted.incarnation
             objection = configuration.objection(wanted.change)
-            if is_stale or self._is_reopened(wanted) or objection is not None:
+            if is_stale or self._is_cancelled(wanted) or objection is not None:
                 del self._wanted[key]
                 if objection == LAST_SERVER:
                     # The request was valid when it was made, so tell the caller that the server stays.
                     self._context.outbox.report(ChangeRefused(wanted.change, objection))
             else:
-                self._count_without(wanted.change)
+                self._exclude_if_fenced(wanted.change)
 
-    def _is_reopened(self, wanted: _Wanted) -> bool:
+    def _is_cancelled(self, wanted: _Wanted) -> bool:
         """Return whether a new configuration cancels a request, so that the caller must repeat it.
 
         This applies to the removal of a server that is not fenced. The caller judged that the cell could do without
@@ -175,29 +175,29 @@ class Changing:
     def flush(self) -> None:
         """On the leader, propose one justified change, if there is one."""
         context = self._context
-        if context.now_ms - self._looked_ms >= context.settings.heartbeat_ms:
+        if context.now_ms - self._checked_ms >= context.settings.heartbeat_ms:
             self._is_silence_known = False  # the process may have been paused since the timer ran
         proposer = context.proposer
         if proposer is None or proposer.change is not None or not (self._wanted or self._is_silence_known):
             return
         change = self._justified_change()
         if change is not None:
-            self._leading.propose_change(change)
+            self._leader.propose_change(change)
         elif self._is_silence_known and self._is_removal_waiting():
-            self._leading.probe_witnesses()
+            self._leader.probe_witnesses()
         self._is_silence_known = False
 
     def _is_removal_waiting(self) -> bool:
         """Return whether a server that has timed out is to be removed."""
-        silent = self._leading.silent_servers(self._context.settings.crash_timeout_ms)
-        return self._leading.crashed_server() is not None or any((ServerLeft, one) in self._wanted for one in silent)
+        silent = self._leader.silent_servers(self._context.settings.crash_timeout_ms)
+        return self._leader.crashed_server() is not None or any((ServerLeft, one) in self._wanted for one in silent)
 
     def _justified_change(self) -> Change | None:
         for wanted in self._wanted.values():
             if self._is_justified(wanted.change):
                 return wanted.change
         # This removal is not stored as a request, so a server that answers again in time stays a member.
-        crashed = self._leading.crashed_server() if self._is_silence_known else None
+        crashed = self._leader.crashed_server() if self._is_silence_known else None
         if crashed is None or not self._is_dispensable(crashed):
             return None
         return ServerLeft(crashed.number, fenced=False)
@@ -206,7 +206,7 @@ class Changing:
         """Return whether the configuration that results from `change` could make progress immediately."""
         match change:
             case ServerJoined():
-                return self._is_near(change)
+                return self._has_caught_up(change)
             case ServerLeft(server=server, fenced=fenced):
                 return fenced or self._is_dispensable(MemberId.server(server))
             case WitnessReplaced():
@@ -220,13 +220,13 @@ class Changing:
         therefore leaves only if a quorum of the next configuration is answering.
         """
         context = self._context
-        answering = self._leading.answering_servers() | {context.own}
-        if self._is_silence_known and server in self._leading.silent_servers(context.settings.crash_timeout_ms):
+        answering = self._leader.answering_servers() | {context.own}
+        if self._is_silence_known and server in self._leader.silent_servers(context.settings.crash_timeout_ms):
             following = context.configuration.after(ServerLeft(server.number, fenced=False))
             return not following.witnesses or following.rule.outcome(answering) is QuorumOutcome.REACHED
         return set(context.peers) <= answering | {server}
 
-    def _is_near(self, joined: ServerJoined) -> bool:
+    def _has_caught_up(self, joined: ServerJoined) -> bool:
         """Return whether the joining server is alive and has almost caught up, so that the cell need not wait
         for it.
         """
@@ -252,7 +252,7 @@ class Changing:
         """On the leader, allow the next `flush` to check for crashed servers. Elsewhere, resend the requests."""
         context = self._context
         if context.role is Role.LEADER:
-            self._is_silence_known, self._looked_ms = True, context.now_ms
+            self._is_silence_known, self._checked_ms = True, context.now_ms
         elif self._wanted and context.now_ms - self._asked_ms >= context.settings.resend_ms:
             self._ask()
 
@@ -267,3 +267,6 @@ class Changing:
             for server in asked:
                 if server is not None and server != context.own:
                     context.outbox.send(server, message)
+
+
+Changing = Reconfiguration  # The released name.

@@ -15,6 +15,7 @@ from typing import cast
 
 import msgspec
 
+from agreement.changes import ServerJoined, ServerLeft, decode_stored_batch
 from agreement.errors import AmnesiaError
 from agreement.identifiers import NO_BALLOT, Ballot, Identity, MemberId
 from agreement.paxos.configuration import Configuration
@@ -241,3 +242,30 @@ def _read_record(state: StoredState, key: bytes, value: bytes) -> None:
         state.lowest = msgspec.msgpack.decode(value, type=Configuration)
     else:
         raise AmnesiaError(f"the storage contains the unknown key {key!r}")
+
+
+def undo_departure(stored: StoredState) -> list[Write]:
+    """Return the writes that truncate a server's log just before its own `ServerLeft`, if the log has one.
+
+    It does not matter whether the `ServerLeft` was decided or only voted for.
+
+    This is for the case that all servers that continued without this one are lost. It deliberately forks the history:
+    everything that was ordered after the departure is dropped. No member that has stored the other history may ever
+    take part again with that storage.
+    """
+    if stored.identity is None:
+        return []
+    own, incarnation = stored.identity.member.number, stored.identity.incarnation
+    departure: tuple[int, int] | None = None
+    for number, configuration in sorted(stored.configurations.items()):
+        if stored.base is not None and number < stored.base.configuration.number:
+            continue  # discarded, but not deleted yet
+        for slot, record in sorted(configuration.slots.items()):
+            change = decode_stored_batch(record.batch).change
+            if isinstance(change, ServerJoined) and (change.server, change.incarnation) == (own, incarnation):
+                departure = None  # an earlier incarnation departed, not this one
+            elif isinstance(change, ServerLeft) and change.server == own and departure is None:
+                departure = (number, slot)
+            if slot == configuration.end:
+                break  # votes above the end of a configuration are ignored
+    return [] if departure is None else delete_from(*departure)

@@ -10,12 +10,12 @@ from typing import assert_never
 
 from agreement.changes import ServerLeft
 from agreement.identifiers import Ballot, Identity, MemberId
-from agreement.paxos.catch_up import Serving
-from agreement.paxos.cold_start import Restarting
+from agreement.paxos.catch_up import LogSupplier
+from agreement.paxos.cold_start import ColdStart
 from agreement.paxos.context import Context, Role
-from agreement.paxos.election import Electing
-from agreement.paxos.leader import Leading
-from agreement.paxos.learner import Learning
+from agreement.paxos.election import Election
+from agreement.paxos.leader import Leader
+from agreement.paxos.learner import Learner
 from agreement.paxos.messages import (
     Accept,
     Accepted,
@@ -40,7 +40,7 @@ from agreement.paxos.messages import (
     Superseded,
 )
 from agreement.paxos.origin import Origin
-from agreement.paxos.reconfiguration import Changing
+from agreement.paxos.reconfiguration import Reconfiguration
 from agreement.paxos.records import StoredState
 from agreement.paxos.snapshot_transfer import SnapshotReceiver
 from agreement.paxos.startup import Start
@@ -62,7 +62,7 @@ By then the silent servers would have been removed if any leader could still get
 class Router:
     """Creates the components of one server and connects them."""
 
-    electing_type: type[Electing] = Electing
+    electing_type: type[Election] = Election
     """Overridden only by tests that plant a bug."""
 
     def __init__(
@@ -77,18 +77,18 @@ class Router:
         self.context = context
         self._vouched = vouched
         self._voting = Voting(context, self._clings_to_leader)
-        self._leading = Leading(context, self._voting, admit)
-        self._electing = self.electing_type(context, self._leading, start)
-        self._learning = Learning(context, self)
-        self.serving = Serving(context)
+        self._leader = Leader(context, self._voting, admit)
+        self._election = self.electing_type(context, self._leader, start)
+        self._learner = Learner(context, self)
+        self.serving = LogSupplier(context)
         self._snapshot_receiver = SnapshotReceiver(
-            context, lambda: self._learning.needs_snapshot, self._on_snapshot, self._learning.postpone
+            context, lambda: self._learner.needs_snapshot, self._on_snapshot, self._learner.postpone
         )
-        self._restarting = Restarting(context, self._on_resumed, vouched)
-        self.changing = Changing(context, self._leading, self._on_fewer_needed)
+        self._cold_start = ColdStart(context, self._on_resumed, vouched)
+        self.changing = Reconfiguration(context, self._leader, self._on_quorum_shrunk)
         self.origin = Origin(context, life, context.outbox.pending_token)
         self._early_prepare: tuple[MemberId, Prepare] | None = None
-        self._learning.replay(stored)
+        self._learner.replay(stored)
         if start is Start.RECOVERED and not context.cell.witnesses:
             context.role = Role.STARTING
         elif start is Start.RECOVERED and context.is_member:
@@ -96,10 +96,10 @@ class Router:
         self._enter(led_before=False)
         for server in sorted(context.vouched):
             self.changing.want(ServerLeft(server.number, fenced=True))
-        self._electing.hasten()
+        self._election.hasten()
 
     def _clings_to_leader(self, candidate: MemberId) -> bool:
-        return self._electing.clings_to_leader(candidate)
+        return self._election.clings_to_leader(candidate)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 
@@ -117,22 +117,22 @@ class Router:
     def on_timer(self, is_late: bool) -> None:
         """Run the timers of all components. `is_late` means that this process was paused, so timeouts restart first."""
         if is_late:
-            self._electing.after_pause()
-            self._leading.after_pause()
-        self._electing.on_timer()
-        self._leading.on_timer()
+            self._election.after_pause()
+            self._leader.after_pause()
+        self._election.on_timer()
+        self._leader.on_timer()
         if self.context.role is Role.LEADER:
-            self.serving.release((self.context.number, self._leading.releasing.released_through() + 1))
-        if self.context.role is Role.LEADER and self._leading.has_hung_storage():
-            self._electing.stand_down()
-            self._electing.await_leader()
+            self.serving.release((self.context.number, self._leader.releasing.released_through() + 1))
+        if self.context.role is Role.LEADER and self._leader.has_hung_storage():
+            self._election.stand_down()
+            self._election.await_leader()
         self._snapshot_receiver.on_timer()
         self.serving.on_timer()
-        self._learning.on_timer()
-        self._learning.leaving.on_timer()
-        if self._learning.leaving.is_in_vain:
-            self._learning.leave()
-        self._restarting.on_timer()
+        self._learner.on_timer()
+        self._learner.leaving.on_timer()
+        if self._learner.leaving.is_in_vain:
+            self._learner.leave()
+        self._cold_start.on_timer()
         self.origin.on_timer()
         self.changing.on_timer()
         self.settle()
@@ -141,22 +141,22 @@ class Router:
     def is_cut_off(self) -> bool:
         """See `Node.is_cut_off`."""
         within_ms = CUT_OFF_FACTOR * self.context.settings.crash_timeout_ms
-        if self._learning.leaving.has_waited(within_ms):
+        if self._learner.leaving.has_waited(within_ms):
             return True  # witnesses may answer, but no other server does
         if self.context.role is Role.LEADER:
-            return not self._leading.has_quorum_contact(within_ms)
-        return not self._electing.has_heard_leader(within_ms)
+            return not self._leader.has_quorum_contact(within_ms)
+        return not self._election.has_heard_leader(within_ms)
 
     @property
     def next_timer_ms(self) -> int | None:
         """The earliest timer of any component, or None."""
         parts = (
-            self._electing,
-            self._leading,
-            self._learning,
-            self._learning.leaving,
+            self._election,
+            self._leader,
+            self._learner,
+            self._learner.leaving,
             self._snapshot_receiver,
-            self._restarting,
+            self._cold_start,
             self.origin,
             self.changing,
         )
@@ -167,10 +167,10 @@ class Router:
         """Turn the inputs since the last call into messages: new batches, and one `Accepted` for all new votes."""
         self.origin.flush()
         self.changing.flush()
-        self._leading.propose_waiting()
+        self._leader.propose_waiting()
         self._voting.flush()
         self.settle()
-        self._leading.flush()
+        self._leader.flush()
 
     # --- messages ----------------------------------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class Router:
             case CatchUp():
                 self._on_catch_up(sender, message)
             case LogPart():
-                self._learning.on_log_part(sender, message)
+                self._learner.on_log_part(sender, message)
             case Superseded():
                 self._on_superseded(sender, message)
             case Announce():
@@ -193,11 +193,11 @@ class Router:
             case SnapshotPull():
                 self.serving.on_pull(sender, message)
             case Released():
-                self._leading.releasing.on_released(sender, message)
+                self._leader.releasing.on_released(sender, message)
             case Starting():
                 self._on_starting(sender, message)
             case Resume():
-                self._restarting.on_resume(sender, message)
+                self._cold_start.on_resume(sender, message)
             case Release():
                 pass  # only for witnesses; servers discard records in `compact`
             case _:
@@ -210,11 +210,11 @@ class Router:
         elif message.configuration > context.number:
             if isinstance(message, Prepare):
                 self._early_prepare = (sender, message)
-            self._learning.note_ahead((message.configuration, 0), sender, is_urgent=True)
+            self._learner.note_ahead((message.configuration, 0), sender, is_urgent=True)
         elif isinstance(message, ForwardChange):
             self.changing.on_forward(message)
         elif self._is_between_members(sender, message.incarnation):
-            self._electing.note_heard(sender)
+            self._election.note_heard(sender)
             self._on_log_message(sender, message)
 
     def _is_between_members(self, sender: MemberId, incarnation: int) -> bool:
@@ -240,15 +240,15 @@ class Router:
             case Heartbeat():
                 self._on_heartbeat(sender, message)
             case HeartbeatAck():
-                self._leading.on_heartbeat_ack(sender, message)
+                self._leader.on_heartbeat_ack(sender, message)
                 self._record_votes(sender, message)
-                self._learning.note_ahead((message.configuration, message.decided + 1), sender)
+                self._learner.note_ahead((message.configuration, message.decided + 1), sender)
             case Prepare():
                 self._on_prepare(sender, message)
             case Promise():
                 self._on_promise(sender, message)
             case Nack():
-                self._electing.on_nack(message)
+                self._election.on_nack(message)
             case ForwardChange():
                 self.changing.on_forward(message)
             case _:
@@ -257,7 +257,7 @@ class Router:
     def _on_accept(self, sender: MemberId, accept: Accept) -> None:
         if not self._voting.on_accept(sender, accept):
             return
-        self._electing.follow(accept.ballot)
+        self._election.follow(accept.ballot)
         if self._voting.is_decided_without(accept):
             # The leader proposes for a slot that was decided without it: it was elected by other members, or has been
             # replaced without noticing. A vote would not help it, so send it the decided batches.
@@ -268,47 +268,47 @@ class Router:
         if not self._voting.on_prepare(sender, prepare):
             return
         if sender == self.context.own:
-            self._electing.ask_peers()
+            self._election.ask_peers()
         else:
-            self._electing.yield_to(prepare.ballot)
+            self._election.yield_to(prepare.ballot)
 
     def _on_promise(self, sender: MemberId, promise: Promise) -> None:
         if promise.decided > self.context.log.decided:
             # The promise reports no votes for the sender's decided prefix. Fetch those slots before proposing anything.
-            self._learning.note_ahead((promise.configuration, promise.decided + 1), sender, is_urgent=True)
-        self._electing.on_promise(sender, promise)
+            self._learner.note_ahead((promise.configuration, promise.decided + 1), sender, is_urgent=True)
+        self._election.on_promise(sender, promise)
 
     def _on_accepted(self, sender: MemberId, accepted: Accepted) -> None:
         if self.context.role is Role.LEADER and accepted.ballot == self.context.ballot:
-            self._leading.note_contact(sender)
+            self._leader.note_contact(sender)
         self._record_votes(sender, accepted)
 
     def _record_votes(self, sender: MemberId, votes: Accepted | HeartbeatAck) -> None:
         if self.context.tally.record_votes(sender, votes.ballot, votes.first, votes.through):
-            self._learning.advance()
+            self._learner.advance()
 
     def _note_decided(self, ballot: Ballot, through: int) -> None:
         context = self.context
         context.tally.record_decided(ballot, through)
         if through > context.log.decided:
-            self._learning.advance()
+            self._learner.advance()
             if ballot < context.tally.ballot:
-                self._learning.note_ahead((context.number, through + 1), ballot.member)
+                self._learner.note_ahead((context.number, through + 1), ballot.member)
 
     def _on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
         context = self.context
         if not self._voting.answer_heartbeat(sender, heartbeat):
             return
-        self._electing.follow(heartbeat.ballot)
+        self._election.follow(heartbeat.ballot)
         self._note_decided(heartbeat.ballot, heartbeat.decided)
         self.serving.release(context.log.state.position)  # lagging servers ask the leader, not a follower
         if heartbeat.decided > context.log.decided:
-            self._learning.note_ahead((context.number, heartbeat.decided + 1), sender)
+            self._learner.note_ahead((context.number, heartbeat.decided + 1), sender)
 
     def _on_superseded(self, sender: MemberId, message: Superseded) -> None:
-        self._learning.on_superseded(sender, message)
+        self._learner.on_superseded(sender, message)
         if self.context.is_removed:
-            self._electing.retire()
+            self._election.retire()
 
     def _on_catch_up(self, sender: MemberId, message: CatchUp) -> None:
         position = (message.configuration, message.slot)
@@ -320,9 +320,9 @@ class Router:
         if message.configuration < context.number:
             self.serving.answer_superseded(sender)
         elif message.configuration > context.number:
-            self._learning.note_ahead((message.configuration, 0), sender, is_urgent=True)
+            self._learner.note_ahead((message.configuration, 0), sender, is_urgent=True)
         else:
-            self._restarting.on_starting(sender, message)
+            self._cold_start.on_starting(sender, message)
 
     # --- notifications between components ----------------------------------------------------------------------
 
@@ -333,7 +333,7 @@ class Router:
         if context.proposer is not None:
             context.proposer.forget_through(context.log.decided)
         elif context.campaign is not None:
-            self._electing.maybe_lead()
+            self._election.maybe_lead()
 
     def on_told(self) -> None:
         """Step down as leader after learning of a decision that is not from this server's ballot.
@@ -346,8 +346,8 @@ class Router:
         4. If s3 kept leading, it would announce in ballot 1 that the slot is decided, and s1 would deliver X.
         """
         if self.context.proposer is not None:
-            self._electing.stand_down()
-            self._electing.await_leader()
+            self._election.stand_down()
+            self._election.await_leader()
 
     def has_stopped(self, server: MemberId) -> bool:
         """See `ConfigurationListener`."""
@@ -363,24 +363,24 @@ class Router:
 
     def _on_snapshot(self, is_new_configuration: bool) -> None:
         if is_new_configuration:
-            self._learning.enter_configuration()
+            self._learner.enter_configuration()
         else:
             self.on_told()
             self.on_delivered()
-            self._learning.advance()
+            self._learner.advance()
 
-    def _on_fewer_needed(self) -> None:
+    def _on_quorum_shrunk(self) -> None:
         """Count votes and promises again after a fenced server was excluded from the quorum."""
-        self._learning.advance()
-        self._electing.maybe_lead()
+        self._learner.advance()
+        self._election.maybe_lead()
 
     def _on_resumed(self) -> None:
         """Take part again after a cold start, and request the removal of the servers that the operator declared
         lost.
         """
         context = self.context
-        self._electing.await_leader()
-        self._electing.hasten()
+        self._election.await_leader()
+        self._election.hasten()
         for server in context.peers:
             if server in self._vouched:
                 self.changing.want(ServerLeft(server.number, fenced=True))
@@ -388,11 +388,11 @@ class Router:
     def _enter(self, led_before: bool) -> None:
         context = self.context
         context.vouched = context.vouched.intersection(context.peers)  # does not apply to one that rejoins later
-        self._electing.enter_configuration(led_before)
+        self._election.enter_configuration(led_before)
         self.changing.enter_configuration()
-        self._restarting.enter_configuration()
+        self._cold_start.enter_configuration()
         self.origin.forget_delivered(context.log.state.origins.get(context.own.number, 0))
         if not context.is_member:
-            self._learning.poll()
+            self._learner.poll()
         if context.is_removed:
             self.origin.forget_all()

@@ -67,6 +67,6 @@ def begin_process_run(outbox: Outbox, identity: Identity, stored: StoredState, s
     """Write the identity record for this process run. Return the number of restarts with this storage intact."""
     if start is Start.WITHOUT_STATE:
         outbox.write(delete_everything())
-    life = stored.life + 1 if start is Start.RECOVERED else 0
-    outbox.write(put_identity(identity, life))
-    return life
+    restart_count = stored.life + 1 if start is Start.RECOVERED else 0
+    outbox.write(put_identity(identity, restart_count))
+    return restart_count

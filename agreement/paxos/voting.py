@@ -11,7 +11,7 @@ from collections.abc import Callable
 from agreement.changes import decode_batch
 from agreement.identifiers import Ballot, MemberId
 from agreement.output import LimitReached
-from agreement.paxos.context import Context
+from agreement.paxos.context import Context, Role
 from agreement.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Nack, Prepare, Promise, VoteReport
 from agreement.paxos.proposer import Proposal
 from agreement.paxos.quorum import Run
@@ -112,6 +112,9 @@ class Voting:
         context = self._context
         slot, raw, batch = proposal
         decided = context.log.decided
+        assert context.is_member, "S4: only an incarnation that the configuration lists may vote"
+        assert context.role is not Role.STARTING, "S5: a restarted server must not vote before the others have started"
+        assert slot > decided, f"A1: a vote would overwrite the decided batch of slot {slot}"
         context.acceptor.vote(ballot, first, slot, raw, batch)
         context.outbox.write(put_slot(context.number, slot, ballot, decided, raw))
         context.decided_written = decided

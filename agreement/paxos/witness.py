@@ -87,7 +87,7 @@ class Witness:
             if number >= self._lowest.number
         }
         self._announce_ms = now_ms
-        self._introduction_count = 0 if start is Start.RECOVERED else INTRODUCTIONS_MAX
+        self._announcement_count = 0 if start is Start.RECOVERED else INTRODUCTIONS_MAX
         """How often this process run has announced itself although its stored configuration already includes it."""
         if start is Start.RECOVERED:
             self._discard_again()
@@ -168,9 +168,9 @@ class Witness:
         if not self._has_to_announce or now_ms < self._announce_ms:
             return
         pause_ms = self._settings.crash_timeout_ms
-        if self._is_named:
-            pause_ms <<= self._introduction_count
-            self._introduction_count += 1
+        if self._is_listed:
+            pause_ms <<= self._announcement_count
+            self._announcement_count += 1
         self._announce_ms = now_ms + pause_ms
         announce = Announce(self._lowest.number, self._identity.incarnation)
         for server in self._cell.server_ids:
@@ -204,13 +204,13 @@ class Witness:
     # --- internals ---------------------------------------------------------------------------------------------
 
     @property
-    def _is_named(self) -> bool:
+    def _is_listed(self) -> bool:
         """Whether the stored configuration lists this witness's current incarnation."""
         return self._lowest.latest_incarnation(self._identity.member) == self._identity.incarnation
 
     @property
     def _has_to_announce(self) -> bool:
-        return not self._is_named or self._introduction_count < INTRODUCTIONS_MAX
+        return not self._is_listed or self._announcement_count < INTRODUCTIONS_MAX
 
     def has_ended(self, number: int) -> bool:
         """Return whether all servers have left configuration `number`, so that this witness must not vote in it."""

@@ -19,7 +19,7 @@ INTERVAL_MAX_MS = 60_000
 """The upper limit of the backoff between `Release` messages to a witness that does not answer."""
 
 
-class _Debt:
+class _Unconfirmed:
     """The releases that one witness has not confirmed yet."""
 
     def __init__(self, owes_configuration: bool) -> None:
@@ -31,12 +31,12 @@ class _Debt:
         self.interval_ms = 0
 
 
-class Releasing:
+class WitnessRelease:
     """Tracks, for one term as leader, what the servers have stored durably and what the witnesses have discarded."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._debts: dict[MemberId, _Debt] = {}
+        self._witnesses: dict[MemberId, _Unconfirmed] = {}
         self._decided_durable: dict[MemberId, int] = {}
         self._configuration_durable: dict[MemberId, int] = {}
         self._own_decided = -1
@@ -48,7 +48,7 @@ class Releasing:
         """Reset the state when this server becomes the leader."""
         configuration = self._context.configuration
         owes = configuration.number > 1
-        self._debts = {witness: _Debt(owes) for witness in configuration.known_witness_ids}
+        self._witnesses = {witness: _Unconfirmed(owes) for witness in configuration.known_witness_ids}
         self._decided_durable = {}
         self._configuration_durable = {}
         self._own_decided = -1
@@ -61,17 +61,17 @@ class Releasing:
 
     def note_asked(self, witness: MemberId, slot: int) -> None:
         """Record that `witness` was asked to vote for `slot`."""
-        debt = self._debts[witness]
-        debt.asked_through = max(debt.asked_through, slot)
+        owed = self._witnesses[witness]
+        owed.asked_through = max(owed.asked_through, slot)
 
     def on_released(self, sender: MemberId, released: Released) -> None:
         """Record a witness's confirmation that it has durably applied a `Release`."""
-        debt = self._debts.get(sender)
-        if debt is None or released.configuration != self._context.number:
+        owed = self._witnesses.get(sender)
+        if owed is None or released.configuration != self._context.number:
             return
-        debt.owes_configuration = False
-        debt.released_through = max(debt.released_through, released.through)
-        debt.interval_ms = 0
+        owed.owes_configuration = False
+        owed.released_through = max(owed.released_through, released.through)
+        owed.interval_ms = 0
 
     def released_through(self) -> int:
         """Return the highest slot that every server has durably stored as decided."""
@@ -100,21 +100,25 @@ class Releasing:
         """Send `Release` to each witness that has records that it may now discard."""
         self._note_own()
         if not any(
-            debt.owes_configuration or debt.asked_through > debt.released_through for debt in self._debts.values()
+            owed.owes_configuration or owed.asked_through > owed.released_through for owed in self._witnesses.values()
         ):
             return
         have_all_servers_left = self._have_all_servers_left()
         through = self.released_through()
-        for witness, debt in self._debts.items():
-            owes_slots = debt.released_through < debt.asked_through <= through
-            if have_all_servers_left and (debt.owes_configuration or owes_slots):
-                self._send_release(witness, debt, through)
+        for witness, owed in self._witnesses.items():
+            owes_slots = owed.released_through < owed.asked_through <= through
+            if have_all_servers_left and (owed.owes_configuration or owes_slots):
+                self._send_release(witness, owed, through)
 
-    def _send_release(self, witness: MemberId, debt: _Debt, through: int) -> None:
+    def _send_release(self, witness: MemberId, owed: _Unconfirmed, through: int) -> None:
         context = self._context
-        if debt.interval_ms and context.now_ms < debt.next_ms:
+        if owed.interval_ms and context.now_ms < owed.next_ms:
             return
-        debt.interval_ms = min(2 * debt.interval_ms or context.settings.resend_ms, INTERVAL_MAX_MS)
-        debt.next_ms = context.now_ms + debt.interval_ms
+        owed.interval_ms = min(2 * owed.interval_ms or context.settings.resend_ms, INTERVAL_MAX_MS)
+        owed.next_ms = context.now_ms + owed.interval_ms
+        assert through <= context.log.decided, "S3: a witness may discard only the votes for decided slots"
         release = Release(context.number, context.identity.incarnation, context.configuration, through)
         context.outbox.send_when_durable(witness, release)
+
+
+Releasing = WitnessRelease  # The released name.

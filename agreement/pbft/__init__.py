@@ -12,12 +12,11 @@ Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Re
 
 | Module | Rules |
 | --- | --- |
-| `pending`, `voting`, `slots` | the normal case |
+| `pending`, `voting`, `slots` | the normal case, and which servers are passive |
 | `pacing` | entries that serve no client |
 | `state`, `history` | delivery and the log |
 | `checkpoints`, `epochs` | the window of slots, and reconfiguration |
 | `views` | replacing the leader |
-| `catching_up`, `supplying` | recovering lost messages |
+| `catching_up` | recovering lost messages |
 | `forgotten_votes` | a log that was restored from an older copy |
-| `roles` | which servers are passive |
 """

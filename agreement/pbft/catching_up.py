@@ -1,20 +1,27 @@
-"""Fetches the slots that this server has missed. Any peer's claim starts a fetch; only a proof delivers a slot.
+"""Catching up: `CatchingUp` fetches the slots that this server has missed, and `Supplying` answers such requests.
+
+Any peer's claim starts a fetch, but only a proof delivers a slot. Each peer has a budget of answers, so that none can
+keep this server busy.
 
 Source: Berger, Reiser and Bessani, "Making Reads in BFT State Machine Replication Fast, Linearizable, and Live" (2021),
 for why every correct server must be able to learn each decision.
 """
 
 from agreement.pbft.context import Context
-from agreement.pbft.messages import FETCHED_SLOTS_MAX, AgreementState, Fetch, Fetched
+from agreement.pbft.messages import FETCHED_SLOTS_MAX, AgreementState, Decided, Fetch, Fetched
 from agreement.pbft.pending import Pending
 from agreement.pbft.slots import Slots
-from agreement.pbft.supplying import ANSWER_BYTES
 from agreement.pbft.voting import Voting
 
-PASSIVE_PATIENCE_FACTOR = 5
+PASSIVE_TIMEOUT_FACTOR = 5
 """A passive server believes a single peer's claim after this many first view timeouts. `f + 1` reports of execution may
 never come, because an active server may lack the state, and may need the passive one to get it.
 """
+ANSWER_BYTES = 1024 * 1024
+"""An answer is at most this large, unless it is a single slot."""
+BUDGET_BYTES = 4 * 1024 * 1024
+"""What a peer may be sent per heartbeat. An overdraft is paid off first."""
+ANSWER_COST_MIN = BUDGET_BYTES // 16
 
 
 class CatchingUp:
@@ -71,7 +78,7 @@ class CatchingUp:
         elif self._executed_ms is not None:
             is_stuck = now_ms - self._executed_ms >= settings.stall_ms + self._transit_ms
         else:
-            is_stuck = now_ms - self._claimed_ms >= PASSIVE_PATIENCE_FACTOR * settings.election_ms
+            is_stuck = now_ms - self._claimed_ms >= PASSIVE_TIMEOUT_FACTOR * settings.election_ms
         if is_stuck and now_ms >= self._next_ms:
             self._ask_next()
 
@@ -93,10 +100,10 @@ class CatchingUp:
             return
         self._peer = next((peer for peer in context.peers if peer > self._peer), context.peers[0])
         # Skipping costs a state transfer. Timeouts alone do not justify it: this server may be the one that is cut off.
-        is_hopeless = self._tried.issuperset(context.peers) and context.membership.is_quorum(
+        is_unobtainable = self._tried.issuperset(context.peers) and context.membership.is_quorum(
             {context.own, *self._lacking}
         )
-        if not is_hopeless or context.delivered_slot >= context.stable_slot:
+        if not is_unobtainable or context.delivered_slot >= context.stable_slot:
             self._ask()
         elif context.stable is None:
             self._skip_to(context.epochs.handovers[-1].state)
@@ -146,3 +153,51 @@ class CatchingUp:
             self._pending.drop_obsolete()
             self._voting.deliver()
             self._reset()
+
+
+class Supplying:
+    """Serves `Fetch` from the log and from the open slots."""
+
+    def __init__(self, context: Context, slots: Slots) -> None:
+        self._context, self._slots = context, slots
+        self._spent: dict[int, int] = {}
+        self._postponed: dict[int, Fetch] = {}
+
+    def on_fetch(self, sender: int, fetch: Fetch) -> None:
+        """Answer now, or at a later heartbeat. A newer request replaces a postponed one."""
+        spent = self._spent.get(sender, 0)
+        if spent >= BUDGET_BYTES:
+            self._postponed[sender] = fetch
+            return
+        answer = self._answer(fetch)
+        size = self._size(fetch.slot, len(answer.decisions)) + (answer.batch.size if answer.batch else 0)
+        self._spent[sender] = spent + max(size, ANSWER_COST_MIN)
+        self._context.outbox.send([sender], answer)
+
+    def on_heartbeat(self) -> None:
+        """Renew the budgets."""
+        self._spent = {server: spent - BUDGET_BYTES for server, spent in self._spent.items() if spent > BUDGET_BYTES}
+        postponed, self._postponed = self._postponed, {}
+        for server, fetch in postponed.items():
+            self.on_fetch(server, fetch)
+
+    def _size(self, first: int, count: int) -> int:
+        history = self._context.history
+        return history.bytes_after(first - 1) - history.bytes_after(first - 1 + count)
+
+    def _answer(self, fetch: Fetch) -> Fetched:
+        history = self._context.history
+        if fetch.wants_state:
+            return Fetched(fetch.slot, state=history.states.get(fetch.slot))
+        decisions: list[Decided] = []
+        for number in range(fetch.slot, fetch.slot + FETCHED_SLOTS_MAX):
+            decided = history.decided(number)
+            if decided is None or (decisions and self._size(fetch.slot, len(decisions) + 1) > ANSWER_BYTES):
+                break
+            decisions.append(decided)
+        slot = self._slots.known.get(fetch.slot)
+        batch = None if decisions or slot is None else slot.batches.get(fetch.digest)
+        return Fetched(fetch.slot, tuple(decisions), batch)
+
+
+PASSIVE_PATIENCE_FACTOR = PASSIVE_TIMEOUT_FACTOR  # The released name.

@@ -16,10 +16,9 @@ from agreement.pbft.slots import Slots
 class Checkpoints:
     """Signs and collects checkpoint votes."""
 
-    def __init__(self, context: Context, slots: Slots) -> None:
-        self._context, self._slots = context, slots
-        self.on_stable: Callable[[], None] = lambda: None
-        """Called after the window has moved."""
+    def __init__(self, context: Context, slots: Slots, on_stable: Callable[[], None] | None = None) -> None:
+        """`on_stable` is called after the window has moved. It is optional because release 0.2.0 did not take it."""
+        self._context, self._slots, self.on_stable = context, slots, on_stable
         self._own: deque[Checkpoint] = deque(maxlen=3)
         """This server's latest votes, which may lie beyond its own window. Older ones are stable somewhere."""
 
@@ -43,6 +42,7 @@ class Checkpoints:
         context.outbox.when_durable(lambda: self._announce(vote))
 
     def _announce(self, vote: Checkpoint) -> None:
+        assert vote.slot <= self._context.history.logged_slot, "P8: a checkpoint vote waits for the log"
         self._own.append(vote)
         self._context.outbox.send(self._context.peers, vote)
         self.on_checkpoint(self._context.own, vote)
@@ -75,7 +75,8 @@ class Checkpoints:
         for table in (records.ACCEPTANCE, records.PREPARED):
             context.outbox.write(records.delete(table, last=certificate.slot))
         self._slots.drop_through(certificate.slot)
-        self.on_stable()
+        if self.on_stable is not None:
+            self.on_stable()
 
     def repeat_for(self, server: int, stable_slot: int) -> None:
         """Send a peer the certificate and the votes that it may lack."""

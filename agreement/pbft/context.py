@@ -111,7 +111,8 @@ class Context:
         return Status(self.epoch, self.view, self.has_begun, self.wanted_view, *slots)
 
     def sign(self, kind: int, view: int, slot: int, digest: bytes) -> bytes:
-        """Sign a statement of this epoch. Requires `is_voter`."""
+        """Sign a statement of this epoch. The server must be allowed to use its key."""
+        assert self.signatures.signer.can_sign(self._key), "K4: a key whose votes the log may lack signs nothing"
         return self.signatures.sign(self._key, statement(self.membership, kind, view, slot, digest))
 
     def is_signed(self, server: int, kind: int, view: int, slot: int, digest: bytes, signature: bytes) -> bool:

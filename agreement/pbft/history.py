@@ -58,6 +58,7 @@ class History:
         """Log and deliver the next slot."""
         slot, batch = decided.certificate.slot, decided.batch
         assert (decided.epoch, slot) == (self.ledger.membership.epoch, self.ledger.slot + 1)
+        assert batch.digest == decided.certificate.digest, f"P3: this is not the batch that slot {slot} has decided"
         if not is_batch_stored:
             self._outbox.write(records.put(records.BATCH, slot, batch, batch.digest))
         self._deliver(batch.head, decided, None)
@@ -88,7 +89,7 @@ class History:
 
     def skip_to(self, state: AgreementState) -> None:
         """Continue after a certified state that the log does not reach."""
-        assert state.slot > self.ledger.slot
+        assert state.slot > self.ledger.slot, "P9: delivery never goes back"
         self._start_at(state)
         self._outbox.write(records.put(records.STATE, state.slot, state))
         self._delete_through(state.slot)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agreement.errors import StorageError
 from agreement.pbft import records
-from agreement.pbft.catching_up import CatchingUp
+from agreement.pbft.catching_up import CatchingUp, Supplying
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.checkpoints import Checkpoints
 from agreement.pbft.context import Context, Settings
@@ -41,12 +41,10 @@ from agreement.pbft.messages import (
 )
 from agreement.pbft.output import EpochBegan, Outbox, Output
 from agreement.pbft.pending import Pending
-from agreement.pbft.roles import Roles
 from agreement.pbft.slots import Slots
 from agreement.pbft.state import Delivery
-from agreement.pbft.supplying import Supplying
 from agreement.pbft.views import Views
-from agreement.pbft.voting import Voting
+from agreement.pbft.voting import Roles, Voting
 
 _OfOneEpoch = Forward | Prepare | Commit | Checkpoint | PrePrepare | Stable | ViewChange | NewView
 
@@ -105,9 +103,8 @@ class Replica:
         """The peers whose heartbeat has been answered since this server's last one."""
         self._slots, self._pending, self._roles = Slots(context), Pending(context), Roles(context)
         self._voting = Voting(context, self._slots, self._pending, self._roles, random)
-        self._checkpoints = Checkpoints(context, self._slots)
+        self._checkpoints = Checkpoints(context, self._slots, self._on_stable)
         self._views = Views(context, self._slots, self._pending, self._roles, self._voting, self._checkpoints)
-        self._checkpoints.on_stable = self._on_stable
         self._forgotten = ForgottenVotes(context, self._slots, is_restart=log.position is not None and not accepts_loss)
         for key in () if accepts_loss else log.barred_keys:
             signatures.signer.bar(key)
@@ -163,7 +160,7 @@ class Replica:
 
         Call it with `outcome` at every checkpoint, and with slot 0 when the state is lost.
         """
-        assert slot <= self.context.delivered_slot, f"slot {slot} is not delivered"
+        assert slot <= self.context.delivered_slot, f"X1: slot {slot} is executed, but not delivered"
         self._checkpoints.on_executed(slot, outcome)
 
     def charge(self, delivery: Delivery, used_bytes: Mapping[bytes, int] | None) -> None:
@@ -348,6 +345,7 @@ class Replica:
         """Void the slots above the handover, and start to vote in view 0. Pending requests stay pending."""
         context, outbox = self.context, self.context.outbox
         handover, former_peers = context.epochs.handovers[-1], context.peers
+        assert len(context.epochs.handovers) == context.epoch + 1, "P11: epochs begin one at a time, each by a handover"
         outbox.write(records.put(records.HANDOVER, context.epoch, handover))
         outbox.write(*map(records.delete, (records.NEW_VIEW, records.ACCEPTANCE, records.PREPARED)))
         outbox.write(records.delete(records.BATCH, first=handover.state.slot + 1))

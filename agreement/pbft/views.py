@@ -21,9 +21,8 @@ from agreement.pbft.context import Context
 from agreement.pbft.messages import EMPTY_BATCH, Certificate, Kind, NewView, Status, ViewChange
 from agreement.pbft.output import ViewBegan
 from agreement.pbft.pending import Pending
-from agreement.pbft.roles import Roles
 from agreement.pbft.slots import Slots
-from agreement.pbft.voting import Voting
+from agreement.pbft.voting import Roles, Voting
 
 TIMEOUT_FACTOR_MAX = 64
 
@@ -140,6 +139,7 @@ class Views:
 
     def _enter(self, view: int) -> None:
         context = self._context
+        assert view > context.view, f"P5: view {view} does not follow view {context.view}"
         context.view, context.has_begun, context.is_passive = view, False, False
         context.wanted_view = max(context.wanted_view, view)
         context.timeout_ms = min(2 * context.timeout_ms, TIMEOUT_FACTOR_MAX * context.settings.election_ms)
@@ -231,6 +231,7 @@ class Views:
 
     def _begin(self, message: NewView) -> None:
         context = self._context
+        assert (message.view, False) == (context.view, context.has_begun), "P6: only one NewView counts in a view"
         checkpoint, bound = self._bind(message)
         if checkpoint is not None:
             self._checkpoints.make_stable(checkpoint)

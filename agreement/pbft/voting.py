@@ -1,24 +1,91 @@
-"""The normal case: proposing, the two rounds of votes, and delivery in slot order.
+"""The normal case: proposing, the two rounds of votes, delivery in slot order, and the switch of ReBFT.
 
-Every vote is on this server's disk before anyone counts it, this server included. A restarted server therefore never
-contradicts itself, and a decided slot is prepared on the disks of a quorum.
+A slot passes through these states on one server. A new view takes it back to the start, unless it is decided.
 
-Source: Castro and Liskov, §4.3.
+    state       entered when                                          the server writes, and then sends
+    accepted    the leader's first valid proposal in this view comes  the batch; `Prepare` (the leader: `PrePrepare`)
+    prepared    a quorum's `Prepare` votes match                      their certificate; `Commit`
+    decided     a quorum's `Commit` votes of any one view match
+    delivered   its batch is known, and the slot before is delivered  the commit certificate
+
+Every vote is on this server's disk before another server sees it, and the server counts its own `Commit` only then. A
+restarted server therefore never contradicts itself, and a decided slot is prepared on the disks of a quorum.
+
+In ReBFT, the leader's `Roles` names passive servers in each batch, and the others send their votes only to each other.
+If a slot stalls, `Voting.on_timer` sends them to the passive servers too. Safety never depends on who is passive,
+because every certificate needs an ordinary quorum.
+
+Source: Castro and Liskov, §4.3; Distler, "Resource-efficient Fault and Intrusion Tolerance", §5.3.
+Deviates: there is no `PANIC` message and no abort history, and a checkpoint does not need all servers. Neither a client
+nor a silent passive server can therefore force the switch.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from agreement.pbft import records
 from agreement.pbft.context import Context
 from agreement.pbft.messages import EMPTY_BATCH, Batch, Certificate, Commit, Decided, Head, Kind, Prepare, PrePrepare
 from agreement.pbft.pending import Pending
 from agreement.pbft.records import Acceptance, Stored
-from agreement.pbft.roles import Roles
 from agreement.pbft.slots import Slot, Slots
 
+CALM_PERIODS_TO_RESET = 10
+CALM_FACTOR_MAX = 64
 OPEN_SLOTS_MAX = 2
 """Requests that arrive while this many slots are open form the next batch. The leader never waits to fill one."""
 HELD_BYTES_MAX = 32 * 1024 * 1024
+
+
+class Roles:
+    """The leader's choice of passive servers. It names some only while the cell is calm."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._passive: tuple[int, ...] | None = None
+        """None until the set is chosen."""
+        self._late: set[int] = set()
+        self._factor = 1
+        self._calm_slot = self._return_slot = 0
+        """The slot of the last disturbance, and the one from which servers may be passive again."""
+
+    def on_stall(self, slot: int, late: Iterable[int]) -> None:
+        """Switch: involve all servers, for twice as long as after the previous switch."""
+        calm_slots = self._context.settings.calm_slots
+        if self._passive:
+            is_rare = slot - self._calm_slot >= CALM_PERIODS_TO_RESET * self._factor * calm_slots
+            self._factor = 1 if is_rare or not self._calm_slot else min(2 * self._factor, CALM_FACTOR_MAX)
+            self._late = set(late)
+        self.on_disturbance(slot)
+
+    def on_disturbance(self, slot: int) -> None:
+        """Begin a new calm period, in which all servers are active."""
+        self._passive, self._calm_slot = None, slot
+        self._return_slot = slot + self._factor * self._context.settings.calm_slots
+
+    def on_epoch(self) -> None:
+        """Choose again, from the new membership."""
+        self._passive = None
+
+    def passive_set(self, slot: int) -> tuple[int, ...]:
+        """Return the servers that the batch for this slot skips."""
+        context = self._context
+        if not context.membership.rules.has_passive_servers or slot < self._return_slot:
+            return ()
+        if self._passive is None:
+            self._passive = ()
+            for server in sorted(context.peers, key=self._passive_rank, reverse=True):
+                larger = tuple(sorted((*self._passive, server)))
+                if context.membership.allows_passive(larger, context.own):
+                    self._passive = larger
+        return self._passive
+
+    def _passive_rank(self, server: int) -> tuple[bool, bool, bool, int]:
+        """Return a key that is highest for the server which the cell can best do without."""
+        context = self._context
+        status, window = context.statuses.get(server), 2 * context.membership.rules.checkpoint_slots
+        is_silent = status is None or context.now_ms - context.heard_ms[server] > context.settings.election_ms
+        lacks_state = status is not None and status.executed_slot < context.stable_slot - window
+        return is_silent, lacks_state, server in self._late, server
 
 
 class Voting:
@@ -75,6 +142,7 @@ class Voting:
             slot = self._slots.get(number)
             assert slot is not None, "the slot is in the window"
             batch = Batch(context.wall_us(), self._random(), self._roles.passive_set(number), requests)
+            assert context.membership.allows_passive(batch.passive, context.own), "P10: the active servers are a quorum"
             self._proposed_slot = number
             self._open.append(slot)
             self._accept(slot, batch.digest, batch)
@@ -144,6 +212,9 @@ class Voting:
 
     def _accept(self, slot: Slot, digest: bytes, batch: Batch | None) -> None:
         context = self._context
+        assert context.has_begun, "P6: a server accepts nothing in a view before it knows the bound slots"
+        assert slot.accepted is None or slot.accepted.view < context.view, "P3: one batch per slot and view"
+        assert context.stable_slot < slot.number <= context.limit, f"P8: slot {slot.number} is outside the window"
         if batch is not None:
             self._keep(slot, batch)
             slot.involves_all = context.own in batch.passive
@@ -196,6 +267,7 @@ class Voting:
             return
         certificate = self._slots.certificate(slot.prepares, context.view, slot.number, digest)
         if certificate is not None:
+            assert slot.prepared is None or slot.prepared.view < context.view, "P6: the newest certificate is kept"
             slot.prepared = certificate
             context.voted_slot, context.is_passive = max(context.voted_slot, slot.number), False
             context.outbox.write(records.put(records.PREPARED, slot.number, certificate))

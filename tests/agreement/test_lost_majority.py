@@ -4,8 +4,7 @@ import pytest
 
 from agreement.changes import ServerJoined, ServerLeft
 from agreement.identifiers import MemberId
-from agreement.paxos.departure import undo_departure
-from agreement.paxos.records import PREFIX, PREFIX_END, read_storage
+from agreement.paxos.records import PREFIX, PREFIX_END, read_storage, undo_departure
 from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
 
 

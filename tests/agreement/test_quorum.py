@@ -5,10 +5,12 @@ import itertools
 import pytest
 
 from agreement.changes import ServerLeft
-from agreement.identifiers import Identity, MemberId
+from agreement.identifiers import Ballot, Identity, MemberId
 from agreement.paxos.configuration import Configuration
-from agreement.paxos.quorum import QuorumOutcome, QuorumRule, Run
+from agreement.paxos.quorum import QuorumOutcome, QuorumRule, Run, Tally
 from tests.agreement.local_cell import S0, S1, S2, W0, W1
+
+LOW, HIGH = Ballot(1, S0), Ballot(2, S1)
 
 
 def cell(tolerated_faults: int, has_witnesses: bool = True) -> Configuration:
@@ -16,6 +18,9 @@ def cell(tolerated_faults: int, has_witnesses: bool = True) -> Configuration:
     members = [Identity(MemberId.server(number), 1) for number in range(tolerated_faults + 1)]
     members += [Identity(MemberId.witness(number), 1) for number in range(tolerated_faults if has_witnesses else 0)]
     return Configuration.first(members)
+
+
+RULE = cell(1).rule
 
 
 @pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
@@ -65,3 +70,45 @@ def test_runs_reach_as_far_as_a_quorum_has_voted_without_a_hole() -> None:
     assert rule.reached_through({S0: Run(0, 7), W0: Run(4, 9)}, after=2) == 2
     assert rule.reached_through({S0: Run(0, 7), S2: Run(0, 9)}, after=2) == 2
     assert rule.reached_through({S0: Run(0, 1), S1: Run(0, 1)}, after=2) == 2
+
+
+def test_a_quorum_of_one_ballot_decides() -> None:
+    """As far as its shorter run reaches."""
+    tally = Tally()
+    assert tally.record_votes(S0, LOW, 0, 5)
+    assert tally.decided_through(RULE, -1) == -1
+    assert tally.record_votes(S1, LOW, 0, 3)
+    assert tally.decided_through(RULE, -1) == 3
+
+
+def test_votes_of_different_ballots_are_not_added() -> None:
+    """Two members that voted in different ballots may have voted for different batches."""
+    tally = Tally()
+    tally.record_votes(S0, LOW, 0, 5)
+    tally.record_votes(S1, HIGH, 0, 5)
+    assert tally.decided_through(RULE, -1) == -1
+    assert not tally.record_votes(S0, LOW, 0, 9)
+    tally.record_votes(W0, HIGH, 0, 2)
+    assert tally.decided_through(RULE, -1) == 2
+
+
+def test_what_is_said_again_or_late_is_no_news() -> None:
+    """Duplicates and overtaken messages change nothing."""
+    tally = Tally()
+    assert tally.record_votes(S0, LOW, 2, 5)
+    assert not tally.record_votes(S0, LOW, 2, 5)
+    assert not tally.record_votes(S0, LOW, 2, 4)
+    assert tally.record_votes(S0, LOW, 1, 5)
+    assert tally.voted_through(S0) == 5
+    assert tally.voted_through(S2) == -1
+
+
+def test_the_leader_s_word_counts_for_its_ballot() -> None:
+    """It knows the votes of witnesses, which servers do not."""
+    tally = Tally()
+    tally.record_votes(S1, HIGH, 0, 0)
+    tally.record_decided(LOW, 9)
+    assert tally.decided_through(RULE, -1) == -1
+    tally.record_decided(HIGH, 4)
+    tally.record_decided(HIGH, 3)
+    assert tally.decided_through(RULE, -1) == 4

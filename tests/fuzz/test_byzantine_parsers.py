@@ -8,8 +8,8 @@ import pytest
 from msgspec.msgpack import decode
 
 from agreement.pbft import records
+from agreement.pbft.catching_up import Supplying
 from agreement.pbft.messages import Message
-from agreement.pbft.supplying import Supplying
 from replica_manager.byzantine.client_messages import ToClient, ToServer
 from replica_manager.byzantine.messages import PeerMessage
 from tests.agreement.pbft.removed_rules import edit

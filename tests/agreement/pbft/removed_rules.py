@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from agreement.pbft import certificates, views
+from agreement.pbft.catching_up import Supplying
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.history import History
 from agreement.pbft.membership import Membership
@@ -20,7 +21,6 @@ from agreement.pbft.messages import Prepare
 from agreement.pbft.output import Outbox
 from agreement.pbft.pending import Pending
 from agreement.pbft.replica import Replica
-from agreement.pbft.supplying import Supplying
 from agreement.pbft.views import Views
 from agreement.pbft.voting import Voting
 

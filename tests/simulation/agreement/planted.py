@@ -3,14 +3,17 @@
 Each class is the correct code but for the one rule that it leaves out.
 """
 
+from functools import cached_property
+
 from agreement.changes import Batch
 from agreement.identifiers import Ballot, Identity
 from agreement.paxos.configuration import Configuration, Seat
 from agreement.paxos.context import Role
-from agreement.paxos.election import Electing
-from agreement.paxos.leaving import Leaving
+from agreement.paxos.election import Election
+from agreement.paxos.learner import Departure
 from agreement.paxos.node import Node
 from agreement.paxos.proposer import Campaign
+from agreement.paxos.quorum import QuorumRule
 from agreement.paxos.routing import Router
 from agreement.paxos.startup import Start
 from agreement.paxos.witness import Witness
@@ -41,8 +44,13 @@ class ShrunkenConfiguration(Configuration, frozen=True):
     """Needs fewer votes after a server has left, but lets all witnesses vote: two quorums need not meet."""
 
     def voting_witnesses(self) -> tuple[Seat, ...]:
-        """All of them."""
+        """Return all witnesses."""
         return self.witnesses
+
+    @cached_property
+    def rule(self) -> QuorumRule:
+        """The usual rule, without the assertion that would stop the server before the cell splits."""
+        return QuorumRule(frozenset(self.incarnations), len(self.servers))
 
 
 class NodeOfShrunkenConfiguration(Node):
@@ -58,7 +66,7 @@ class ClusterOfShrunkenConfigurations(Cluster):
     configuration_type = ShrunkenConfiguration
 
 
-class BallotKeepingElecting(Electing):
+class BallotKeepingElection(Election):
     """Goes on proposing in the next configuration with the ballot of the former one, without phase 1."""
 
     def enter_configuration(self, led_before: bool) -> None:
@@ -80,7 +88,7 @@ class BallotKeepingElecting(Electing):
 class BallotKeepingRouter(Router):
     """Wires it in."""
 
-    electing_type = BallotKeepingElecting
+    electing_type = BallotKeepingElection
 
 
 class BallotKeepingNode(Node):
@@ -107,7 +115,7 @@ class ClusterOfBelievedCopies(Cluster):
     believes_older_copies = True
 
 
-class HastyLeaving(Leaving):
+class HastyDeparture(Departure):
     """Delivers its own departure as soon as it has counted the votes."""
 
     def maybe_hold(self, ballot: Ballot, slot: int, raw: bytes, batch: Batch) -> bool:
@@ -122,7 +130,7 @@ class ClusterWithHastyDepartures(Cluster):
         super()._start(identity, start, vouched)
         node = self.processes[identity.member].node
         if isinstance(node, Node):
-            node._router._learning.leaving.__class__ = HastyLeaving
+            node._router._learner.leaving.__class__ = HastyDeparture
 
 
 PLANTED: dict[str, type[Cluster]] = {
