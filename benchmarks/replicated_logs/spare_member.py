@@ -23,15 +23,14 @@ from agreement.paxos.witness import Witness
 from agreement.storage import Put
 from benchmarks.replicated_logs.member_front import Acknowledge, serve
 from replica_manager.config.key_files import identity_uri, member_files
-from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
+from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.tls import PeerCredentials, PeerTls
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system import event_loop
 from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.loop_failures import end_on_failure
+from replica_manager.system.event_loop import end_on_failure
 
 CELL = "bench"
 CHECKPOINT_ENTRIES = 20_000

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.system.port_errors import port_failure
+from replica_manager.system.tcp import port_failure
 
 CONNECTIONS_MAX = 256
 """A browser opens up to six. Further connections get 503."""

@@ -259,7 +259,7 @@ def _settings(
 
 def _bind(address: "Address") -> socket.socket:
     from replica_manager.protocol.control_errors import ProcessError
-    from replica_manager.system.port_errors import port_failure
+    from replica_manager.system.tcp import port_failure
 
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     listening = socket.socket(family, socket.SOCK_STREAM)

@@ -34,11 +34,11 @@ from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import client_port
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
-from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.tcp import drop_dead_clients
 
 OnDecided = Callable[[Outcome, bytes], None]
 

@@ -15,9 +15,9 @@ from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
-from replica_manager.system.port_errors import port_failure
 from replica_manager.system.processes import ProcessIdentity, identify, reap
 from replica_manager.system.system_calls import spawn_in_session
+from replica_manager.system.tcp import port_failure
 
 LOG_TAIL_LINES = 15
 LOG_TAIL_BYTES = 16 * 1024

@@ -46,8 +46,7 @@ from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle, StartOptions
 from replica_manager.server.listeners import ClientPorts, ProcessSockets, ServerListeners
-from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler
+from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.ordering.paxos import make_node
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.peers.address_lookup import AddressLookup
@@ -67,8 +66,8 @@ from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpo
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
 from replica_manager.system.clock import OffsetClock, monotonic_ms
+from replica_manager.system.event_loop import end_on_failure
 from replica_manager.system.host_load import slowdown
-from replica_manager.system.loop_failures import end_on_failure
 from replica_manager.system.release import release
 
 if TYPE_CHECKING:

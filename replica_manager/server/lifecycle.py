@@ -11,7 +11,7 @@ from typing import Any
 
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.state_files.fitting import ImportedState
-from replica_manager.system.loop_failures import raise_failure
+from replica_manager.system.event_loop import raise_failure
 
 
 @dataclass(frozen=True, slots=True)

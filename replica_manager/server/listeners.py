@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from replica_manager.config.member_addresses import framed_address, public_address
 from replica_manager.config.schema import Config
 from replica_manager.intake.client_payloads import ClientPayloads
-from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.front_door import FrontDoor
@@ -24,8 +23,7 @@ from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.settings import request_bytes_max
 from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.file_limit import admit_connections
-from replica_manager.system.port_errors import port_failure
+from replica_manager.system.tcp import admit_connections, drop_dead_clients, port_failure
 
 SWEEP_INTERVAL_S = 5.0
 BACKLOG = 1024

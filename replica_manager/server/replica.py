@@ -32,8 +32,8 @@ from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.intake_pause import IntakePause
-from replica_manager.server.ordering.agreement_driver import AgreementDriver
 from replica_manager.server.ordering.agreement_events import AgreementEvents
+from replica_manager.server.ordering.member_driver import AgreementDriver
 from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.peers.messaging import PeerMessaging

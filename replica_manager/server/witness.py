@@ -51,7 +51,7 @@ from replica_manager.server.storage.member_log import open_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.errors import CellHasServed
-from replica_manager.system.loop_failures import end_on_failure, raise_failure
+from replica_manager.system.event_loop import end_on_failure, raise_failure
 from replica_manager.system.release import release
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals

@@ -1,17 +1,82 @@
-"""The event loop of every process: uvloop if it is installed, otherwise asyncio's. No code depends on which."""
+"""The event loop of every process, and what happens to an exception that reaches it."""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+import contextlib
+import sys
+import traceback
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, TypeVar
 
 ResultT = TypeVar("ResultT")
 
 
 def run(main: Coroutine[Any, Any, ResultT]) -> ResultT:
-    """Run `main` to completion in a new event loop."""
+    """Run `main` to completion in a new event loop: uvloop if it is installed. No code depends on which."""
     try:
         import uvloop
     except ImportError:
         return asyncio.run(main)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(main)
+
+
+# -- uncaught exceptions ---------------------------------------------------------------------------------------
+# Makes an uncaught exception in the event loop terminate the process, and reports it as an event.
+#
+# By default, an event loop logs such an exception and continues with whatever state the failed callback left behind. A
+# replica manager must not do that: the fault model covers the crash of a server, but not a wrong vote.
+#
+# See docs/threat-model.md, and Python's `loop.set_exception_handler`.
+
+_OURS: Final = ("handle", "task", "future")
+"""Context keys that show that our own code raised. A socket failure has `transport`, `protocol` or `socket`."""
+
+Report = Callable[[str, Mapping[str, Any]], None]
+"""Receives the kind and the data of an event."""
+
+
+def end_on_failure(loop: asyncio.AbstractEventLoop, report: Report, fail: Callable[[str], None]) -> None:
+    """Install an exception handler that terminates the process when a callback or task of `loop` raises.
+
+    Args:
+        loop: the event loop of the process.
+        report: receives the events `internal_error`, `connection_failed` and `loop_warning`.
+        fail: terminates the process with a reason; called at most once, and only for `internal_error`.
+    """
+    has_failed = False
+
+    def handle(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        nonlocal has_failed
+        error = context.get("exception")
+        message = str(context.get("message", "an unhandled exception"))
+        if error is None:
+            report("loop_warning", {"reason": message})
+        elif _is_of_one_socket(error, context):
+            report("connection_failed", {"reason": f"{message}: {error}"})
+        elif not has_failed:
+            has_failed = True
+            reason = f"{type(error).__name__}: {error}"
+            # Call `fail` first, so that an error while reporting cannot keep the process running.
+            fail(f"internal error: {reason}")
+            report("internal_error", {"reason": reason, "where": message})
+            with contextlib.suppress(OSError):  # the disk that holds the log may be full
+                traceback.print_exception(error, file=sys.stderr)
+
+    loop.set_exception_handler(handle)
+
+
+def _is_of_one_socket(error: BaseException, context: Mapping[str, Any]) -> bool:
+    """Whether this is an operating system error on one connection, which leaves the process's state intact.
+
+    uvloop reports timeouts and resets this way, and both event loops report a lack of descriptors in `accept` too.
+    """
+    return isinstance(error, OSError) and not any(key in context for key in _OURS)
+
+
+def raise_failure(task: asyncio.Future[Any]) -> None:
+    """Done callback for tasks that are never awaited: pass their exception to the event loop immediately.
+
+    Otherwise it is reported only when the task is garbage-collected, which never happens while a set holds the task.
+    """
+    if not task.cancelled() and (error := task.exception()) is not None:
+        raise error

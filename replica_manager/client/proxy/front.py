@@ -8,7 +8,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from typing import Any, Protocol
 
-from replica_manager.intake.dead_clients import drop_dead_clients
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.port import IntakePort
@@ -16,9 +15,9 @@ from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.rate import EventRate
 from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.file_limit import admit_connections
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
+from replica_manager.system.tcp import admit_connections, drop_dead_clients
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0

@@ -46,7 +46,7 @@ from replica_manager.server.storage.agreed_settings import keep_agreed_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.system.clock import SystemClock, monotonic_ms
-from replica_manager.system.loop_failures import end_on_failure
+from replica_manager.system.event_loop import end_on_failure
 from replica_manager.system.random_bytes import RandomBytes
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals

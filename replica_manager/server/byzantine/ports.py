@@ -22,7 +22,7 @@ from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.errors import TransportError
 from replica_manager.server.peers.send_queue import Backoff
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
-from replica_manager.system.port_errors import port_failure
+from replica_manager.system.tcp import port_failure
 
 DIAL_TIMEOUT_S = 3.0
 

@@ -18,7 +18,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.health import SERVES
 from replica_manager.server.control.metrics import Snapshot, new_registry, render
-from replica_manager.system.port_errors import port_failure
+from replica_manager.system.tcp import port_failure
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
 CONNECTIONS_MAX = 32

@@ -29,8 +29,8 @@ from replica_manager.hypervisor.interface import (
 )
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.unapplied_updates import UnappliedUpdates, cause_in
+from replica_manager.system.event_loop import raise_failure
 from replica_manager.system.host_load import load_timeout, slowdown
-from replica_manager.system.loop_failures import raise_failure
 
 HYPERVISOR_TIMEOUT_S = 60.0
 """If a hypervisor call takes longer than this, the domain counts as lost."""

@@ -15,8 +15,7 @@ from exec_wrapper.protocol.wire import FromWrapper, Notice, ToWrapper, WrapperHe
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
-from replica_manager.server.domains.large_frames import frame_parts
-from replica_manager.server.domains.wrapper_session import NO_EPOCH, WrapperLimits, WrapperSession
+from replica_manager.server.domains.wrapper_session import NO_EPOCH, WrapperLimits, WrapperSession, frame_parts
 from replica_manager.system.host_load import load_timeout
 
 _RETRY_S_MIN: Final = 0.01

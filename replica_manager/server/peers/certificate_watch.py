@@ -6,11 +6,13 @@ member then cannot connect any more.
 
 import asyncio
 import datetime
+import ssl
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 from replica_manager.config.key_files import MemberFiles
-from replica_manager.server.peers.expiry import expiry_of
+from replica_manager.system.certificate_fields import expiry_in
 
 WARNING_DAYS: Final = 21
 """Certificates are renewed when 30 of their 90 days are left, so a warning means that renewal is not running."""
@@ -47,3 +49,15 @@ async def watch_certificates(files: MemberFiles, report: Report) -> None:
             data = {key: value for key, value in found.items() if key != "warning"}
             report("certificate_expires", {**data, "text": found["warning"]})
         await asyncio.sleep(LOOK_INTERVAL_S)
+
+
+
+
+def expiry_of(path: Path) -> datetime.datetime:
+    """Return when the certificate in a PEM file expires, in UTC.
+
+    Raises:
+        OSError: the file cannot be read.
+        ValueError: the file does not contain a certificate of the kind that a cell issues.
+    """
+    return expiry_in(ssl.PEM_cert_to_DER_cert(path.read_text()))

@@ -11,7 +11,7 @@ from pathlib import Path
 from replica_manager.config.schema import Config
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.system.command_run import run_command
-from replica_manager.system.loop_failures import raise_failure
+from replica_manager.system.event_loop import raise_failure
 
 LOCAL_LIMIT_S_MIN = 30.0
 """Local fencing starts an interpreter, which may take longer than a small `fence_ms` on a busy host."""

@@ -38,8 +38,8 @@ from replica_manager.server.peers.interface import (
 from replica_manager.server.peers.link import PeerLink
 from replica_manager.server.peers.send_queue import Backoff, SendQueue
 from replica_manager.server.peers.tls import PeerTls
-from replica_manager.system.loop_failures import raise_failure
-from replica_manager.system.port_errors import port_failure
+from replica_manager.system.event_loop import raise_failure
+from replica_manager.system.tcp import port_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 QUEUE_BYTES_MAX = 64 * 1024 * 1024

@@ -20,8 +20,7 @@ from replica_manager.protocol.peer_messages import FetchResult, PeerMessage, Sta
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
-from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler
+from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.storage.audit_log import AuditLog

@@ -28,7 +28,7 @@ from replica_manager.hypervisor.interface import (
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection
 from replica_manager.hypervisor.libvirt_hypervisor import DISK_FULL, LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK, stopping_guest
+from replica_manager.hypervisor.qemu.acceleration import PROBE_MARK, stopping_guest
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 from replica_manager.protocol.identifiers import DomainId
 from tests.replica_manager.hypervisor.benches import (

@@ -6,7 +6,7 @@ import tarfile
 from pathlib import Path
 
 from replica_manager.hypervisor.interface import DomainSpec
-from replica_manager.hypervisor.qemu.probe_guest import busy_guest
+from replica_manager.hypervisor.qemu.acceleration import busy_guest
 from replica_manager.protocol.identifiers import DomainId
 
 CACHE = Path(__file__).resolve().parents[3] / "var" / "test-guest"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from replica_manager.intake.dead_clients import IDLE_S, PROBE_INTERVAL_S, PROBES, drop_dead_clients
 from replica_manager.system import event_loop
+from replica_manager.system.tcp import IDLE_S, PROBE_INTERVAL_S, PROBES, drop_dead_clients
 
 
 @pytest.mark.parametrize("run", [asyncio.run, event_loop.run], ids=["asyncio", "chosen"])

@@ -31,8 +31,8 @@ from replica_manager.protocol.large_values import LARGE_BYTES, MemoryBuffer, col
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
 from replica_manager.protocol.requests import Outcome, Submission
-from replica_manager.server.domains.large_frames import LargeFrameDecoder, frame_parts
-from replica_manager.server.ordering.waiting_snapshots import GAP_WAIT_MS_MAX, WaitingSnapshots
+from replica_manager.server.domains.wrapper_session import LargeFrameDecoder, frame_parts
+from replica_manager.server.ordering.agreement_events import GAP_WAIT_MS_MAX, WaitingSnapshots
 from replica_manager.server.storage.compaction import LogKeeping
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 

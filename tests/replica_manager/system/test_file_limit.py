@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from replica_manager.system.file_limit import FILES_RESERVED, admit_connections
+from replica_manager.system.tcp import FILES_RESERVED, admit_connections
 
 
 @pytest.fixture
@@ -45,6 +45,6 @@ def test_under_a_very_low_hard_limit_clients_get_half(hard_limit: int) -> None:
     """A server that serves few is better than one that serves one."""
     code = (
         "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (256, 600));"
-        "from replica_manager.system.file_limit import admit_connections; print(admit_connections(8192))"
+        "from replica_manager.system.tcp import admit_connections; print(admit_connections(8192))"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"300\n"

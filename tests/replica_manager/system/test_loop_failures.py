@@ -8,7 +8,7 @@ from typing import Any, TextIO
 import pytest
 
 from replica_manager.system import event_loop
-from replica_manager.system.loop_failures import end_on_failure, raise_failure
+from replica_manager.system.event_loop import end_on_failure, raise_failure
 
 LOOPS = pytest.mark.parametrize("run", [asyncio.run, event_loop.run], ids=["asyncio", "chosen"])
 

@@ -31,8 +31,7 @@ from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
 from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
 from replica_manager.hypervisor.lxc.containers import Containers
-from replica_manager.hypervisor.lxc.control_groups import PIDS_MAX, Partition, thaw_container_of
-from replica_manager.hypervisor.lxc.freezer import freezer_of
+from replica_manager.hypervisor.lxc.control_groups import PIDS_MAX, Partition, freezer_of, thaw_container_of
 from replica_manager.lab.cleanup import find_domains, kill_at_once
 from replica_manager.lab.fence import fence_local
 from replica_manager.protocol.identifiers import DomainId

@@ -11,15 +11,18 @@ import pytest
 
 from replica_manager.hypervisor.qemu import acceleration
 from replica_manager.hypervisor.qemu.acceleration import (
+    PROBE_MARK,
     AccelerationChoice,
     AccelerationChooser,
     boot_id,
     boot_probe,
+    busy_guest,
     has_virtualisation,
+    initial_file_system,
     read_choice,
+    stopping_guest,
     write_choice,
 )
-from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK, busy_guest, initial_file_system, stopping_guest
 from tests.replica_manager.hypervisor.tiny_guest import kernel
 
 AMD = "processor\t: 0\nflags\t\t: fpu vme svm lm\nbogomips\t: 5000\n"

@@ -13,6 +13,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec, DomainState
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
+from replica_manager.hypervisor.qemu.acceleration import PROBE_MARK
 from replica_manager.hypervisor.qemu.confinement import (
     AUTO,
     OWN_IDS,
@@ -21,7 +22,6 @@ from replica_manager.hypervisor.qemu.confinement import (
     choose_account,
     confining_arguments,
 )
-from replica_manager.hypervisor.qemu.probe_guest import PROBE_MARK
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 from replica_manager.lab.cleanup import find_machines
 from tests.replica_manager.hypervisor.benches import (

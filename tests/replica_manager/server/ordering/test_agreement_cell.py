@@ -16,8 +16,7 @@ from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from agreement.paxos.settings import AgreementSettings
 from agreement.paxos.witness import Witness
-from replica_manager.server.ordering.agreement_driver import AgreementDriver
-from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
+from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.interface import PeerHandler

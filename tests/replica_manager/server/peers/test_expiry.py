@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
-from replica_manager.server.peers.expiry import expiry_of
+from replica_manager.server.peers.certificate_watch import expiry_of
 
 SERVER = MemberId.server(0)
 
