@@ -25,13 +25,11 @@ from typing import Any
 
 from benchmarks.evaluation.meter import Component
 from benchmarks.harness.environment import checkout_of, environment, labelled_checkout, python_command
-from benchmarks.harness.ledger import Process
 from benchmarks.harness.load.process import FRAMED, RUBIS, LoadProcess, Start, load_command
 from benchmarks.harness.native_rubis import DATA_SET
-from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
 from benchmarks.harness.report import json_text
 from benchmarks.harness.statistics import median_interval
-from benchmarks.harness.usage import look_at_processes
+from benchmarks.harness.usage import Process, Sums, added, cpu_by_kind, difference, look_at_processes
 from replica_manager.lab.network import namespaces
 
 UP_RAMP_S = 0.5

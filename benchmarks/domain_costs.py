@@ -26,10 +26,9 @@ import pymysql
 from benchmarks.harness.environment import checkout_of, environment, labelled_checkout
 from benchmarks.harness.load.rubis import MixUsers
 from benchmarks.harness.native_rubis import DATA_SET, START_TIME_US, NativeRubis, native_rubis
-from benchmarks.harness.process_kinds import Sums, added, cpu_by_kind, difference
 from benchmarks.harness.report import json_text
 from benchmarks.harness.statistics import median_interval
-from benchmarks.harness.usage import look_at_processes
+from benchmarks.harness.usage import Sums, added, cpu_by_kind, difference, look_at_processes
 from exec_wrapper.links import Channel, open_link
 from exec_wrapper.protocol.encoding import encode_execute, encode_frame
 from exec_wrapper.protocol.framing import decode_from_wrapper

@@ -1,7 +1,38 @@
-"""Where the modules and names of release 0.1.0 are now. `agreement.import_aliases` explains both tables."""
+"""Where the modules and names of earlier releases are now. `agreement.import_aliases` explains both tables."""
 
 MODULES = {
+    ".chaos.disk_contents": ".chaos.auction_databases",
+    ".chaos.earlier_run": ".chaos.run",
+    ".chaos.plot": ".chaos.run",
+    ".chaos.schedule_check": ".chaos.schedule",
+    ".commands.bench_byzantine": ".commands.bench",
+    ".commands.bench_faults": ".commands.bench",
+    ".commands.bench_lanes": ".commands.bench",
+    ".commands.bench_services": ".commands.bench",
+    ".evaluation.alone_system": ".evaluation.systems",
+    ".evaluation.cell_system": ".evaluation.systems",
+    ".evaluation.footprint_plot": ".evaluation.plots",
+    ".evaluation.growth_plot": ".evaluation.plots",
+    ".evaluation.least_squares": ".evaluation.growth_figures",
+    ".evaluation.panels": ".evaluation.plots",
+    ".evaluation.part_figures": ".evaluation.figures",
+    ".evaluation.parts": ".evaluation.bench",
+    ".evaluation.system": ".evaluation.systems",
+    ".faults.batch_alone": ".faults.alone",
+    ".faults.timeline": ".faults.latency",
+    ".faults.wake_up": ".faults.alone",
+    ".harness.draining": ".harness.cell",
+    ".harness.image_building": ".harness.cell",
+    ".harness.ledger": ".harness.usage",
+    ".harness.machine_speed": ".recovery.session",
+    ".harness.process_kinds": ".harness.usage",
+    ".linearizability.operation": ".linearizability.model",
+    ".null.release": ".null.run",
     ".null_cell": ".harness.cell",
+    ".replicated_logs.errors": ".replicated_logs.systems",
+    ".replicated_logs.member_front": ".replicated_logs.member_protocol",
+    ".replicated_logs.member_processes": ".replicated_logs.systems",
+    ".request_profile.rows": ".request_profile.benchmark",
 }
 
 NAMES: dict[str, str] = {}

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, func, select
 
-from benchmarks.evaluation.part_figures import GOAL_BATCH
+from benchmarks.evaluation.figures import GOAL_BATCH
 from benchmarks.evaluation.update_cost import execute_next, running_replica
 from benchmarks.harness.environment import environment
 from benchmarks.harness.load.rubis import MixUsers

@@ -13,14 +13,13 @@ from typing import NamedTuple
 import msgspec
 
 from benchmarks.byzantine.settings import ByzantineSettings, PartResult, in_turn
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.figure import Figure, Goal, at_least, at_most, bursty_figure_of, figure_of
 from benchmarks.evaluation.load_run import measure
 from benchmarks.evaluation.matrix import LoadWork, SystemKey
 from benchmarks.evaluation.profile import QUICK, Load
 from benchmarks.evaluation.samples import LoadSample
 from benchmarks.evaluation.services import KeyValueService, Service, prepared
-from benchmarks.evaluation.systems import Place, running
+from benchmarks.evaluation.systems import CellSystem, Place, running
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of

@@ -9,10 +9,9 @@ from typing import Any, NamedTuple
 
 from benchmarks.byzantine.loads import key_value_cell
 from benchmarks.byzantine.settings import ByzantineSettings, PartResult, in_turn
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.figure import at_most, figure_of
 from benchmarks.evaluation.services import KeyValueService
-from benchmarks.evaluation.systems import Place, running
+from benchmarks.evaluation.systems import CellSystem, Place, running
 from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, run_load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report

@@ -1,28 +1,30 @@
 """Runs a schedule: starts the cell and the load, injects the faults, checks all writes, and writes the report."""
 
+import hashlib
+import itertools
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from benchmarks.chaos.accounts import Accounts, Load
 from benchmarks.chaos.cell_under_test import FAULTY_VARIANT, ROUNDING, CellUnderTest, cell_text, rounding_servers
 from benchmarks.chaos.databases import count_key_value
-from benchmarks.chaos.earlier_run import passed_report, schedule_digest
 from benchmarks.chaos.event_tail import EventTail
 from benchmarks.chaos.evidence import observe, wrong_convictions
 from benchmarks.chaos.fault_kinds import KINDS, Mechanism
 from benchmarks.chaos.injection import Injected, Injector
 from benchmarks.chaos.key_value_load import KeyValueLoad, KeyValueSettings
-from benchmarks.chaos.plot import draw
 from benchmarks.chaos.schedule import Schedule, StepPart
 from benchmarks.chaos.verdict import Outcome, report_of, summary_lines
-from benchmarks.harness.environment import commit, environment
-from benchmarks.harness.image_building import build_image
+from benchmarks.harness.cell import build_image
+from benchmarks.harness.environment import UNKNOWN, commit, environment
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.harness.report import Report, can_plot, write_report
+from benchmarks.harness.report import Report, can_plot, pyplot, save_figure, write_report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
@@ -411,3 +413,57 @@ class _Run:
 
 def _ignore_note(_note: Noted) -> None:
     """Ignore a client's notice about its connections; the run does not check them."""
+
+
+# -- resuming a series of schedules ----------------------------------------------------------------------------
+# Detects that a schedule has already passed, so that a series of schedules can resume at the interrupted one.
+#
+# An interrupted schedule restarts from its first step, because the final check covers all writes to one cell.
+
+
+def schedule_digest(schedule: Schedule) -> str:
+    """Return a digest of the schedule's content, which distinguishes schedules of the same name."""
+    return hashlib.sha256(msgspec.json.encode(schedule)).hexdigest()
+
+
+def passed_report(file: Path, schedule: Schedule, commit: str) -> dict[str, Any] | None:
+    """Return the report in `file` if it is complete, is for this schedule and commit, and lists no problem."""
+    try:
+        document = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
+    wanted = {"commit": commit, "commit_after": commit, "schedule_digest": schedule_digest(schedule), "problems": []}
+    has_passed = commit != UNKNOWN and all(document.get(key) == value for key, value in wanted.items())
+    return document if has_passed else None
+
+
+# -- the plot --------------------------------------------------------------------------------------------------
+
+
+def draw(document: Mapping[str, Any], path: Path) -> None:
+    """Plot the report `document` to the PNG file `path`.
+
+    Raises:
+        PlotUnavailable: matplotlib is not installed.
+        OSError: the file cannot be written.
+    """
+    figure, axes = pyplot().subplots(figsize=(12, 5), layout="constrained")
+    axes.step(range(len(document["throughput_rps"])), document["throughput_rps"], where="post", linewidth=0.8)
+    top = max(document["throughput_rps"], default=1) or 1
+    for fault in document["faults"]:
+        restored_s = fault["redundancy_restored_s"]
+        axes.axvline(fault["at_s"], color="tab:red", linewidth=0.8)
+        if restored_s is not None:
+            axes.axvspan(fault["at_s"], fault["at_s"] + restored_s, color="tab:red", alpha=0.08, linewidth=0)
+    for at_s, label in _labels(document["faults"]):
+        axes.text(at_s, top, f" {label}", rotation=90, va="top", fontsize=7)
+    axes.set(xlabel="seconds", ylabel="replies per second", ylim=(0, top * 1.05))
+    axes.set_title(f"{document['schedule']}: faults (lines) and the time until full redundancy (bands)")
+    save_figure(figure, path)
+
+
+def _labels(faults: Sequence[Mapping[str, Any]]) -> Iterator[tuple[float, str]]:
+    """Yield one label per step, because the labels of simultaneous faults would overlap."""
+    for _, group in itertools.groupby(faults, key=lambda fault: fault["step"]):
+        together = list(group)
+        yield together[0]["at_s"], " + ".join(f"{fault['kind']} {fault['target']}" for fault in together)

@@ -1,13 +1,21 @@
-"""The keys of a schedule file. `schedule_check` reads and validates it."""
+"""The keys of a schedule file, and how it is read and validated."""
 
-from dataclasses import dataclass
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
-from benchmarks.chaos.fault_kinds import FaultName
-from replica_manager.config.value_types import CrashMilliseconds, DiskMib, Faults, Milliseconds
+from benchmarks.chaos.fault_kinds import KINDS, FaultName, Mechanism, Place
+from replica_manager.config.decode import decode_as
+from replica_manager.config.findings import ConfigError, Finding, Report
+from replica_manager.config.loader import read_text
+from replica_manager.config.positions import KeyPath, find_positions
+from replica_manager.config.syntax import parse
+from replica_manager.config.value_types import CELL_NAME_PATTERN, CrashMilliseconds, DiskMib, Faults, Milliseconds
 
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 """At most an hour; a larger value is probably in the wrong unit."""
@@ -120,3 +128,118 @@ class Target:
     def name(self) -> str:
         """The domain's name, or the server's, such as `s0`."""
         return self.domain or f"s{self.server}"
+
+
+# -- reading and checking --------------------------------------------------------------------------------------
+# Reads a schedule and reports all its errors at once, with line numbers.
+
+SHIPPED = Path(__file__).parent / "schedules"
+_DOMAIN = re.compile(r"s(?P<server>\d+)\.(?P<role>active|passive)")
+_SERVER = re.compile(r"s(?P<server>\d+)|leader|follower")
+_FORMS = {Place.DOMAIN: _DOMAIN, Place.SERVER: _SERVER}
+_PASSIVE_TOO = frozenset(("crash", "hang", "slow", "stop-domain"))
+"""The faults that can affect a passive replica. It only applies updates, so it has no replies to falsify."""
+
+
+def find_schedule(name: str) -> Path:
+    """Return the file `name` if it exists, otherwise the shipped schedule of that name."""
+    shipped = SHIPPED / f"{name}.toml"
+    return shipped if not Path(name).exists() and shipped.exists() else Path(name)
+
+
+def load_schedule(path: Path) -> Schedule:
+    """Return the schedule in `path`.
+
+    Raises:
+        ConfigError: the file cannot be read or is invalid; `findings` lists all errors.
+    """
+    text = read_text(path)
+    if isinstance(text, Finding):
+        if not path.exists():
+            shipped = ", ".join(sorted(file.stem for file in SHIPPED.glob("*.toml")))
+            text = replace(text, suggestion=f"specify a file, or one of the shipped schedules: {shipped}")
+        raise ConfigError(str(path), [text])
+    schedule, report = examine(text)
+    if report.findings:
+        raise ConfigError(str(path), report.in_file_order())
+    return schedule
+
+
+def examine(text: str) -> tuple[Schedule, Report]:
+    """Parse `text`; return the schedule and all its errors. Pure."""
+    parsed = parse(text, Schedule)
+    report = Report(
+        positions=find_positions(parsed.text),
+        findings=list(parsed.findings),
+        broken_keys=parsed.broken_keys,
+        is_partial=bool(parsed.findings),
+    )
+    schedule = decode_as(Schedule, parsed.values, report)
+    if not re.fullmatch(CELL_NAME_PATTERN, schedule.name):
+        report.error(
+            ("name",),
+            f"{schedule.name!r} is not a valid cell name",
+            "use at most 24 characters: a-z, 0-9, and hyphens between them",
+        )
+    if not schedule.step:
+        report.error(("step",), "a schedule needs a step", "add [[step]], followed by [[step.fault]]")
+    if schedule.cell.driver == "subprocess" and schedule.cell.service == "rubis":
+        report.error(("cell", "driver"), "RUBiS needs virtual machines", 'driver = "libvirt"')
+    if schedule.cell.driver == "libvirt" and schedule.cell.service == "key-value":
+        message = "the key-value service needs child processes, because its data cannot be read from virtual machines"
+        report.error(("cell", "driver"), message, 'driver = "subprocess"')
+    for index, step in enumerate(schedule.step):
+        _check_step(schedule, ("step", index), step.fault, report)
+    return schedule, report
+
+
+def _check_step(schedule: Schedule, path: KeyPath, faults: Sequence[FaultPart], report: Report) -> None:
+    if not faults:
+        report.error(path, "a step needs a fault", "add [[step.fault]] below it")
+    if len(faults) > schedule.cell.f:
+        message = f"the step has {len(faults)} simultaneous faults, but the cell tolerates {schedule.cell.f}"
+        report.error(path, message, "spread them over more steps", uses=(("cell", "f"),))
+    targets = [fault.target for fault in faults]
+    for index, fault in enumerate(faults):
+        fault_path: KeyPath = (*path, "fault", index)
+        _check_target(schedule, fault, fault_path, report)
+        _check_needs(schedule, fault, fault_path, report)
+        if fault.target in targets[:index]:
+            report.error((*fault_path, "target"), f"{fault.target} is the target of two faults in this step")
+
+
+def _check_target(schedule: Schedule, fault: FaultPart, path: KeyPath, report: Report) -> None:
+    place = KINDS[fault.kind].place
+    match = _FORMS[place].fullmatch(fault.target)
+    if match is None:
+        report.error((*path, "target"), f"the target of `{fault.kind}` must be {place.value}, not {fault.target!r}")
+        return
+    server = match["server"]
+    if server is not None and int(server) > schedule.cell.f:
+        message = f"there is no server {server}: a cell with f = {schedule.cell.f} has {schedule.cell.f + 1} servers"
+        report.error((*path, "target"), message, "servers are numbered from s0", uses=(("cell", "f"),))
+    if fault.target.endswith(".passive") and fault.kind not in _PASSIVE_TOO:
+        report.error((*path, "target"), f"`{fault.kind}` cannot affect a passive replica", "choose an active domain")
+
+
+def _check_needs(schedule: Schedule, fault: FaultPart, path: KeyPath, report: Report) -> None:
+    mechanism = KINDS[fault.kind].mechanism
+    if mechanism is Mechanism.DISK and not schedule.cell.state_disk_mib:
+        hint = "set state_disk_mib = 64 or more in [cell]"
+        report.error((*path, "kind"), f"`{fault.kind}` needs a separate disk for each server", hint)
+    if mechanism is not Mechanism.IMAGE:
+        return
+    if schedule.cell.service != "rubis":
+        report.error((*path, "kind"), f"`{fault.kind}` is available only for RUBiS", 'service = "rubis"')
+    if path[1] != 0:
+        report.error(
+            (*path, "kind"),
+            f"`{fault.kind}` must be in the first step",
+            "move it there: the fault is present from the server's first boot",
+        )
+    if not fault.target.startswith("s"):
+        report.error(
+            (*path, "target"),
+            "the target must be a numbered server, because the image is chosen before a leader is elected",
+            "s1",
+        )

@@ -1,20 +1,348 @@
 """`spare bench`: the benchmarks. Each one writes a report to a directory of its own."""
 
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
 import click
+from click.core import ParameterSource
 
-from benchmarks.commands.bench_byzantine import byzantine_command
-from benchmarks.commands.bench_faults import faults_command, recovery_command
-from benchmarks.commands.bench_lanes import lanes_command
-from benchmarks.commands.bench_services import services_command
 from benchmarks.commands.options import directory_option, fresh_option, images_option
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import console, print_json, progress, table
 from replica_manager.system.directories import data_directory
+
+# -- faults and recoveries -------------------------------------------------------------------------------------
+
+
+@click.command("faults")
+@output_option
+@directory_option("bench/faults")
+@images_option
+@click.option("--driver", type=click.Choice(["libvirt", "lxc", "subprocess"]), default="libvirt", show_default=True)
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(["wake-up", "latency", "throughput", "outage"]),
+    multiple=True,
+    help="Run only this part; repeatable.  [default: all]",
+)
+@click.option("--size", "sizes", type=click.IntRange(2, 10_000), multiple=True, help="U_max.  [default: 100, 200, 500]")
+@click.option(
+    "--service",
+    "services",
+    type=click.Choice(["key-value", "rubis"]),
+    multiple=True,
+    help="Service of the latency part; rubis needs an image.  [default: both]",
+)
+@click.option(
+    "--mode", "modes", type=click.Choice(["suspended", "running"]), multiple=True, help="passive_mode.  [default: both]"
+)
+@click.option(
+    "--fault", "faults", type=click.Choice(["lie", "kill"]), multiple=True, help="Fault to inject.  [default: both]"
+)
+@click.option("--samples", type=click.IntRange(1, 1000), default=5, show_default=True, help="Faults per point.")
+@click.option("--quick", is_flag=True, help="A smoke test: one batch size, two samples, one round.")
+def faults_command(
+    directory: Path,
+    images: Path,
+    driver: Literal["libvirt", "lxc", "subprocess"],
+    parts: tuple[Literal["wake-up", "latency", "throughput", "outage"], ...],
+    sizes: tuple[int, ...],
+    services: tuple[Literal["key-value", "rubis"], ...],
+    modes: tuple[Literal["suspended", "running"], ...],
+    faults: tuple[Literal["lie", "kill"], ...],
+    samples: int,
+    quick: bool,
+    output: str,
+) -> int:
+    """Measure how long clients wait when something fails.
+
+    The parts are: the time to pause and resume a domain; the worst-case latency of fault handling (the passive replica
+    is paused and U_max - 1 updates behind when an active replica lies or is killed); the throughput after an active
+    replica crashes; and the outage when a server is killed, frozen or partitioned. Virtual machines and containers need
+    root; virtual machines take one to two hours. The exit code is 1 if a target is missed.
+    """
+    from benchmarks.faults.run import PARTS, FaultBenchmark, FaultSettings, summary_lines
+    from benchmarks.faults.throughput import ThroughputSettings
+
+    settings = FaultSettings(
+        directory.absolute(),
+        images.absolute(),
+        driver,
+        parts or PARTS,
+        services or (("key-value",) if quick else FaultSettings.services),
+        sizes or ((100,) if quick else FaultSettings.sizes),
+        modes or (("suspended",) if quick else FaultSettings.modes),
+        faults or FaultSettings.faults,
+        2 if quick else samples,
+        ThroughputSettings(saturation_s=2, before_s=2, after_s=3, rounds=1) if quick else ThroughputSettings(),
+        ("killed",) if quick else FaultSettings.outages,
+    )
+    document = FaultBenchmark(settings, progress()).run()
+    return _conclude(document, summary_lines(document), directory, output)
+
+
+@click.command("recovery")
+@output_option
+@directory_option("bench/recovery")
+@images_option
+@click.option("--driver", type=click.Choice(["libvirt", "lxc", "subprocess"]), default="libvirt", show_default=True)
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(["load", "large-state", "data-set", "growth"]),
+    multiple=True,
+    help="Run only this part; repeatable.  [default: load, large-state]",
+)
+@click.option(
+    "--recoveries", type=click.IntRange(2, 1000), default=10, show_default=True, help="Recoveries at half load."
+)
+@click.option(
+    "--interval-s",
+    type=click.FloatRange(0, 86_400),
+    default=90,
+    show_default=True,
+    help="Minimum time between two recoveries.",
+)
+@click.option("--users", type=click.IntRange(1, 2000), default=64, show_default=True, help="Emulated RUBiS users.")
+@click.option(
+    "--saturation-s", type=click.FloatRange(1, 3600), default=60, show_default=True, help="Time to measure saturation."
+)
+@click.option(
+    "--values",
+    type=click.IntRange(1, 1_000_000),
+    default=65_536,
+    show_default=True,
+    help="Size of the large state, in values of 4 KiB.",
+)
+@click.option(
+    "--data-set",
+    type=click.Choice(["tiny", "small", "large"]),
+    default="small",
+    show_default=True,
+    help="RUBiS data set of the part data-set.",
+)
+@click.option(
+    "--cpu-weight-background",
+    type=click.FloatRange(0.01, 1),
+    show_default="as in a cell",
+    help="CPU share of domains that boot, or load or send a snapshot.",
+)
+@click.option(
+    "--state-mib",
+    type=click.IntRange(1, 8192),
+    default=256,
+    show_default=True,
+    help="Smaller state of the part growth.",
+)
+@fresh_option
+def recovery_command(
+    directory: Path,
+    images: Path,
+    driver: Literal["libvirt", "lxc", "subprocess"],
+    parts: tuple[Literal["load", "large-state", "data-set", "growth"], ...],
+    recoveries: int,
+    interval_s: float,
+    users: int,
+    saturation_s: float,
+    values: int,
+    data_set: str,
+    cpu_weight_background: float | None,
+    fresh: bool,
+    output: str,
+    state_mib: int = 256,
+) -> int:
+    """Measure the duration of proactive recoveries and their effect on clients.
+
+    The part `load` runs lightweight recoveries under the RUBiS bidding mix at half load, and one at saturation.
+    `large-state` recovers a large key-value store. `data-set` runs one lightweight and one resilient recovery with a
+    data set of the thesis, and `growth` recovers a state and one ten times as large under writes, which needs 17 GiB of
+    memory; both always use child processes. Virtual machines and containers need root and take one to two hours. The
+    same command resumes an interrupted run. The exit code is 1 if a target is missed.
+    """
+    from benchmarks.recovery.data_set import DataSetSettings
+    from benchmarks.recovery.growth import GrowthSettings
+    from benchmarks.recovery.large_state import StateSettings
+    from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
+    from benchmarks.recovery.session import SessionSettings
+
+    settings = RecoverySettings(
+        directory.absolute(),
+        images.absolute(),
+        driver,
+        parts or PARTS,
+        SessionSettings(recoveries, interval_s, users, saturation_s),
+        StateSettings(values),
+        DataSetSettings(data_set, interval_s=interval_s),
+        cpu_weight_background,
+        GrowthSettings(state_mib, min(saturation_s, GrowthSettings.saturation_s)),
+    )
+    document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
+    return _conclude(document, summary_lines(document), directory, output)
+
+
+def _conclude(document: dict[str, Any], lines: Sequence[str], directory: Path, output: str) -> int:
+    """Print a report that has targets, and return the exit code."""
+    if output == "json":
+        print_json(document)
+    else:
+        for line in lines:
+            click.echo(line)
+        click.echo(f"report: {directory / 'report.json'}")
+    return ExitCode.OK if all(target["is_met"] for target in document["bars"]) else ExitCode.ERROR
+
+
+# -- the Byzantine modes ---------------------------------------------------------------------------------------
+
+PARTS = ("sizes", "null", "scaling", "switch", "wide-area", "rubis")
+
+
+@click.command("byzantine")
+@output_option
+@directory_option("bench/byzantine")
+@click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, help="Repeatable.  [default: all]")
+@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="A verdict needs at least 7.")
+@click.option(
+    "--session-s",
+    type=click.FloatRange(0.1, 180),
+    default=1,
+    show_default=True,
+    help="Length of one measurement; three times this with RUBiS.",
+)
+def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **numbers: Any) -> int:
+    """Compare the modes rebft, pbft and spare.
+
+    sizes: rebft against pbft with 4 KiB requests, replies or updates. null: pbft against spare. scaling: f = 2 against
+    f = 1. switch: the longest wait when a server freezes. wide-area: weighted against plain quorums, simulated. rubis:
+    all three modes; needs root. Domains are child processes. The exit code is 1 if a request fails.
+    """
+    from benchmarks.byzantine.run import run_byzantine_benchmark, summary_lines
+    from benchmarks.byzantine.settings import ByzantineSettings
+
+    settings = ByzantineSettings(directory.absolute(), tuple(dict.fromkeys(parts or PARTS)), **numbers)
+    document = run_byzantine_benchmark(settings, progress())
+    if output == "json":
+        print_json(document)
+    else:
+        click.echo("\n".join(summary_lines(document)))
+        click.echo(f"report: {directory / 'report.json'}")
+    return ExitCode.ERROR if document["failed_requests"] else ExitCode.OK
+
+
+# -- lanes -----------------------------------------------------------------------------------------------------
+
+WORKLOADS = ("waiting", "django", "rubis")
+
+
+@click.command("lanes")
+@output_option
+@directory_option("bench/lanes")
+@images_option
+@click.option("--workload", "names", type=click.Choice(WORKLOADS), multiple=True, help="Repeatable.  [default: all]")
+@click.option("--lanes", type=click.IntRange(2, 64), default=8, show_default=True, help="Lanes to compare with one.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="Interleaved repetitions.")
+@click.option(
+    "--session-s", type=click.FloatRange(0.1, 600), default=4, show_default=True, help="Length of one measurement."
+)
+def lanes_command(directory: Path, images: Path, names: tuple[str, ...], output: str, **numbers: Any) -> int:
+    """Compare the read throughput of one replica with several lanes and with one.
+
+    The workloads are reads that wait 50 ms, Django pages and the RUBiS browsing mix; the last two need root. The exit
+    code is 1 if eight lanes miss a target.
+    """
+    from benchmarks.lanes.run import LanesSettings, run_lanes_benchmark
+
+    settings = LanesSettings(
+        directory.absolute(), images.absolute(), tuple(dict.fromkeys(names or WORKLOADS)), **numbers
+    )
+    document = run_lanes_benchmark(settings, progress())
+    results = document["workloads"]
+    if output == "json":
+        print_json(document)
+    else:
+        columns = ("workload", "1 lane /s", f"{settings.lanes} lanes /s", "ratio", "95 % interval", "target")
+        console().print(table(columns, [_row(name, one) for name, one in results.items()], right=columns[1:]))
+        click.echo(f"report: {directory / 'report.json'}")
+    return ExitCode.ERROR if any(one["is_within_target"] is False for one in results.values()) else ExitCode.OK
+
+
+def _row(name: str, result: dict[str, Any]) -> tuple[str, ...]:
+    ratio = result["ratio"]
+    verdict = f"{result['target']}: {'met' if result['is_within_target'] else 'missed'}" if result["target"] else ""
+    rates = (f"{result[key]:.1f}" for key in ("one_lane_rps", "many_lanes_rps"))
+    return name, *rates, f"{ratio['value']:.2f}", f"{ratio['low']:.2f} to {ratio['high']:.2f}", verdict
+
+
+# -- wrapped services ------------------------------------------------------------------------------------------
+
+SERVICES = ("wordpress", "mediawiki", "dokuwiki", "django")
+CELL_SERVICES = ("wordpress", "django")
+"""These accept the same edit again and again. A wiki would report a conflict."""
+
+
+@click.command("services")
+@output_option
+@directory_option("bench/services")
+@images_option
+@click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="Repeatable.  [default: all]")
+@click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Interleaved repetitions.")
+@click.option("--cell", is_flag=True, help="Compare a whole cell with the service alone; WordPress and Django only.")
+@click.option("--lanes", type=click.IntRange(1, 64), default=1, show_default=True, help="With --cell: per replica.")
+@click.option("--clients", type=click.IntRange(1, 256), default=8, show_default=True, help="With --cell.")
+@click.option("--session-s", type=click.FloatRange(0.5, 600), default=3, show_default=True, help="With --cell.")
+def services_command(
+    directory: Path, images: Path, names: tuple[str, ...], rounds: int, cell: bool, output: str, **load: Any
+) -> int:
+    """Measure the overhead of the generic adapter, or of a cell, for each example service.
+
+    Runs the service alone, and with the shim and state capture. The exit code is 1 if a service misses the target. With
+    --cell, it measures throughput, latency and CPU time of a cell of child processes instead. Missing images are built.
+    Needs root.
+    """
+    if cell:
+        return _measure_cells(names or CELL_SERVICES, directory, images, rounds, output, load)
+    for name in load:
+        if click.get_current_context().get_parameter_source(name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"--{name.replace('_', '-')} needs --cell")
+    from benchmarks.sites.overhead import RATIO_MAX, run_overhead
+
+    results: dict[str, Any] = run_overhead(names or SERVICES, images.absolute(), rounds, directory, progress())
+    if output == "json":
+        print_json(results)
+    else:
+        columns = ("service", "requests", "alone ms", "wrapped ms", "ratio", "until idle", f"at most {RATIO_MAX}")
+        keys = ("requests", "alone_ms", "wrapped_ms", "ratio", "ratio_until_idle")
+        rows = [
+            (name, *(one[key] for key in keys), "yes" if one["is_within_target"] else "no")
+            for name, one in results.items()
+        ]
+        console().print(table(columns, rows, right=columns[1:]))
+        click.echo(f"report: {directory / 'report.json'}")
+    return ExitCode.OK if all(one["is_within_target"] for one in results.values()) else ExitCode.ERROR
+
+
+def _measure_cells(
+    names: tuple[str, ...], directory: Path, images: Path, rounds: int, output: str, load: dict[str, Any]
+) -> int:
+    from benchmarks.evaluation.figure import Figure, figure_lines
+    from benchmarks.sites.in_cell import CellSettings, run_in_cell
+
+    if others := [name for name in names if name not in CELL_SERVICES]:
+        raise click.UsageError(f"--cell has no load for {others[0]}; choose {' or '.join(CELL_SERVICES)}")
+    settings = CellSettings(directory.absolute() / "in-cell", images.absolute(), rounds, **load)
+    document = run_in_cell(list(dict.fromkeys(names)), settings, progress())
+    if output == "json":
+        print_json(document)
+    else:
+        click.echo("\n".join(figure_lines([Figure(**one) for one in document["figures"]])))
+        click.echo(f"report: {settings.directory / 'report.json'}")
+    return ExitCode.OK
+
+
+# -- the commands ----------------------------------------------------------------------------------------------
 
 
 @click.group()
@@ -355,8 +683,7 @@ def profile_command(
     measurements in between, and the report states the overhead of sampling. Needs root, or permission to trace
     processes.
     """
-    from benchmarks.request_profile.benchmark import ProfileSettings, run_profile
-    from benchmarks.request_profile.rows import summary_lines
+    from benchmarks.request_profile.benchmark import ProfileSettings, run_profile, summary_lines
 
     settings = ProfileSettings(
         directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz, orders_reads=ordered

@@ -57,7 +57,7 @@ def chaos(
     import msgspec
 
     from benchmarks.chaos.run import ChaosSettings, run_chaos
-    from benchmarks.chaos.schedule_check import find_schedule, load_schedule
+    from benchmarks.chaos.schedule import find_schedule, load_schedule
 
     schedule = load_schedule(find_schedule(file))
     if seed is not None:

@@ -29,9 +29,8 @@ from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, fai
 from benchmarks.demo.session_window import look_now, window_figures
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes
-from benchmarks.harness.cell import DATA_SET_START_US
+from benchmarks.harness.cell import DATA_SET_START_US, build_image
 from benchmarks.harness.environment import environment
-from benchmarks.harness.image_building import build_image
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell

@@ -4,11 +4,11 @@ import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.growth_run import fill_state, measure_growth, measure_recovery
 from benchmarks.evaluation.load_run import measure
 from benchmarks.evaluation.matrix import (
@@ -23,16 +23,18 @@ from benchmarks.evaluation.matrix import (
     SystemKey,
     UpdateWork,
 )
-from benchmarks.evaluation.parts import measure_part
 from benchmarks.evaluation.profile import Load, Profile
 from benchmarks.evaluation.services import Service, prepared
-from benchmarks.evaluation.system import System
-from benchmarks.evaluation.systems import Place, remove_all_systems, remove_system, running
+from benchmarks.evaluation.systems import CellSystem, Place, System, remove_all_systems, remove_system, running
 from benchmarks.evaluation.update_cost import UpdateCost, update_cost
+from benchmarks.faults.run import FaultBenchmark, FaultSettings
+from benchmarks.faults.throughput import ThroughputSettings
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.native_rubis import native_rubis
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of
+from benchmarks.recovery.run import RecoveryBenchmark, RecoverySettings
+from benchmarks.recovery.session import SessionSettings
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 WARM_UP_LOAD = Load(16, 0.0)
@@ -129,3 +131,51 @@ def open_bench(stage: Stage, profile: Profile, place: Place, report: Report) -> 
             if key.service == "rubis":
                 bench.warm_up(key)
         yield bench
+
+
+# -- points of the fault and recovery benchmarks ---------------------------------------------------------------
+
+CRASH = ThroughputSettings(saturation_s=2.0, before_s=2, after_s=3)
+
+
+def measure_part(
+    work: LatencyWork | CrashWork | RecoveryWork, profile: Profile, directory: Path, images: Path, report: Report
+) -> dict[str, Any]:
+    """Measure one point, and return the benchmark's report.
+
+    Raises:
+        ControlError, ImageError, NetworkError: a cell cannot be started.
+        NotInTime, LoadFailed, RequestFailed: the measurement failed.
+    """
+    match work:
+        case LatencyWork(series):
+            return FaultBenchmark(
+                FaultSettings(
+                    directory,
+                    images,
+                    profile.driver,
+                    parts=("latency",),
+                    services=(profile.fault_service,),
+                    sizes=(series.updates_max,),
+                    modes=(series.passive_mode,),
+                    faults=(series.fault,),
+                    samples=series.samples,
+                ),
+                report,
+            ).run()
+        case CrashWork(rounds):
+            throughput = ThroughputSettings(CRASH.clients, CRASH.saturation_s, CRASH.before_s, CRASH.after_s, rounds)
+            settings = FaultSettings(
+                directory, images, profile.driver, parts=("throughput",), services=("key-value",), throughput=throughput
+            )
+            return FaultBenchmark(settings, report).run()
+        case RecoveryWork():
+            session = SessionSettings(
+                profile.recoveries,
+                profile.recovery_interval_s,
+                profile.recovery_users,
+                profile.recovery_saturation_s,
+                profile.recovers_at_saturation,
+            )
+            recovery = RecoverySettings(directory, images, profile.driver, ("load",), session)
+            return RecoveryBenchmark(recovery, report).run(is_fresh=True)

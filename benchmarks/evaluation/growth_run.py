@@ -4,11 +4,11 @@ import os
 import time
 from collections.abc import Sequence
 
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.load_run import MARGIN_S
 from benchmarks.evaluation.matrix import GROWTH_RAMP_S, GrowthWork
 from benchmarks.evaluation.meter import Component, Meter, load_average
 from benchmarks.evaluation.samples import GrowthSample, StateSample
+from benchmarks.evaluation.systems import CellSystem
 from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command
 from benchmarks.harness.report import Report
 from benchmarks.recovery.large_state import fill

@@ -8,8 +8,8 @@ from benchmarks.evaluation.matrix import LoadWork
 from benchmarks.evaluation.meter import INTERVAL_S, TIMELINE_INTERVAL_S, Component, Meter, load_average
 from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import LoadSample, Refresh
-from benchmarks.evaluation.system import Bytes, System
-from benchmarks.harness.draining import run_until_done
+from benchmarks.evaluation.systems import Bytes, System
+from benchmarks.harness.cell import run_until_done
 from benchmarks.harness.environment import now_us
 from benchmarks.harness.load.process import FRAMED, RUBIS, LoadProcess, load_command
 

@@ -8,9 +8,12 @@ from dataclasses import dataclass
 from typing import Self
 
 from benchmarks.evaluation.samples import ComponentUse
-from benchmarks.harness.ledger import FamilyLedger, Process, Use, family_of
 from benchmarks.harness.usage import (
     EnergyMeter,
+    FamilyLedger,
+    Process,
+    Use,
+    family_of,
     look_at_processes,
     memory_bytes,
     stolen_share,

@@ -3,8 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from benchmarks.harness.cell import KEY_VALUE, Driver
-from benchmarks.harness.image_building import build_image
+from benchmarks.harness.cell import KEY_VALUE, Driver, build_image
 from benchmarks.harness.report import Report
 from images.catalog import Catalog
 from replica_manager.hypervisor.libvirt_selection import acceleration_chooser

@@ -6,9 +6,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from benchmarks.harness.cell import KEY_VALUE, Driver, MeasuredService
+from benchmarks.harness.cell import KEY_VALUE, Driver, MeasuredService, build_image
 from benchmarks.harness.environment import python_command
-from benchmarks.harness.image_building import build_image
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis, native_rubis
 from benchmarks.harness.report import Report
 from rubis_adapter.tiers.service_processes import DatabaseKind

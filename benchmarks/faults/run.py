@@ -15,17 +15,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Literal
 
-from benchmarks.faults.batch_alone import measure_batches
+from benchmarks.faults.alone import measure_batches, measure_wake_up
 from benchmarks.faults.clients import CellClients
 from benchmarks.faults.latency import Fault, LatencyRun, worst_medians
 from benchmarks.faults.outage import Outage, measure_outage
 from benchmarks.faults.plots import plot_report
 from benchmarks.faults.services import FAULTY_COMMAND, SERVICES, ServiceName
 from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
-from benchmarks.faults.wake_up import measure_wake_up
-from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, measured_cell
+from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, build_image, measured_cell
 from benchmarks.harness.environment import environment
-from benchmarks.harness.image_building import build_image
 from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
 

@@ -3,7 +3,7 @@
 In:     a plan of what to run.
 Out:    running systems, samples, and report files.
 Owns:   what is measured (`cell`, `single_domain`, `bare_service`, `native_rubis`, `live_recording`); the clients
-        (`load`, `draining`); resource use (`usage`, `ledger`, `process_kinds`, `machine_speed`); the files of a
-        run (`run_directory`, `journal`, `report`); `statistics`; `environment`.
+        (`load`); resource use (`usage`); the files of a run (`run_directory`, `journal`, `report`); `statistics`;
+        `environment`.
 Never:  imports a benchmark, or imports an optional dependency before it is needed.
 """

@@ -20,8 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Generic, NamedTuple
 
-from benchmarks.linearizability.model import Model, Refusal, State
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Model, Operation, Refusal, State
 
 POSITIONS_MAX = 300_000
 """The default search limit per key. Reaching it takes about ten seconds and a few hundred megabytes."""

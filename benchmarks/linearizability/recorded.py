@@ -27,7 +27,7 @@ from typing import Literal
 
 import msgspec
 
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Operation
 
 _BYTES_AS_TEXT = "latin-1"
 

@@ -12,27 +12,25 @@ In interleaved rounds, the same client also measures the unreplicated service an
 """
 
 import os
+import shutil
 import statistics
 import subprocess
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_of
-from benchmarks.harness.cell import Durability, MeasuredCell, null_cell
-from benchmarks.harness.draining import run_until_done
-from benchmarks.harness.environment import environment, python_command, require_real_disk
+from benchmarks.harness.cell import Durability, MeasuredCell, null_cell, run_until_done
+from benchmarks.harness.environment import PROJECT, environment, python_command, require_real_disk
 from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, run_load
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.harness.process_kinds import Sums, difference
 from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.harness.statistics import balanced_orders, paired_ratios
-from benchmarks.harness.usage import process_cpu_seconds
-from benchmarks.null.release import RECORDED, RELEASE, release_cell
+from benchmarks.harness.usage import Sums, difference, process_cpu_seconds
 from replica_manager.protocol.modes import ModeName
 
 CLIENT_COUNTS = (1, 64)
@@ -310,3 +308,40 @@ def _plain(settings: NullSettings) -> dict[str, Any]:
         "durability": list(settings.durabilities),
         "domains": "subprocess",
     }
+
+
+# -- a cell of release 0.1.0 -----------------------------------------------------------------------------------
+# Runs a null cell with the code of release 0.1.0, which a checkout keeps for its upgrade tests.
+
+RELEASE = "0.1.0"
+PROTOCOL_VERSION = 2
+RECORDED = PROJECT / f"tests/upgrade/recorded/version-{PROTOCOL_VERSION}/program.tar.xz"
+
+
+@contextmanager
+def release_cell(directory: Path, report: Report) -> Iterator[MeasuredCell]:
+    """Like `null_cell`, but the managers, the witness and the domains run the recorded release."""
+    program = directory / "program"
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, program, ignore_errors=True)
+        shutil.unpack_archive(RECORDED, program)
+        metadata = program / f"spare-{RELEASE}.dist-info"  # the release reads its version from there
+        metadata.mkdir(exist_ok=True)
+        (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: spare\nVersion: {RELEASE}\n")
+        with _children_importing_from(program):
+            cell = stack.enter_context(null_cell(directory, report))
+        assert cell.status(0)["version"]["cell"] == PROTOCOL_VERSION, "the members run other code than the release"
+        yield cell
+
+
+@contextmanager
+def _children_importing_from(program: Path) -> Iterator[None]:
+    previous = os.environ.get("PYTHONPATH")
+    os.environ["PYTHONPATH"] = str(program)
+    try:
+        yield
+    finally:
+        if previous is None:
+            del os.environ["PYTHONPATH"]
+        else:
+            os.environ["PYTHONPATH"] = previous

@@ -22,11 +22,11 @@ from benchmarks.harness.cell import (
     MeasuredCell,
     MeasuredPlan,
     MeasuredService,
+    build_image,
     cell_text,
     directory_mark,
 )
 from benchmarks.harness.environment import commit, environment, python_command
-from benchmarks.harness.image_building import build_image
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.live_recording import machine_cell, native_cell
 from benchmarks.harness.native_rubis import native_rubis

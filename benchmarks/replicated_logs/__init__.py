@@ -14,5 +14,5 @@ is agreed and, with durability `sync`, on the disks of a quorum. The differences
 report: etcd also stores the value in its key-value store, PySyncObj neither encrypts nor syncs, and SPARE's third
 member is a witness that votes only while a server is silent.
 
-`plan`, `etcd_messages`, `member_protocol` and `rows` do no I/O.
+`plan`, `etcd_messages` and `rows` do no I/O.
 """

@@ -24,11 +24,10 @@ from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import remove_cell
 from benchmarks.harness.usage import stolen_share, stolen_ticks
-from benchmarks.replicated_logs.errors import SystemMissing
 from benchmarks.replicated_logs.plan import Comparison, Plan, Sample, complete_samples, left_to_do, seconds_left
 from benchmarks.replicated_logs.plots import plot_report
 from benchmarks.replicated_logs.rows import REFERENCE, ratio_rows, system_rows
-from benchmarks.replicated_logs.systems import LOGS, SYSTEMS, Durability, RunningLog, SystemName
+from benchmarks.replicated_logs.systems import LOGS, SYSTEMS, Durability, RunningLog, SystemMissing, SystemName
 
 ROUNDS_WANTED = 7
 """With fewer rounds, the confidence interval of a median is little more than the range of the values."""

@@ -22,7 +22,7 @@ from typing import Any
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from benchmarks.replicated_logs.member_front import Acknowledge, serve
+from benchmarks.replicated_logs.member_protocol import Acknowledge, serve
 from replica_manager.system import event_loop
 
 

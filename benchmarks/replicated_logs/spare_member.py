@@ -21,7 +21,7 @@ from agreement.paxos.node import Node
 from agreement.paxos.settings import AgreementSettings
 from agreement.paxos.witness import Witness
 from agreement.storage import Put
-from benchmarks.replicated_logs.member_front import Acknowledge, serve
+from benchmarks.replicated_logs.member_protocol import Acknowledge, serve
 from replica_manager.config.key_files import identity_uri, member_files
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel

@@ -16,7 +16,7 @@ import signal
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -28,7 +28,6 @@ from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.request_profile.components import parse, shares
 from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
-from benchmarks.request_profile.rows import component_rows, slowdown
 from replica_manager.system.release import install_command
 
 END_TIMEOUT_S = 120.0
@@ -193,3 +192,48 @@ def _sampling(
             if process.poll() is None:
                 process.kill()
             process.communicate()
+
+
+# -- the rows of the report, and the summary -------------------------------------------------------------------
+
+
+def component_rows(shares: Sequence[Mapping[str, float]], cpu_us: Sequence[float]) -> list[dict[str, Any]]:
+    """Return one row per component of a process, largest first.
+
+    Args:
+        shares: the share of each component, for each sampled session.
+        cpu_us: the CPU time of the process per request, for each session without sampling.
+    """
+    whole_us = statistics.median(cpu_us)
+    names = {name for session in shares for name in session}
+    medians = {name: statistics.median(session.get(name, 0.0) for session in shares) for name in names}
+    return [
+        {
+            "component": name,
+            "share": round(share, 4),
+            "shares_by_session": [round(session.get(name, 0.0), 4) for session in shares],
+            "cpu_us_per_request": round(share * whole_us, 2),
+        }
+        for name, share in sorted(medians.items(), key=lambda item: -item[1])
+    ]
+
+
+def slowdown(plain_rps: Sequence[float], profiled_rps: Sequence[float]) -> float:
+    """Return the fraction of throughput that sampling costs, as the median over pairs of sessions."""
+    pairs = zip(plain_rps, profiled_rps, strict=True)
+    return round(statistics.median(1 - profiled / plain for plain, profiled in pairs), 4)
+
+
+def summary_lines(document: Mapping[str, Any]) -> list[str]:
+    """Return the lines that the command prints."""
+    lines = [
+        f"{document['clients']} clients, {document['throughput_rps']:.0f} requests/s",
+        f"{document['sampling_slowdown']:.1%} lower throughput with sampling",
+        *(f"warning: {warning}" for warning in document["warnings"]),
+        "CPU time per request, without sampling:",
+    ]
+    lines += [f"  {name:<26}{us:>8.1f} µs" for name, us in document["cpu_us_per_request"].items()]
+    for name, rows in document["components"].items():
+        lines.append(f"{name}, by component (share of samples, estimated CPU time per request):")
+        lines += [f"  {row['component']:<20}{row['share']:>7.1%}{row['cpu_us_per_request']:>8.1f} µs" for row in rows]
+    return lines

@@ -11,15 +11,21 @@ from benchmarks.evaluation.load_run import measure
 from benchmarks.evaluation.matrix import LoadWork, reference_key
 from benchmarks.evaluation.profile import QUICK, Load, ServiceName, adjusted
 from benchmarks.evaluation.services import prepared
-from benchmarks.evaluation.system import System
-from benchmarks.evaluation.systems import Place, running
+from benchmarks.evaluation.systems import Place, System, running
 from benchmarks.harness.environment import PROJECT
-from benchmarks.harness.ledger import family_of
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.harness.process_kinds import APPLICATION_SERVER, WRAPPER, Sums, cpu_by_kind, difference, kind_of
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of
-from benchmarks.harness.usage import look_at_processes
+from benchmarks.harness.usage import (
+    APPLICATION_SERVER,
+    WRAPPER,
+    Sums,
+    cpu_by_kind,
+    difference,
+    family_of,
+    kind_of,
+    look_at_processes,
+)
 from benchmarks.request_profile.components import Classify, component_of
 from benchmarks.request_profile.service_components import service_component_of
 

@@ -3,7 +3,7 @@
 Every replica must see the same message boundaries, so anything that two parsers could read differently is refused: bare
 line feeds, folded lines, multiple or signed lengths, a length together with a transfer coding, and codings other than
 `chunked`. A request must also pass a second, independent parser: `httptools` (llhttp in strict mode). `http_head` and
-`http_chunks` describe how a request is normalised.
+the section on chunked bodies describe how a request is normalised.
 
 Source: RFC 9112 sections 2, 6, 7.1, 11.2.
 """

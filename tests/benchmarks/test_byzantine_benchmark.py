@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from benchmarks.byzantine import loads, run
 from benchmarks.byzantine.settings import ByzantineSettings
 from benchmarks.byzantine.wide_area import JITTER, PLAIN, WEIGHTED, WideAreaCell, delay_ms
-from benchmarks.commands.bench_byzantine import PARTS
+from benchmarks.commands.bench import PARTS
 from benchmarks.evaluation.services import KeyValueService
 from benchmarks.harness.load.framed import BULK_REQUESTS
 from exec_wrapper.examples.key_value import KeyValueAdapter

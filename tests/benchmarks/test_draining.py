@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.draining import are_replicas_done, run_until_done, sustained_rps
+from benchmarks.harness.cell import are_replicas_done, run_until_done, sustained_rps
 from benchmarks.harness.load.process import LoadProcess
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.faults.timeline import Request, breakdown, timeline_of
+from benchmarks.faults.latency import Request, breakdown, timeline_of
 from benchmarks.harness.statistics import percentile
 
 SENT_US, REPLIED_US = 1_000_000, 1_060_000

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.commands import bench_lanes
+from benchmarks.commands import bench
 from benchmarks.harness.single_domain import DOMAIN, DomainFailed, FreshDomain
 from benchmarks.lanes.run import KnownRead, summarize, throughput
 from benchmarks.lanes.workloads import WORKLOADS
@@ -15,7 +15,7 @@ from exec_wrapper.protocol.wire import Read, ReadDone, ToWrapper
 
 
 def test_the_command_offers_every_workload() -> None:
-    assert tuple(WORKLOADS) == bench_lanes.WORKLOADS
+    assert tuple(WORKLOADS) == bench.WORKLOADS
 
 
 @pytest.mark.parametrize(("target", "verdict"), [(2.0, True), (2.1, False), (None, None)])
@@ -39,7 +39,7 @@ def test_a_declined_or_different_reply_is_no_throughput(answer: ReadDone) -> Non
 @pytest.mark.slow
 def test_a_short_run_reports_every_round(tmp_path: Path) -> None:
     words = ["--directory", str(tmp_path), "--workload", "waiting", "--lanes", "2", "--rounds", "2"]
-    result = CliRunner().invoke(bench_lanes.lanes_command, [*words, "--session-s", "0.1"], catch_exceptions=False)
+    result = CliRunner().invoke(bench.lanes_command, [*words, "--session-s", "0.1"], catch_exceptions=False)
     assert "waiting" in result.stdout
     rounds = json.loads((tmp_path / "report.json").read_text())["workloads"]["waiting"]["rounds"]
     assert len(rounds["one_lane_rps"]) == len(rounds["many_lanes_rps"]) == 2

@@ -1,7 +1,7 @@
 """The machine's speed in one time beside that in another."""
 
 from benchmarks.harness.load.results import Window
-from benchmarks.harness.machine_speed import Probe, slowdown
+from benchmarks.recovery.session import Probe, slowdown
 
 PROBES = (Probe(0, 0.001), Probe(5, 0.003), Probe(10, 0.003), Probe(20, 0.1))
 

@@ -9,8 +9,7 @@ import pytest
 
 from benchmarks.cell_costs import Round, report
 from benchmarks.harness.environment import PROJECT, checkout_of
-from benchmarks.harness.process_kinds import cpu_by_kind, difference
-from benchmarks.harness.usage import look_at_processes
+from benchmarks.harness.usage import cpu_by_kind, difference, look_at_processes
 
 
 def test_a_family_is_told_apart_by_the_names_of_its_programs() -> None:

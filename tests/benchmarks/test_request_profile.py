@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.harness.environment import PROJECT
+from benchmarks.request_profile.benchmark import component_rows, slowdown
 from benchmarks.request_profile.components import COMPONENTS, PLACES, Frame, Sampled, component_of, parse, shares
-from benchmarks.request_profile.rows import component_rows, slowdown
 from benchmarks.request_profile.service_components import service_component_of
 from replica_manager.cli.root import spare
 

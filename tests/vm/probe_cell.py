@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Operation
 from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import ignore, loopback_members, spare_command

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 from sqlalchemy import Connection, select
 
-from benchmarks.chaos.disk_contents import database_on
+from benchmarks.chaos.auction_databases import database_on
 from images.catalog import Catalog, Image
 from rubis_adapter.schema import bids, items
 from tests.vm.auction_users import AuctionUser, auction_user

@@ -7,7 +7,7 @@ from typing import Any
 
 from benchmarks.chaos.accounts import Accounts, Tally
 from benchmarks.linearizability.checker import Verdict
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Operation
 
 MAY_LOSE_REPLIES = ("power-cut",)
 """Replies are kept in memory only. The writes of such requests must still be there, exactly once."""

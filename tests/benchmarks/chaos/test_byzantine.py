@@ -14,8 +14,7 @@ from benchmarks.chaos.byzantine.lying_server import FORGED_REPLY
 from benchmarks.chaos.byzantine.verdict import Findings, Step, report_of, summary_lines
 from benchmarks.commands.chaos import chaos as command
 from benchmarks.linearizability.checker import check
-from benchmarks.linearizability.model import KeyValueModel
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import KeyValueModel, Operation
 from exec_wrapper.examples.key_value_commands import NOT_FOUND, encode_get
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.system.processes import find_processes

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from benchmarks.chaos.earlier_run import passed_report, schedule_digest
-from benchmarks.chaos.schedule_check import find_schedule, load_schedule
+from benchmarks.chaos.run import passed_report, schedule_digest
+from benchmarks.chaos.schedule import find_schedule, load_schedule
 from benchmarks.harness.environment import UNKNOWN
 
 SCHEDULE = load_schedule(find_schedule("quick"))

@@ -6,7 +6,7 @@ from typing import get_args
 import pytest
 
 from benchmarks.chaos.fault_kinds import KINDS, FaultName, Mechanism
-from benchmarks.chaos.schedule_check import SHIPPED, examine, find_schedule, load_schedule
+from benchmarks.chaos.schedule import SHIPPED, examine, find_schedule, load_schedule
 from replica_manager.config.findings import ConfigError
 
 HEAD = """[cell]

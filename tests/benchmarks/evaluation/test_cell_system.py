@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.matrix import SystemKey
+from benchmarks.evaluation.systems import CellSystem
 from benchmarks.harness.cell import MeasuredCell, MeasuredPlan, cell_text
 from replica_manager.config.loader import load
 from replica_manager.system.processes import ProcessIdentity, identify

@@ -11,13 +11,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks.evaluation.alone_system import AloneSystem
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.matrix import SystemKey
 from benchmarks.evaluation.profile import MODES, Mode
 from benchmarks.evaluation.services import KeyValueService
-from benchmarks.evaluation.system import System
-from benchmarks.evaluation.systems import Place, running
+from benchmarks.evaluation.systems import AloneSystem, CellSystem, Place, System, running
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.protocol.modes import mode_of
 

@@ -12,9 +12,15 @@ import msgspec
 import pytest
 
 from agreement.changes import Batch, Entry, encode_batch
-from benchmarks.evaluation.cell_system import CellSystem
 from benchmarks.evaluation.figures import figures
-from benchmarks.evaluation.growth_figures import cpu_constants, growth_lines, growth_points, state_points
+from benchmarks.evaluation.growth_figures import (
+    Undetermined,
+    cpu_constants,
+    fitted,
+    growth_lines,
+    growth_points,
+    state_points,
+)
 from benchmarks.evaluation.growth_model import (
     Batching,
     Shape,
@@ -31,13 +37,12 @@ from benchmarks.evaluation.growth_model import (
     vote_bytes,
 )
 from benchmarks.evaluation.growth_run import fill_state, measure_growth, measure_recovery
-from benchmarks.evaluation.least_squares import Undetermined, fitted
 from benchmarks.evaluation.matrix import GrowthWork, StateWork, SystemKey, plan
 from benchmarks.evaluation.plots import plot_all
 from benchmarks.evaluation.profile import QUICK, Profile
 from benchmarks.evaluation.samples import GrowthSample, StateSample
 from benchmarks.evaluation.services import KeyValueService
-from benchmarks.evaluation.systems import Place, running
+from benchmarks.evaluation.systems import CellSystem, Place, running
 from benchmarks.harness.load.framed import requests_of
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import RequestContext

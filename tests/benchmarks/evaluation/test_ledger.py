@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.harness.ledger import FamilyLedger, Process, Use, family_of
+from benchmarks.harness.usage import FamilyLedger, Process, Use, family_of
 
 
 def process(

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 from benchmarks.evaluation.figures import figures, load_samples
-from benchmarks.evaluation.footprint_plot import FOOTPRINTS, mean_per_request, relative_footprints
 from benchmarks.evaluation.matrix import reference_key
-from benchmarks.evaluation.plots import plot_all, remove_plots
+from benchmarks.evaluation.plots import FOOTPRINTS, mean_per_request, plot_all, relative_footprints, remove_plots
 from benchmarks.evaluation.profile import Profile
 from tests.benchmarks.evaluation.made_samples import PROFILE, samples_of
 

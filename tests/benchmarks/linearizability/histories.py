@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import permutations
 
-from benchmarks.linearizability.model import KeyValueModel, Refusal, Value
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import KeyValueModel, Operation, Refusal, Value
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.examples.key_value_commands import (
     encode_append,

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.linearizability.checker import Linearizable, NotLinearizable, Unknown, Verdict, check
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Operation
 from exec_wrapper.examples.key_value_commands import (
     MISMATCH,
     NOT_FOUND,

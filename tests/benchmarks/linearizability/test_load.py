@@ -12,8 +12,7 @@ import pytest
 
 from benchmarks.linearizability.checker import Linearizable, NotLinearizable, Verdict, check
 from benchmarks.linearizability.load import RecordingSettings, record
-from benchmarks.linearizability.model import KeyValueModel
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import KeyValueModel, Operation
 from benchmarks.linearizability.recorded import read_history
 from replica_manager.protocol.framed_messages import Request
 from tests.benchmarks.linearizability.unreliable_server import Fault, UnreliableServers, serving

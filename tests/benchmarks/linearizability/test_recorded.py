@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Operation
 from benchmarks.linearizability.recorded import HistoryError, HistoryWriter, read_history
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from tests.benchmarks.linearizability.histories import overlapping_history

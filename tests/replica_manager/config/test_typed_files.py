@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.chaos.schedule_check import SHIPPED, load_schedule
+from benchmarks.chaos.schedule import SHIPPED, load_schedule
 from images.errors import RecipeInvalid
 from images.recipe import RECIPES, load_recipe
 from images.services.secrets import read_secret

@@ -13,7 +13,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import Checkpoint, Commit, NewView, Prepare, PrePrepare, ViewChange
 from benchmarks.linearizability.checker import check
-from benchmarks.linearizability.operation import Operation
+from benchmarks.linearizability.model import Operation
 from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.requests import Outcome

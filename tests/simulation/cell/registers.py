@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from benchmarks.linearizability import operation as general
+from benchmarks.linearizability import model as general
 from benchmarks.linearizability.model import Refusal
 from tests.simulation.cell.history import Operation
 
