@@ -3,8 +3,7 @@
 from typing import Protocol
 
 from replica_manager.core.admission.admission import Admission
-from replica_manager.core.admission.gate import GateSettings, IntakeGate
-from replica_manager.core.admission.large_requests import LargeRequests
+from replica_manager.core.admission.gate import GateSettings, IntakeGate, LargeRequests
 from replica_manager.core.cell.entries import CellEntry, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.domain_answers import DomainAnswers
@@ -13,25 +12,22 @@ from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.faults.auto_resolution import AutoResolving
 from replica_manager.core.faults.fault_handling import FaultHandling
-from replica_manager.core.faults.resolution import Resolving
+from replica_manager.core.faults.resolution import AutoResolving, Resolving
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.faults.watch import DomainWatch
 from replica_manager.core.fragmentation import Fragmenter
-from replica_manager.core.membership.cell_restart import CellRestart
+from replica_manager.core.membership.cell_restart import CellRestart, Rebooting
 from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
-from replica_manager.core.membership.reboot import Rebooting
 from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.reads.origin import ReadOrigin
-from replica_manager.core.recovery.boot import Booting
 from replica_manager.core.recovery.deletion import DeletionRule
-from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
-from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.recovery.rollout import RollingOut
 from replica_manager.core.settings import CoreSettings
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard

@@ -27,8 +27,7 @@ from exec_wrapper.protocol.wire import (
 )
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import Feed
-from replica_manager.core.execution.open_answers import ANSWER_BYTES_FREE
+from replica_manager.core.execution.feed import ANSWER_BYTES_FREE, Feed
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer

@@ -16,7 +16,7 @@ from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import DomainSuspected
 from replica_manager.core.cell.entries import CellEntry, RepairPoint, Stopped, Suspected, decode_entry
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.recovery.boot import BACKOFF_MS_MAX
+from replica_manager.core.recovery.repair import BACKOFF_MS_MAX
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import FetchPart, ManagerMessage, StableNotice, StateDigests, Votes
 from replica_manager.protocol.requests import Outcome

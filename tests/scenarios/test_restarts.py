@@ -16,7 +16,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.execution import feed, open_answers
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.membership.lost_domains import BOOT_AGAIN_MS
+from replica_manager.core.membership.cell_restart import BOOT_AGAIN_MS
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Position, Relay, Returned, StatusMessage

@@ -17,14 +17,13 @@ from replica_manager.core.cell.effects import (
     Effect,
     StateEnded,
 )
-from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL, Revival
 from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
 )
 from replica_manager.core.cell.fragments import PartialEntries
 from replica_manager.core.cell.poison import Poison
 from replica_manager.core.cell.recoveries import Recoveries
-from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL, Restarting, Revival
 from replica_manager.core.cell.rollouts import RollOuts
 from replica_manager.core.cell.rounds import Round, Rounds
 from replica_manager.core.cell.settlement import Settlement

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from exec_wrapper.protocol.wire import READS_TOKEN, FromWrapper, Ping, ReadDone, WrapperHello
 from replica_manager.core.cell.entries import PointClosed, Stopped
-from replica_manager.core.cell.revival import end_entry
+from replica_manager.core.cell.transitions.restart import end_entry
 from replica_manager.core.components import Components
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Power, PowerAction

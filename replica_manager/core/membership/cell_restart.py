@@ -1,28 +1,39 @@
-"""One server's part in restarting a whole cell from its disks.
+"""One server's part in restarting the whole cell from its disks. `cell.transitions.restart` is the replicated part.
 
-1. When every live server of the last configuration has restarted, the lowest one proposes `RestartBegun`.
-2. Each server boots its domains from their own disks and proposes `Restarted` with the cursor that each reports.
-3. When every domain is back or retired, each one executes the rest of the agreed log from its own cursor.
+    When                               This server                               In
+    ---------------------------------  ----------------------------------------  --------------------------
+    too few domains are left           proposes `RebootWanted` after a backoff   RebootMonitor.on_timer
+    `RebootWanted` is delivered        stops answering, and proposes `Paused`    RebootMonitor._maybe_pause
+    every live server has paused       restarts from its log                     Membership.look_around
+    every live server has restarted    proposes `RestartBegun`, if it is lowest  CellRestart.maybe_begin
+    `RestartBegun` is delivered        boots its domains from their own disks    CellRestart.maybe_answer
+    a domain reports its cursor        proposes `Restarted`                      CellRestart.on_linked
+    a domain fails to boot             boots it again, or retires it             CellRestart.see_to_lost
+    every domain is back or retired    feeds each domain from its own cursor     CellRestart.on_restarted
+
+After a power failure, the restart begins at the fourth row.
 
 No acknowledged request is lost, provided that the log was synced: a domain commits its cursor together with the
 service's state, and the log is never truncated above what every domain has synced to disk. A disk and the log together
 therefore reproduce the state. A cursor is only a domain's claim, so no single claim releases a quarantined request
-(`_release_survived`). A domain that does not boot is retired only if enough others have (`lost_domains`).
+(`_release_survived`). A domain that does not boot is retired only if enough others have (`LostDomains`).
 
-See docs/protocol.md, L4: cell restart.
+Source: docs/protocol.md, L4 and D2; docs/decisions.md, 0030.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 
+from replica_manager.core.cell.copies import copies, threshold_after_departure
 from replica_manager.core.cell.effects import CellRestarted
-from replica_manager.core.cell.entries import RestartBegun, Restarted, Stopped, encode_entry
-from replica_manager.core.cell.revival import end_entry
+from replica_manager.core.cell.entries import Paused, RebootWanted, RestartBegun, Restarted, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
+from replica_manager.core.cell.transitions.restart import departure_helps, end_entry, revivable, stays_without_domains
 from replica_manager.core.execution.feed import Feed
-from replica_manager.core.execution.request_log import RequestLog
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.resolution import held_data
-from replica_manager.core.membership.lost_domains import LostDomains
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.member_state import MemberState
@@ -31,6 +42,25 @@ from replica_manager.protocol.roles import DomainRecord, Role
 
 ORDER_AGAIN_MS = 2_000
 """An entry that is not delivered within this time is proposed again: the leader may have changed or be unknown."""
+
+FIRST_VERSION_THAT_TELLS = 2
+SETTLE_MS = 3_000
+"""Delay from the latest loss to a retirement, so that the peers' reports of simultaneous losses have arrived."""
+BOOT_AGAIN_MS = 30_000
+"""Interval between boot attempts. The cause may pass: an operator mounts the disk, or memory is freed."""
+BOOT_AGAIN_MS_MIN = 1_000
+"""The first backoff while the cell cannot continue without the domain; it doubles up to `BOOT_AGAIN_MS`."""
+
+BACKOFF_MS_MIN, BACKOFF_MS_MAX = 500, 30_000
+"""Delay from a shortage of domains to the restart. It doubles with every restart that did not help."""
+HEALTHY_MS = 60_000
+"""A restart counts as successful once the cell has had enough domains for this long, even without any request."""
+REBOOT_AGAIN_MS = 1_000
+"""`RebootWanted` is proposed again after this time."""
+LEAVE_MS = 60_000
+"""How long a server whose domains have all stopped tries to replace them before it leaves and abandons their disks."""
+COMMON_CAUSE_MS = 3_000
+"""The shorter wait if the cell can answer only after it has left: the same cause may stop the other domains too."""
 
 
 class CellRestart:
@@ -277,3 +307,221 @@ class CellRestart:
         else:
             self._reset_tokens()
         return is_ours
+
+
+@dataclass(slots=True)
+class _Lost:
+    reason: str
+    since_ms: int
+    is_booting: bool = False
+
+
+class LostDomains:
+    """The local domains that failed to boot in a restart. Decides whether to retire them or to boot them again.
+
+    If no domain boots, because memory is short or a mount is late, their disks still hold the only copies of the state.
+    A domain is therefore retired only once enough others are back for the cell to continue. This is decided from the
+    servers' live reports, because the agreed log may describe an earlier restart that a power failure interrupted.
+    Peers report every second and several domains may stop together, so the decision also waits for `SETTLE_MS`. In
+    protocol version 1 servers send no reports, and only the log is available.
+    """
+
+    def __init__(self, server: int, cell: CellState) -> None:
+        """Start with no lost domain."""
+        self._server = server
+        self._cell = cell
+        self._lost: dict[DomainId, _Lost] = {}
+        self._peers: dict[int, Returned] = {}
+        self._boot_counts: Counter[DomainId] = Counter()
+
+    def add(self, domain: DomainId, reason: str, now_ms: int) -> None:
+        """Record a domain that failed to boot, or that stopped again after booting."""
+        self._lost[domain] = _Lost(reason, now_ms)
+
+    def remove(self, domain: DomainId) -> None:
+        """Forget a lost domain that has come back."""
+        self._lost.pop(domain, None)
+
+    def note_peer(self, server: int, returned: Returned) -> None:
+        """Record a peer's counts of returned and lost domains."""
+        self._peers[server] = returned
+
+    def forget_peer(self, server: int) -> None:
+        """Stop counting the domains of a peer that has disconnected or restarted again."""
+        self._peers.pop(server, None)
+
+    def report(self, linked: Collection[DomainId]) -> Returned:
+        """Return this server's counts; `linked` are the local domains that are back."""
+        present = self._present(self._server)
+        return Returned(sum(domain in linked for domain in present), sum(domain in self._lost for domain in present))
+
+    def take(self, linked: Collection[DomainId], now_ms: int) -> dict[DomainId, str]:
+        """Remove and return the domains that may be retired now, with the reasons."""
+        newest_ms = max((lost.since_ms for lost in self._lost.values()), default=now_ms)
+        if now_ms - newest_ms < SETTLE_MS or not self._can_go_on(linked):
+            return {}
+        return self.take_all()
+
+    def take_all(self) -> dict[DomainId, str]:
+        """Remove and return all lost domains, with the reasons, because the cell continues without them."""
+        taken, self._lost = self._lost, {}
+        return {domain: lost.reason for domain, lost in taken.items()}
+
+    def take_patient(self, now_ms: int, linked: Collection[DomainId] = ()) -> list[DomainId]:
+        """Return the domains that are due for another boot attempt. They count as lost until they are back."""
+        present = self._present(self._server)
+        is_urgent = bool(self._lost) and is_reviving(self._cell) and not self._can_go_on(linked)
+        again = [
+            domain
+            for domain, lost in self._lost.items()
+            if domain in present
+            and not lost.is_booting
+            and now_ms - lost.since_ms >= (self._backoff_ms(domain) if is_urgent else BOOT_AGAIN_MS)
+        ]
+        for domain in again:
+            self._lost[domain].is_booting = True
+        self._boot_counts.update(again)
+        return again
+
+    def _backoff_ms(self, domain: DomainId) -> int:
+        return min(BOOT_AGAIN_MS, BOOT_AGAIN_MS_MIN << min(self._boot_counts[domain], 16))
+
+    def _present(self, server: int) -> list[DomainId]:
+        records = self._cell.domains_of(server)
+        return [record.domain for record in records if record.role in (Role.ACTIVE, Role.PASSIVE)]
+
+    def _can_go_on(self, linked: Collection[DomainId]) -> bool:
+        """Whether enough domains are back for the threshold that applies once servers without any have left."""
+        cell = self._cell
+        if cell.version < FIRST_VERSION_THAT_TELLS:
+            return self._can_go_on_by_the_order(linked)
+        received = {**self._peers, self._server: self.report(linked)}
+        reports = {server: received[server] for server in cell.live_servers if server in received}
+        gone = [server for server, one in reports.items() if not one.back and one.lost >= len(self._present(server))]
+        threshold = cell.threshold
+        if gone:
+            threshold = cell.mode.threshold(max(0, cell.f_prime - len(gone)), has_unfenced_departure=True)
+        return sum(one.back for one in reports.values()) >= threshold
+
+    def _can_go_on_by_the_order(self, linked: Collection[DomainId]) -> bool:
+        cell, current = self._cell, self._cell.restarting
+        back = () if current is None else dict(current.cursors).keys() - self._lost.keys()
+        # Version 1 has no reports, so the number of servers that will leave is unknown.
+        threshold = cell.threshold if linked else cell.mode.threshold(0, has_unfenced_departure=True)
+        return len(back) >= threshold
+
+
+def backoff_ms(attempt: int) -> int:
+    """Return how long to wait after `attempt` attempts that did not help."""
+    return min(BACKOFF_MS_MAX, BACKOFF_MS_MIN << min(attempt, 16))
+
+
+class Rebooting:
+    """Decides when a cell with too few running domains restarts, in order to boot the stopped ones from their disks.
+
+    The restart boots stopped domains from their disks, but a restarted server no longer knows which replies were
+    stable. Each server therefore first stops replying, and records in `Paused` the highest request that it may have
+    answered. Only requests above every server's value may be skipped automatically afterwards.
+    """
+
+    def __init__(
+        self,
+        server: int,
+        stall_max_ms: int,
+        cell: CellState,
+        requests: RequestLog,
+        buffer: UpdateBuffer,
+        restart: CellRestart,
+    ) -> None:
+        """A vote that has been stalled for `stall_max_ms` counts as a shortage of domains."""
+        self._server = server
+        self._stall_max_ms = stall_max_ms
+        self._cell = cell
+        self._requests = requests
+        self._buffer = buffer
+        self._restart = restart
+        self.has_helped = True
+        """Whether the last restart has helped. The core clears it at a restart, and sets it with every reply."""
+        self.paused_ms: int | None = None
+        """When this server stopped answering clients; None if it has not."""
+        self.lacks_donors: Callable[[], bool] = lambda: False
+        """Returns whether the remaining domains have repeatedly failed to agree on a snapshot."""
+        self.is_repairing: Callable[[], bool] = lambda: False
+        """Returns whether a fresh domain of this server is booting or loading a snapshot."""
+        self._enough_since_ms: int | None = None
+        self._short_since_ms: int | None = None
+        self._empty_since_ms: int | None = None
+        self._order_at_ms = 0
+
+    def on_timer(self, now_ms: int, output: CoreOutput) -> None:
+        """Propose `RebootWanted` or `Paused` when due. Called only while this server is serving."""
+        cell = self._cell
+        if self._empty_since_ms is not None and any(record.server == self._server for record in copies(cell)):
+            self._empty_since_ms = None
+        if cell.revival.wanted_at:
+            self._maybe_pause(now_ms, output)
+            return
+        if not cell.revival.ended or not self._is_short(now_ms) or not revivable(cell):
+            self._note_enough(now_ms)
+            return
+        if self._short_since_ms is None:
+            self._short_since_ms, self._enough_since_ms = now_ms, None
+        attempt = self.failed_count
+        if now_ms >= max(self._order_at_ms, self._short_since_ms + backoff_ms(attempt)):
+            self._order_at_ms = now_ms + REBOOT_AGAIN_MS
+            output.proposals.append(encode_entry(RebootWanted(cell.sequence, attempt)))
+
+    @property
+    def failed_count(self) -> int:
+        """Number of consecutive restarts that have not helped."""
+        return 0 if self.has_helped else self._cell.revival.attempt + 1
+
+    def _note_enough(self, now_ms: int) -> None:
+        self._short_since_ms = None
+        if self._enough_since_ms is None:
+            self._enough_since_ms = now_ms
+        self.has_helped |= now_ms - self._enough_since_ms >= HEALTHY_MS
+
+    def _is_short(self, now_ms: int) -> bool:
+        """Whether the remaining domains are too few, or disagree too much, to answer or to provide a snapshot."""
+        if departure_helps(self._cell):
+            return False
+        if self.lacks_donors():
+            return True
+        running = {self._server, *self._restart.missing}  # the other live servers are waiting for a restart
+        if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
+            return True
+        record = self._lowest_open()
+        if record is None or not record.votes or record.is_held or self._cell.domains_in(Role.PASSIVE):
+            return False
+        return now_ms - record.first_vote_ms >= self._stall_max_ms
+
+    def _lowest_open(self) -> RequestRecord | None:
+        return next((one for one in self._requests.records(self._buffer.prefix + 1) if one.stable_digest is None), None)
+
+    def _maybe_pause(self, now_ms: int, output: CoreOutput) -> None:
+        if self.paused_ms is not None:
+            return
+        self.paused_ms = now_ms
+        records = self._requests.records(self._buffer.prefix + 1)
+        stable = [record.sequence for record in records if record.stable_digest is not None and not record.is_skipped]
+        revival = self._cell.revival
+        output.proposals.append(encode_entry(Paused(revival.wanted_at, max(stable, default=self._buffer.prefix))))
+        domains = [record.domain for record in revivable(self._cell)]
+        output.events.append(NamedEvent("cell_reboots", {"domains": domains, "attempt": revival.attempt + 1}))
+
+    def may_leave(self, now_ms: int) -> bool:
+        """Whether a server without domains may leave. The cell can no longer boot its stopped domains once it has."""
+        cell = self._cell
+        if self._empty_since_ms is None:
+            self._empty_since_ms = now_ms
+        if not stays_without_domains(cell, self._server):
+            has_disks = is_reviving(cell) and any(record.server == self._server for record in revivable(cell))
+            return not has_disks or now_ms - self._empty_since_ms >= COMMON_CAUSE_MS
+        if now_ms - self._empty_since_ms < LEAVE_MS or self.is_repairing():
+            return False
+        record, peers = self._lowest_open(), self._restart.serving()
+        if cell.revival.wanted_at or (record and record.deadly_at):
+            return False
+        needed = threshold_after_departure(cell) + max(0, cell.f_prime - 1)
+        return sum(one.server in peers for one in copies(cell)) >= needed

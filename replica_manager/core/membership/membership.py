@@ -1,4 +1,16 @@
-"""The member state of one server, and its transitions: joining, returning after a process restart, and leaving. Pure.
+"""The member state of one server, and its transitions: joining, returning after a process restart, and leaving.
+
+    State       Event                                 Next state  Transition
+    ----------  ------------------------------------  ----------  ---------------------
+    LEARNING    its own `ServerJoined` is delivered   SERVING     on_membership_changed
+    SERVING     it has paused for a cell restart      RETURNING   _maybe_reboot
+    SERVING     none of its domains can vote          (leaves)    maybe_leave
+    RETURNING   every live server has restarted       RESTARTING  look_around
+    RESTARTING  every domain is back or retired       SERVING     on_cell_restarted
+    RETURNING,  the cell has continued without it     (rejoins)   look_around
+    RESTARTING
+
+A server that leaves or rejoins discards its core, and starts a new one as `LEARNING`.
 
 A restarted server has lost its votes and no longer knows which replies were stable, so it never simply resumes. It is
 `RETURNING` until its peers' status messages decide between two cases:
@@ -13,17 +25,24 @@ A restarted server has lost its votes and no longer knows which replies were sta
 See docs/protocol.md, L3: servers without domains, and L9: leaving and joining.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from replica_manager.core.cell.effects import CellRestarted
-from replica_manager.core.cell.entries import Convicted, DomainReady, RepairPoint, Stopped, Suspected, decode_entry
+from replica_manager.core.cell.entries import (
+    Convicted,
+    DomainReady,
+    RepairPoint,
+    Stopped,
+    Suspected,
+    decode_entry,
+    encode_entry,
+)
 from replica_manager.core.cell.state import CellState, is_reviving
-from replica_manager.core.membership.abandonment import Abandonment
-from replica_manager.core.membership.cell_restart import CellRestart
-from replica_manager.core.membership.lost_domains import FIRST_VERSION_THAT_TELLS
-from replica_manager.core.membership.reboot import Rebooting
+from replica_manager.core.cell.state_points import REPAIR
+from replica_manager.core.membership.cell_restart import FIRST_VERSION_THAT_TELLS, CellRestart, Rebooting
 from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.fresh_domain import FreshNeed
+from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Relay, StatusMessage
 from replica_manager.protocol.roles import Role
@@ -283,3 +302,45 @@ class Membership:
     # Aliases for release 0.1.0.
     say_presence = send_status
     on_presence = on_status_message
+
+
+class Abandonment:
+    """Retires the fresh domains of a joining server that has disappeared.
+
+    Their open snapshot position would block every other snapshot, and a roll-out that is being rolled back would wait
+    for them. When a live server disappears, it is removed from the cell, which closes its position. A joining server is
+    in no configuration and is never declared crashed, so the lowest live server retires its domains after a timeout.
+    """
+
+    def __init__(self, server: int, patience_ms: int, cell: CellState, learners: Collection[int]) -> None:
+        """A server has disappeared if it has been neither live nor in `learners` for `patience_ms`."""
+        self._server = server
+        self._timeout_ms = patience_ms
+        self._cell = cell
+        self._learners = learners
+        self._absent_since_ms: dict[int, int] = {}
+        """Server → since when it has been absent."""
+
+    def on_timer(self, now_ms: int, output: CoreOutput) -> None:
+        """On the lowest live server, propose `Stopped` for the fresh domains of servers that have disappeared."""
+        live = self._cell.live_servers
+        present = {*live, *self._learners}
+        vanished = [(host, domain) for host, domain in self._awaited() if host not in present]
+        self._absent_since_ms = {host: self._absent_since_ms.get(host, now_ms) for host, _ in vanished}
+        if self._server != min(live, default=-1):
+            return
+        timed_out = {host for host, since_ms in self._absent_since_ms.items() if now_ms - since_ms >= self._timeout_ms}
+        for host, domain in vanished:
+            if host in timed_out:
+                self._absent_since_ms[host] = now_ms
+                reason = f"server {host} disappeared while it was joining"
+                output.proposals.append(encode_entry(Stopped(domain, reason, self._cell.sequence)))
+
+    def _awaited(self) -> list[tuple[int, DomainId]]:
+        """Return `(server, domain)` for each fresh domain that blocks the end of a snapshot or of a roll-out."""
+        point = self._cell.state_point
+        if point is not None:
+            return [(point.host, domain) for domain in point.domains] if point.kind == REPAIR else []
+        if self._cell.roll_outs.current is None:
+            return []
+        return [(record.server, record.domain) for record in self._cell.domains_in(Role.STARTING)]

@@ -7,8 +7,7 @@ from hashlib import sha256
 from exec_wrapper.protocol.wire import ReadDone
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import Feed
-from replica_manager.core.execution.feed_progress import PlacedReads
+from replica_manager.core.execution.feed import Feed, PlacedReads
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import LARGE_BYTES

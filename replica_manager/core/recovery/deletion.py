@@ -14,7 +14,7 @@ may hold state is therefore deleted only when all of the following are true:
 3. `T + f'` other domains hold the state, less one for each fault that is already proven (`core.cell.copies`).
 4. In a cell below protocol version 3, one of those copies is local. A peer may run an older release, which deletes a
    disk as soon as its domain stops.
-5. The cell does not list the domain as one that a restart may boot again (`core.cell.revival`).
+5. The cell does not list the domain as one that a restart may boot again (`core.cell.transitions.restart`).
 
 An operator who forces the deletion replaces conditions 3 to 5 by "`T` other domains hold the state". The disk of a
 domain that never finished loading a snapshot holds no copy, and needs only condition 1.
@@ -25,7 +25,7 @@ See docs/decisions.md, 0030.
 from collections.abc import Callable, Mapping
 
 from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies
-from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed
 from replica_manager.protocol.identifiers import DomainId

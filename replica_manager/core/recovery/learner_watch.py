@@ -8,7 +8,7 @@ from replica_manager.core.cell.entries import Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 

@@ -1,6 +1,6 @@
 """Decides when a proactive recovery begins, and performs this server's steps in it.
 
-1. After `RecoveryBegun`, the servers boot their fresh domains in turn and announce them (`boot`).
+1. After `RecoveryBegun`, the servers boot their fresh domains in turn and announce them (`repair`).
 2. The lowest live server proposes the `RecoveryPoint`. Every fresh domain loads that snapshot (`repair`).
 3. A server whose fresh domain is loaded proposes `Switch`, unless another server is still retiring its old domain.
 4. When the new active domain has processed everything before the `Switch`, the server retires the old one.

@@ -1,4 +1,18 @@
-"""Loads an agreed snapshot into a fresh domain: for a repair, for a joining server, or for a proactive recovery.
+"""The state machine of a fresh domain, from its boot to its role: in a repair, a join or a proactive recovery.
+
+    State      Event                                 Next state  Transition
+    ---------  ------------------------------------  ----------  --------------------------------------
+    none       the server needs a domain             booting     Booting.maybe_begin
+    booting    it sends `Hello`                      announced   Booting.put_to_use
+    announced  its snapshot position is delivered    voting      Repair.on_state_wanted
+    voting     `T` donors agree                      loading     Repair._judge
+    voting     the donors differ, or time out        announced   RepairRetries.retry
+    loading    it has loaded and synced every part   ready       Repair._maybe_order_ready
+    loading    a step fails                          failed      RepairRetries.retry
+    ready      `DomainReady` is delivered            none        Repair.on_role_changed, on_filled
+    any        it stops, is retired or is not needed none        Repair.on_gone, on_role_changed; Booting._discard
+
+The fields of `FreshDomain` hold the state.
 
 A server without a clean passive replica restores its redundancy immediately:
 
@@ -11,7 +25,7 @@ A server without a clean passive replica restores its redundancy immediately:
 4. The server checks each part against the agreed digest and loads it into the fresh domain. It prefers local copies.
 5. `DomainReady` makes the domain passive. `Repair._maybe_order_ready` states when that is safe.
 
-A step that times out is retried with all domains as donors, and then with another fresh domain (`repair_retries`).
+A step that times out is retried with all domains as donors, and then with another fresh domain (`RepairRetries`).
 
 In a proactive recovery all servers use the same snapshot position (`proactive_recovery`). The fresh domain is announced
 with `NextBooted`, is loaded in the same way, and gets its role with `Switch`. A server has at most one fresh domain
@@ -24,18 +38,24 @@ Deviates: the thesis restores redundancy only at the next proactive recovery.
 from collections.abc import Mapping, Sequence
 
 from exec_wrapper.protocol.wire import Pong, SetPart, StateSet
-from replica_manager.core.cell.entries import DomainReady, RecoveryAborted, Stopped, encode_entry
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.entries import (
+    DomainReady,
+    NextBooted,
+    RecoveryAborted,
+    RepairPoint,
+    Stopped,
+    Suspected,
+    encode_entry,
+)
+from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed, Power, PowerAction
+from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.core.recovery.boot import Booting
-from replica_manager.core.recovery.fresh_domain import FreshDomain
-from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.output import CoreOutput, FreshBoot, NamedEvent
+from replica_manager.core.recovery.fresh_domain import FreshDomain, FreshNeed
 from replica_manager.core.recovery.learner_watch import LearnerWatch
-from replica_manager.core.recovery.repair_retries import ATTEMPTS_MAX, RepairRetries
 from replica_manager.core.transfer.agreed_parts import (
     EXCEEDED,
     ask_for_parts,
@@ -50,9 +70,264 @@ from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.vote_count import Diverged, Exceeded
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role
+
+BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
+"""Bounds of the backoff after a fresh domain failed to boot or to load its snapshot."""
+
+ATTEMPTS_MAX = 3
+"""Snapshot positions that are tried for one fresh domain before another domain is booted."""
+
+
+class Booting:
+    """Boots one server's fresh domains, one at a time, and assigns each to a repair or a proactive recovery."""
+
+    def __init__(
+        self, server: int, settings: RepairSettings, cell: CellState, feeds: dict[DomainId, Feed], need: FreshNeed
+    ) -> None:
+        """Each fresh domain is added to `feeds`; the current one is stored in `need.fresh`."""
+        self._server = server
+        self._settings = settings
+        self._cell = cell
+        self._feeds = feeds
+        self._need = need
+        self.images: dict[DomainId, str] = {}
+        """The image that each local domain booted. Domains that run a command without an image are not listed."""
+        self._tried_generation = 0
+        self._needed_since_ms: int | None = None
+        self._backoff_ms = BACKOFF_MS_MIN
+        self._not_before_ms = 0
+
+    def on_success(self) -> None:
+        """Reset the backoff, because a fresh domain has loaded its snapshot."""
+        self._backoff_ms = BACKOFF_MS_MIN
+
+    def on_failure(self, now_ms: int) -> None:
+        """Delay the next boot and double the backoff, because a fresh domain has failed."""
+        self._not_before_ms = now_ms + self._backoff_ms
+        self._backoff_ms = min(BACKOFF_MS_MAX, 2 * self._backoff_ms)
+
+    def image_of(self, fresh: FreshDomain) -> str:
+        """Return the image name that is reported to the cell for a fresh domain.
+
+        The requested image takes precedence over the booted one, so that a fault-injecting substitute stays hidden.
+        """
+        return fresh.image or self.images.get(fresh.name, "")
+
+    def maybe_begin(self, now_ms: int, output: CoreOutput) -> None:
+        """Boot a fresh domain if one is needed and none is in progress."""
+        need = self._need
+        is_expected = need.is_joining or need.renewal is not None
+        is_wanted = self._settings.is_immediate or is_expected or need.is_urgent
+        if need.fresh is not None or not is_wanted or now_ms < self._not_before_ms:
+            return
+        if not need.is_there:
+            self._needed_since_ms = None
+            return
+        if self._needed_since_ms is None:
+            self._needed_since_ms = now_ms
+        if not is_expected and now_ms - self._needed_since_ms < self._settings.settle_ms:
+            return
+        generation = self._tried_generation = self._new_generation()
+        fresh = need.fresh = FreshDomain(domain_id(self._server, generation), need.image, need.renewal is not None)
+        refresh_updates = self._settings.feed.refresh_updates_max
+        feed_class = TentativeFeed if self._cell.mode.is_best_effort else Feed
+        self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, self._settings.feed, refresh_updates)
+        output.boots.append(FreshBoot(fresh.name, fresh.image))
+        kind = "next_booting" if fresh.is_spare else "repair_began"
+        output.events.append(NamedEvent(kind, {"domain": fresh.name}))
+
+    def _new_generation(self) -> int:
+        """Return a generation number that, as far as this server knows, none of its domains has had."""
+        return max(self._cell.next_generation.get(self._server, 1), self._tried_generation + 1)
+
+    def cancel_if_unwanted(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
+        """Destroy a domain that is still booting the image of a halted roll-out, so that only one unproven
+        image runs.
+        """
+        if is_reviving(self._cell) and fresh.is_spare and self._need.image not in (fresh.image, self.image_of(fresh)):
+            self._discard(fresh, now_ms, output)
+
+    def put_to_use(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
+        """Assign a booted, empty domain: announce it to the recovery, or request a snapshot for a repair.
+
+        A domain that is no longer needed, or that the cell cannot accept, is discarded.
+        """
+        need, recoveries = self._need, self._cell.recoveries
+        if self.is_name_taken(fresh):
+            self._discard(fresh, now_ms, output, "an earlier process run of its server has used its name")
+            return
+        if self._is_of_no_use(fresh):
+            self._discard(fresh, now_ms, output, "the cell cannot accept it: its name or snapshot format is outdated")
+            return
+        if need.image not in (fresh.image, self.image_of(fresh)):
+            # The server's image changed during the boot: a roll-out has reached this server, or was halted.
+            self._discard(fresh, now_ms, output)
+            return
+        if need.renewal is not None:
+            assert recoveries.current is not None
+            is_due = now_ms - fresh.booted_ordered_ms >= self._settings.patience_ms or not fresh.booted_ordered_ms
+            if not need.renewal.fresh and not recoveries.current.point and is_due:
+                fresh.booted_ordered_ms, fresh.is_told = now_ms, True
+                state_format = self._feeds[fresh.name].state_format
+                entry = NextBooted(fresh.name, recoveries.current.number, self.image_of(fresh), state_format)
+                output.proposals.append(encode_entry(entry))
+            return
+        fresh.booted_ordered_ms = 0
+        current = self._cell.state_point
+        if not fresh.is_spare or (self._settings.is_immediate and need.is_there):
+            if current is None or current.is_preemptible or (current.kind, current.host) == (REPAIR, self._server):
+                self.order_point(fresh, now_ms, output)
+        elif not recoveries.debt:
+            self._discard(fresh, now_ms, output)
+
+    def is_name_taken(self, fresh: FreshDomain) -> bool:
+        """Whether the cell knows the fresh domain's name from an earlier process run of this server.
+
+        This happens when an entry of that run is delivered only after this run has chosen the name. The cell would
+        confuse the two domains and their images, and further entries about the earlier one may still arrive.
+        """
+        record = self._cell.domains.get(fresh.name)
+        return record is not None and not (fresh.is_told and record.image == self.image_of(fresh))
+
+    def _is_of_no_use(self, fresh: FreshDomain) -> bool:
+        """Whether the cell would ignore every entry that announces the fresh domain, now and later.
+
+        Either the cell knows a later generation from an earlier process run of this server, or it has switched to a
+        snapshot format that the domain, according to its `Hello`, cannot read.
+        """
+        is_outdated = 0 < self._feeds[fresh.name].state_format < self._cell.roll_outs.state_format
+        return is_outdated or not self._cell.table.may_begin([fresh.name])
+
+    def _discard(self, fresh: FreshDomain, now_ms: int, output: CoreOutput, reason: str = "no longer needed") -> None:
+        if not self._cell.is_present(fresh.name):
+            if fresh.is_told:
+                # The announcement may still be in flight. Without `Stopped` the domain would stay `starting` forever.
+                output.proposals.append(encode_entry(Stopped(fresh.name, reason, self._cell.sequence)))
+            self._feeds[fresh.name].on_gone()
+            output.power.append((fresh.name, PowerAction.DESTROY))
+            self._need.fresh = None
+        elif now_ms - fresh.ordered_ms >= self._settings.patience_ms:
+            fresh.ordered_ms = now_ms
+            output.proposals.append(encode_entry(Stopped(fresh.name, reason, self._cell.sequence)))
+
+    def order_point(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
+        """Propose the `RepairPoint` at which the donors send a snapshot for this domain."""
+        fresh.is_ordered = fresh.is_told = True
+        fresh.is_spare = False
+        fresh.ordered_ms = now_ms
+        fresh.vote = fresh.filling = None
+        image, state_format = self.image_of(fresh), self._feeds[fresh.name].state_format
+        entry = RepairPoint([fresh.name], fresh.attempt, self._cell.sequence, image, state_format)
+        output.proposals.append(encode_entry(entry))
+
+
+class RepairRetries:
+    """Detects a repair that makes no progress, and retries it.
+
+    A failed attempt is repeated at a new snapshot position, with every domain as a donor. The fresh domain is retired
+    instead, and another one is booted, after `ATTEMPTS_MAX` attempts or once it has begun to load a snapshot: a partly
+    loaded state cannot be undone. All servers share the position of a proactive recovery, so one server cannot repeat
+    it. If the donors of a recovery do not agree, the recovery is aborted.
+    """
+
+    def __init__(self, timeout_ms: int, cell: CellState, buffer: UpdateBuffer, booting: Booting) -> None:
+        """An attempt times out after `timeout_ms` without progress."""
+        self._timeout_ms = timeout_ms
+        self._cell = cell
+        self._buffer = buffer
+        self._booting = booting
+        self._moved: tuple[object, ...] = ()
+        self._moved_ms = 0
+        self.tick_ms = 0
+        """Time of the latest tick; set by `Repair`."""
+        self.disagreements = 0
+        """Consecutive attempts in which the donors did not agree on a complete snapshot; reset by `Repair`."""
+
+    def restart_timeout(self, now_ms: int) -> None:
+        """Measure the time without progress from `now_ms`."""
+        self._moved_ms = now_ms
+
+    def has_timed_out(self, fresh: FreshDomain, now_ms: int) -> bool:
+        """Check for progress; call it on every tick. Return True once per timeout that passes without any."""
+        if self._is_waiting(fresh):
+            self._moved_ms = now_ms
+            if fresh.pace is not None:
+                fresh.pace.wait(now_ms)
+            return False
+        moved = (
+            fresh.attempt,
+            fresh.is_ordered,
+            fresh.pace.progress(fresh.vote, fresh.filling, now_ms) if fresh.vote and fresh.pace else None,
+            self._cell.open_point,
+        )
+        if moved != self._moved:
+            self._moved, self._moved_ms = moved, now_ms
+        elif now_ms - self._moved_ms >= self._timeout_ms:
+            self._moved_ms = now_ms
+            return True
+        return False
+
+    def _is_waiting(self, fresh: FreshDomain) -> bool:
+        """Whether the repair waits for the agreed log, so that neither donors nor the fresh domain are late."""
+        if fresh.failure:
+            return False  # the `Stopped` entry may have been lost, and is repeated after the timeout
+        if fresh.vote is None:
+            # `RepairPoint` is still being ordered, or another server's snapshot is in progress. A second proposal would
+            # be delivered when the domain already holds the snapshot of the first.
+            return True
+        # A passive replica cannot reach the snapshot position while an earlier request is not stable.
+        return self._buffer.prefix < fresh.vote.point.point - 1
+
+    def retry(self, fresh: FreshDomain, reason: str, output: CoreOutput) -> None:
+        """Handle a failed attempt: request new snapshots, retire the fresh domain, or abort the recovery."""
+        fresh.attempt += 1
+        vote, filling = fresh.vote, fresh.filling
+        is_untouched = filling is None or filling.waits_for_votes
+        if vote is not None and (not vote.is_whole or vote.is_exceeded):
+            self.disagreements += 1
+        if vote is not None and vote.point.kind == RECOVERY and (is_untouched or vote.is_exceeded):
+            self._abort_recovery(fresh, reason, output)
+            return
+        data = {"domain": fresh.name, "attempt": fresh.attempt, "reason": reason}
+        output.events.append(NamedEvent("repair_retried", data))
+        if fresh.attempt >= ATTEMPTS_MAX or filling is not None:
+            # The domain may already hold a partial snapshot.
+            fresh.failure = reason
+            self._booting.on_failure(self.tick_ms)
+            output.proposals.append(encode_entry(Stopped(fresh.name, f"repair failed: {reason}", self._cell.sequence)))
+            return
+        self._booting.order_point(fresh, self.tick_ms, output)
+
+    def _abort_recovery(self, fresh: FreshDomain, reason: str, output: CoreOutput) -> None:
+        """Abort a recovery without an agreed snapshot. The next one compares more donors to find the faulty one."""
+        current = self._cell.recoveries.current
+        if current is not None and not fresh.is_abort_ordered:
+            fresh.is_abort_ordered = True
+            output.proposals.append(encode_entry(RecoveryAborted(current.number, reason)))
+
+    def suspect_missing(self, fresh: FreshDomain, output: CoreOutput) -> None:
+        """Suspect the donors that have not sent a complete snapshot, unless their transfer may have been cancelled."""
+        if fresh.vote is None:
+            return
+        for domain in filter(self._cell.is_present, fresh.vote.missing):
+            if not self._may_be_cancelled(domain, fresh.vote):
+                entry = Suspected(domain, "it did not send its snapshot in time", self._cell.sequence)
+                output.proposals.append(encode_entry(entry))
+
+    def _may_be_cancelled(self, donor: DomainId, vote: StateVote) -> bool:
+        """Whether the donor's role changed after the snapshot position: activation may cancel its transfer."""
+        return is_reviving(self._cell) and self._cell.domains[donor].since > vote.point.point
+
+    def awaits_only_cancelled(self, fresh: FreshDomain) -> bool:
+        """Whether all awaited transfers may have been cancelled, so that no suspicion will end the wait."""
+        vote = fresh.vote
+        if vote is None or vote.is_exceeded:
+            return False
+        awaited = [donor for donor in vote.missing if may_still_send(donor, self._cell)]
+        return bool(awaited) and all(self._may_be_cancelled(donor, vote) for donor in awaited)
 
 
 class Repair:

@@ -5,7 +5,7 @@ from functools import partial
 
 from images.errors import ImageError
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.recovery.fresh_need import domains_that_stay
+from replica_manager.core.recovery.fresh_domain import domains_that_stay
 from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState

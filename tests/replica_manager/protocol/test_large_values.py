@@ -13,13 +13,12 @@ import pytest
 from agreement.identifiers import MemberId
 from exec_wrapper.protocol.framing import WireError, decode_from_wrapper, encode_frame
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Executed, Synced, ToWrapper
-from replica_manager.core.admission.admission import Admission
-from replica_manager.core.admission.large_requests import LargeRequests
-from replica_manager.core.admission.reply_cache import ReplyCache
+from replica_manager.core.admission.admission import Admission, ReplyCache
+from replica_manager.core.admission.gate import LargeRequests
 from replica_manager.core.cell.entries import Fragment
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.open_answers import SPOOLED_BYTES_LIMIT, OpenAnswers
+from replica_manager.core.execution.feed import SPOOLED_BYTES_LIMIT, OpenAnswers
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.fragmentation import Fragmenter, FragmentSettings

@@ -8,7 +8,7 @@ from functools import partial
 
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state import is_reviving
-from replica_manager.core.membership.reboot import LEAVE_MS
+from replica_manager.core.membership.cell_restart import LEAVE_MS
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.client import SimulatedClient
 from tests.simulation.cell.common_causes import CommonCauses

@@ -29,9 +29,8 @@ from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.membership.version_upgrade import VersionRaising
 from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.core.recovery.boot import Booting
 from replica_manager.core.recovery.fresh_domain import FreshDomain
-from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote

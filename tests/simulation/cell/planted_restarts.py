@@ -11,11 +11,9 @@ from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.cell_restart import CellRestart
 from replica_manager.core.membership.membership import Membership
 from replica_manager.core.output import CoreOutput
-from replica_manager.core.recovery.boot import Booting
 from replica_manager.core.recovery.deletion import DeletionRule
-from replica_manager.core.recovery.fresh_domain import FreshDomain
-from replica_manager.core.recovery.fresh_need import FreshNeed
-from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.recovery.fresh_domain import FreshDomain, FreshNeed
+from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId

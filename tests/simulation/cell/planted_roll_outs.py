@@ -1,7 +1,7 @@
 """Rules of roll-outs taken out, one at a time."""
 
 from replica_manager.core.cell.rollouts import RollOut, RollOuts
-from replica_manager.core.recovery.fresh_need import FreshNeed
+from replica_manager.core.recovery.fresh_domain import FreshNeed
 from tests.simulation.cell.canary import Canary, in_part
 from tests.simulation.cell.images import FIRST_IMAGE
 from tests.simulation.cell.options import Options

@@ -16,7 +16,7 @@ from agreement.output import RejoinNeeded, Removed, SnapshotInstalled, SnapshotW
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
-from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
+from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.clocks import ClockWatch

@@ -25,6 +25,7 @@ from replica_manager.core.cell.effects import (
     RequestResolved,
     RoleChanged,
     ServiceTimeReleased,
+    VersionRaisedTo,
 )
 from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
@@ -66,7 +67,7 @@ from replica_manager.core.cell.entries import (
     Void,
     decode_entry,
 )
-from replica_manager.core.cell.revival import apply_reboot, release_ended
+from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, MemberRecord, is_reviving, release_point
 from replica_manager.core.cell.transitions.faults import (
     abort_skips,
@@ -87,7 +88,7 @@ from replica_manager.core.cell.transitions.recovery import (
     apply_switch,
     follow,
 )
-from replica_manager.core.cell.transitions.restart import apply_restart, conclude_restart
+from replica_manager.core.cell.transitions.restart import apply_reboot, apply_restart, conclude_restart, release_ended
 from replica_manager.core.cell.transitions.rollout import (
     apply_halt,
     apply_proof,
@@ -102,7 +103,6 @@ from replica_manager.core.cell.transitions.state_points import (
     apply_repair,
     end_export,
 )
-from replica_manager.core.cell.transitions.version import apply_raised
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.reasons import VOIDED_AUTOMATICALLY
 from replica_manager.protocol.requests import Outcome
@@ -335,3 +335,20 @@ def _apply_dissented(cell: CellState, sequence: int, entry: Dissented) -> tuple[
 def apply_as_method(self: CellState, sequence: int, agreed: Entry | Change) -> tuple[Effect, ...]:
     """`CellState.apply` of release 0.1.0; `moved_names` installs it for programs that import the former path."""
     return apply(self, sequence, agreed)
+
+
+def apply_raised(cell: CellState, entry: VersionRaised) -> tuple[Effect, ...]:
+    """Raise the protocol version, unless a server is out of the cell.
+
+    The proposer saw that all servers support the version. But a server that has left since then may come back with an
+    older release, and could not rejoin once the version is raised.
+
+    Source: docs/protocol.md, V2; docs/decisions.md, 0026.
+    """
+    if entry.version <= cell.version or len(cell.live_servers) < cell.mode.server_count:
+        return ()
+    if cell.version < FIRST_VERSION_OF_REVIVAL <= entry.version:
+        cell.revival.doubtful_through = cell.sequence  # older versions do not track it
+    cell.version = entry.version
+    # Consent to a skip has another form at the new version, so pending skips are cancelled.
+    return (VersionRaisedTo(entry.version), *abort_skips(cell))

@@ -30,9 +30,8 @@ from replica_manager.core.cell.entries import (
     Suspected,
 )
 from replica_manager.core.cell.poison import Death
-from replica_manager.core.cell.revival import note_ended
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
-from replica_manager.core.cell.transitions.restart import conclude_restart
+from replica_manager.core.cell.transitions.restart import conclude_restart, note_ended
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import (
     DEMOTED,

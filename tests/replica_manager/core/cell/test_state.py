@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from agreement.paxos.messages import Change, Entry, ServerJoined, ServerLeft
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import ClientIssued, RequestAccepted, VersionRaisedTo
-from replica_manager.core.cell.ended_domains import End, Revival
 from replica_manager.core.cell.entries import (
     CellEntry,
     Consent,
@@ -52,7 +51,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.fragments import PartialEntries
 from replica_manager.core.cell.poison import Poison, Skipping
 from replica_manager.core.cell.recoveries import Recoveries, Recovery, Renewal
-from replica_manager.core.cell.restarting import Restarting
+from replica_manager.core.cell.restarting import End, Restarting, Revival
 from replica_manager.core.cell.rollouts import RollOut, RollOuts
 from replica_manager.core.cell.rounds import Round, Rounds
 from replica_manager.core.cell.settlement import Settlement

@@ -7,7 +7,6 @@ import pytest
 
 from agreement.paxos.messages import Entry, ServerLeft
 from replica_manager.core.cell.effects import Effect, RoundOpened
-from replica_manager.core.cell.ended_domains import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
@@ -21,6 +20,7 @@ from replica_manager.core.cell.entries import (
     decode_entry,
     encode_entry,
 )
+from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply

@@ -8,7 +8,7 @@ from replica_manager.core.cell.rollouts import RollOut
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.membership.abandonment import Abandonment
+from replica_manager.core.membership.membership import Abandonment
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 

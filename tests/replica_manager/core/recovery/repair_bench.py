@@ -16,9 +16,8 @@ from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput
-from replica_manager.core.recovery.boot import Booting
-from replica_manager.core.recovery.fresh_need import FreshNeed
-from replica_manager.core.recovery.repair import Repair
+from replica_manager.core.recovery.fresh_domain import FreshNeed
+from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import FetchPart, Part, StateDigests

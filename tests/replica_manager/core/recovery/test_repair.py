@@ -20,7 +20,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.output import PartWanted
-from replica_manager.core.recovery.boot import BACKOFF_MS_MIN
+from replica_manager.core.recovery.repair import BACKOFF_MS_MIN
 from replica_manager.core.transfer.filling import PARTS_IN_FLIGHT
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role

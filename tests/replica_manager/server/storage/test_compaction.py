@@ -5,8 +5,8 @@ Source: docs/protocol.md, L4.
 
 from agreement.changes import Entry
 from agreement.storage import Put
-from replica_manager.core.cell.ended_domains import End
 from replica_manager.core.cell.entries import Progress, encode_entry
+from replica_manager.core.cell.restarting import End
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
