@@ -335,6 +335,7 @@ NAMES: dict[str, str] = {
     ".control.orders:order_of": ".admin.commands:send_command",
     ".control.state_disks:Reporter": ".records.processes:Reporter",
     ".core.execution.feed_progress:FeedProgress": ".core.execution.feed:Feed",
+    ".core.membership.reboot:Rebooting": ".core.membership.cell_restart:RebootMonitor",
     ".execution.domain_answers:GAVE_UP": ".protocol.reasons:WRAPPER_FAILED",
     ".faults.laggards:Laggards": ".core.membership.lag_monitor:LagMonitor",
     ".faults.stall_clock:PATIENCE_MS": ".core.faults.stall_clock:TIMEOUT_MS",

@@ -13,14 +13,14 @@ from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.fault_handling import FaultHandling
-from replica_manager.core.faults.resolution import AutoResolving, Resolving
+from replica_manager.core.faults.resolution import AutoResolver, Resolver
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.faults.watch import DomainWatch
 from replica_manager.core.fragmentation import Fragmenter
-from replica_manager.core.membership.cell_restart import CellRestart, Rebooting
+from replica_manager.core.membership.cell_restart import CellRestart, RebootMonitor
 from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
-from replica_manager.core.membership.version_upgrade import VersionRaising
+from replica_manager.core.membership.version_upgrade import VersionUpgrade
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.reads.execution import ReadExecution
 from replica_manager.core.reads.origin import ReadOrigin
@@ -28,7 +28,7 @@ from replica_manager.core.recovery.deletion import DeletionRule
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
 from replica_manager.core.recovery.repair import Booting, Repair
-from replica_manager.core.recovery.rollout import RollingOut
+from replica_manager.core.recovery.rollout import RollOutDriver
 from replica_manager.core.settings import CoreSettings
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.core.transfer.export import Export
@@ -73,9 +73,9 @@ class Components:
         self,
         settings: CoreSettings,
         now_ms: int,
-        standing: MemberState,
+        member_state: MemberState,
         cell: CellState | None,
-        life: int,
+        run_id: int,
         votes: VoteListener,
     ) -> None:
         """Build all components. `ManagerCore` describes the arguments; the voter reports to `votes`."""
@@ -86,7 +86,7 @@ class Components:
         )
         assert self.cell.mode == mode, f"this cell is one of {self.cell.mode}, not of {mode}"
         self.require_known_version("the cell state on the disk", self.cell.version)
-        self.raising = VersionRaising(settings.server, settings.witness_count, settings.newest_version, self.cell)
+        self.upgrade = VersionUpgrade(settings.server, settings.witness_count, settings.newest_version, self.cell)
         self.requests = RequestLog()
         self.requests.restart_at(self.cell.sequence + 1)
         self.buffer = UpdateBuffer(self.cell.sequence)
@@ -105,15 +105,15 @@ class Components:
             settings.buffer_entries_max,
             settings.buffer_bytes_max,
         )
-        self.fragmenting = Fragmenter(settings.server, life, settings.fragments, self.cell)
-        self.transfer = ResultTransfer(settings.fragments, self.requests, life)
+        self.fragmenter = Fragmenter(settings.server, run_id, settings.fragments, self.cell)
+        self.transfer = ResultTransfer(settings.fragments, self.requests, run_id)
         self.admission.small_bytes_max = settings.fragments.request_bytes_max
-        large = LargeRequests(self.cell, self.admission, self.fragmenting, settings.spool_bytes_max)
+        large = LargeRequests(self.cell, self.admission, self.fragmenter, settings.spool_bytes_max)
         self.gate = IntakeGate(bounds, self.admission, self.requests, self.buffer, large)
         resend_timeout_ms = settings.stall_start_ms // 2
         self.catch_up = CatchUp(resend_timeout_ms, is_helping=mode.is_voting)
         self.board = CheckpointBoard()
-        is_new = standing is MemberState.SERVING
+        is_new = member_state is MemberState.SERVING
         self.feeds = {
             record.domain: self._make_feed(record.domain, record.role)
             for record in (self.cell.domains_of(settings.server) if is_new else ())
@@ -129,10 +129,10 @@ class Components:
         self.repair = Repair(server, repair, self.cell, self.feeds, self.buffer, self.need, self.booting)
         self.export = Export(settings.server, settings.repair, self.cell, self.buffer)
         self.restart = CellRestart(
-            settings.server, self.cell, self.feeds, self.requests, self.buffer, self._make_feed, life
+            settings.server, self.cell, self.feeds, self.requests, self.buffer, self._make_feed, run_id
         )
         self.recovery = ProactiveRecovery(settings.server, settings.recovery, self.cell, self.feeds, now_ms)
-        self.rolling = RollingOut(
+        self.roll_out = RollOutDriver(
             settings.server,
             settings.recovery.proving_votes,
             self.cell,
@@ -143,27 +143,27 @@ class Components:
         )
         if self.settling is not None:
             self.settling.now_ms = now_ms
-            self.rolling.dissenters = self.settling.disputes.dissents
+            self.roll_out.dissenters = self.settling.disputes.dissents
         stall_max_ms = settings.faults.stall_max_ms
-        self.rebooting = Rebooting(server, stall_max_ms, self.cell, self.requests, self.buffer, self.restart)
-        self.rebooting.lacks_donors = lambda: self.repair.lacks_donors
-        self.rebooting.is_repairing = lambda: self.need.fresh is not None
+        self.reboot = RebootMonitor(server, stall_max_ms, self.cell, self.requests, self.buffer, self.restart)
+        self.reboot.lacks_donors = lambda: self.repair.lacks_donors
+        self.reboot.is_repairing = lambda: self.need.fresh is not None
         self.membership = Membership(
             settings.server,
-            standing,
-            settings.repair.patience_ms,
+            member_state,
+            settings.repair.timeout_ms,
             self.cell,
             self.need,
             self.restart,
             lambda: self.values.on_roles_changed(),
-            self.rebooting,
+            self.reboot,
         )
         self.deletion = DeletionRule(self.cell, self.feeds, lambda: self.membership.is_current)
         learners = self.membership.learners
-        self.resolving = Resolving(settings.server, self.cell, self.requests, self.feeds, self.voter)
-        self.auto_resolving = AutoResolving(server, self.cell, self.requests, self.buffer, self.resolving)
+        self.resolver = Resolver(settings.server, self.cell, self.requests, self.feeds, self.voter)
+        self.auto_resolver = AutoResolver(server, self.cell, self.requests, self.buffer, self.resolver)
         self.read_execution = ReadExecution(
-            server, self.cell, self.feeds, lambda: self.membership.standing is MemberState.SERVING
+            server, self.cell, self.feeds, lambda: self.membership.member_state is MemberState.SERVING
         )
         clock = self.faults.clock
         self.reads = ReadOrigin(
@@ -182,7 +182,7 @@ class Components:
             self.read_execution if settings.asks_for_reads else None,
         )
         self.retention = Retention(self.cell, self.requests, self.buffer, self.feeds)
-        self.laggards = LagMonitor(settings.server, settings.lag, self.cell, self.requests)
+        self.lag_monitor = LagMonitor(settings.server, settings.lag, self.cell, self.requests)
         self.retention.evidence = self.voter.evidence
         self.retention.kept_bytes_max = settings.lag.bytes_max
         self.retention.is_whole_log_needed = lambda: self.membership.is_coming_back

@@ -85,10 +85,10 @@ class _Queued(NamedTuple):
 class Fragmenter:
     """The queue of this server's entries that are being proposed as fragments."""
 
-    def __init__(self, server: int, life: int, settings: FragmentSettings, cell: CellState) -> None:
-        """`life` identifies this process run: a number that no earlier process of `server` has used."""
+    def __init__(self, server: int, run_id: int, settings: FragmentSettings, cell: CellState) -> None:
+        """`run_id` identifies this process run: a number that no earlier process of `server` has used."""
         self._server = server
-        self._life = life
+        self._run_id = run_id
         self._settings = settings
         self._cell = cell
         self.is_paused = False
@@ -127,12 +127,12 @@ class Fragmenter:
             return entries
         first = self.queue[0]
         if not self._in_flight:
-            self._offset = self._cell.partials.received(self._server, self._life, self._number)
+            self._offset = self._cell.partials.received(self._server, self._run_id, self._number)
         if self.is_paused and not self._offset:
             return entries
         while self._offset < first.size and self._in_flight < settings.in_flight_max:
             data = first.read(self._offset, settings.fragment_bytes)
-            fragment = Fragment(self._life, self._number, first.size, self._offset, first.timestamp_us, data)
+            fragment = Fragment(self._run_id, self._number, first.size, self._offset, first.timestamp_us, data)
             entries.append(encode_entry(fragment))
             self._offset += len(data)
             self._in_flight += 1
@@ -144,7 +144,7 @@ class Fragmenter:
             return
         fragment = decode_entry(payload)
         assert isinstance(fragment, Fragment)
-        if fragment.life != self._life:
+        if fragment.life != self._run_id:
             return  # a fragment of an earlier process, replayed from the log
         self._in_flight -= 1
         if is_complete:

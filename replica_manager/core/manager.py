@@ -43,25 +43,25 @@ class ManagerCore(Components):
         self,
         settings: CoreSettings,
         now_ms: int,
-        standing: MemberState = MemberState.SERVING,
+        member_state: MemberState = MemberState.SERVING,
         cell: CellState | None = None,
-        life: int = 0,
+        run_id: int = 0,
     ) -> None:
         """Create the replica manager of one server.
 
         Args:
             settings: limits and timeouts.
             now_ms: monotonic time.
-            standing: the member state to start in. `SERVING`: the cell is being bootstrapped, and the local domains
+            member_state: the member state to start in. `SERVING`: the cell is being bootstrapped, and the local domains
                 have not connected yet. `RETURNING`: the server has the persistent state of an earlier process.
                 `LEARNING`: the server has no state and joins a running cell.
             cell: the cell state from which the log continues; None for a new cell.
-            life: identifies this process run; any number that no earlier process of this server has used.
+            run_id: identifies this process run; any number that no earlier process of this server has used.
 
         Raises:
             ProgramTooOld: `cell` has a higher protocol version than this server may use.
         """
-        super().__init__(settings, now_ms, standing, cell, life, VoteHandler(self))
+        super().__init__(settings, now_ms, member_state, cell, run_id, VoteHandler(self))
         self.domain_handler = DomainHandler(self)
         self.entry_handler = EntryHandler(self, self.domain_handler)
         self.peer_handler = PeerHandler(self, self.domain_handler)
@@ -72,9 +72,9 @@ class ManagerCore(Components):
         self._sync_at_ms = now_ms + settings.sync_ms
 
     @property
-    def standing(self) -> MemberState:
+    def member_state(self) -> MemberState:
         """The member state of this server."""
-        return self.membership.standing
+        return self.membership.member_state
 
     def use_buffers(self, new_buffer: NewBuffer) -> None:
         """Keep large values in buffers created by `new_buffer` instead of in memory."""
@@ -97,7 +97,7 @@ class ManagerCore(Components):
     def on_proposal_refused(self, payload: bytes) -> None:
         """Agreement refused a proposal because its queue was full. The entry was definitely not ordered."""
         if payload[TAG_BYTE] == FRAGMENT_TAG:
-            self.fragmenting.on_refused()
+            self.fragmenter.on_refused()
         elif is_known_to(self.cell.version, payload):
             self.gate.on_refused(payload, self.output)
         # Any other entry raises the protocol version. It is proposed again as long as all members are reachable.
@@ -142,11 +142,11 @@ class ManagerCore(Components):
 
     def order_roll_out(self, images: Mapping[int, str], token: int) -> None:
         """Propose a roll-out. `images` maps servers to their new images."""
-        self.rolling.order(images, token, self.output)
+        self.roll_out.order(images, token, self.output)
 
     def halt_roll_out(self, reason: str) -> None:
         """Propose to halt the current roll-out and to return to the previous images."""
-        self.rolling.halt(reason, self.output)
+        self.roll_out.halt(reason, self.output)
 
     def order_export(self, token: int) -> None:
         """Propose to export the agreed state on this server. The state arrives in `CoreOutput.export`."""
@@ -237,7 +237,7 @@ class ManagerCore(Components):
         earlier, self._awaited = self._awaited, awaited
         is_due = now_ms - self._timer_ms >= REST_MS or now_ms - self.changed_ms < SETTLE_MS
         is_busy = self.faults.clock.is_running or self.cell.state_point is not None or not earlier.isdisjoint(awaited)
-        return not is_due and not is_busy and self.membership.standing is MemberState.SERVING
+        return not is_due and not is_busy and self.membership.member_state is MemberState.SERVING
 
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. The caller does this every 20 to 100 ms, and at `next_due_ms`."""
@@ -245,7 +245,7 @@ class ManagerCore(Components):
         self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
         self.needs_pump = True
         self.gate.retry(self.output)
-        self.fragmenting.retry()
+        self.fragmenter.retry()
         self.reads.on_timer(now_ms, self.settings.faults.stall_max_ms)
         self.transfer.on_timer(now_ms, self.output)
         self.membership.maybe_ask(now_ms, self.output)
@@ -265,14 +265,14 @@ class ManagerCore(Components):
             self.output.broadcasts.extend(self.answers.repeated_reports(self.cell.open_point))
         self.catch_up.on_timer(now_ms, self.requests, self.buffer, self.feeds, self.output)
         self.values.on_timer(now_ms, self.voter, self.output)
-        if self.membership.standing is MemberState.SERVING:
+        if self.membership.member_state is MemberState.SERVING:
             self.faults.on_timer(now_ms, self.output)
             if self.settings.resolves_held:
-                self.auto_resolving.on_timer(now_ms, self.rebooting.failed_count, self.output)
+                self.auto_resolver.on_timer(now_ms, self.reboot.failed_count, self.output)
             self.recovery.on_timer(now_ms, self.output)
-            self.rolling.on_timer(now_ms, self.output)
+            self.roll_out.on_timer(now_ms, self.output)
             self.export.on_timer(now_ms, self.output)
-            self.laggards.on_timer(now_ms, self.retention.stable_request, self.output)
+            self.lag_monitor.on_timer(now_ms, self.retention.stable_request, self.output)
         self.answers.tell_states(self.output)
         self.repair.on_timer(now_ms, self.output)
         self.membership.on_timer(now_ms, self.output)
@@ -299,7 +299,9 @@ class ManagerCore(Components):
             reads.send(self.output)
             self.has_new_reads = True
         if self.settling is not None and self.needs_pump:
-            self.settling.advance(self.feeds, self.output, is_serving=self.membership.standing is MemberState.SERVING)
+            self.settling.advance(
+                self.feeds, self.output, is_serving=self.membership.member_state is MemberState.SERVING
+            )
         if self.needs_look:
             self.needs_look = False
             self.faults.look(self.now_ms, self.output)
@@ -318,21 +320,21 @@ class ManagerCore(Components):
         if self.read_execution.votes:
             self.read_execution.flush(output)
         self.output = CoreOutput()
-        if self.rebooting.paused_ms is not None:
+        if self.reboot.paused_ms is not None:
             output.replies.clear()
         version = self.cell.version
         # This runs several times per request, so the conditions below avoid calls that would do nothing.
         newest_tag = NEWEST_TAG_OF_VERSION[version]
         for payload in output.proposals:
             assert payload[TAG_BYTE] <= newest_tag, f"an entry is too new for version {version}"
-        if self.raising.common > version and self.membership.standing is MemberState.SERVING:
-            self.raising.maybe_raise(self.now_ms, output)
+        if self.upgrade.common > version and self.membership.member_state is MemberState.SERVING:
+            self.upgrade.maybe_raise(self.now_ms, output)
         if output.proposals:
             if self.gate.deferred:
                 self.gate.release_deferred(output)
             self.membership.relay(output)
-        if output.proposals or output.large_proposals or self.fragmenting.queue:
-            output.proposals = self.fragmenting.route(output.proposals, output.large_proposals)
+        if output.proposals or output.large_proposals or self.fragmenter.queue:
+            output.proposals = self.fragmenter.route(output.proposals, output.large_proposals)
         if output.sends and version >= FRAGMENTS_SINCE:
             self.transfer.divert(self.now_ms, output)
         return output
@@ -345,3 +347,5 @@ class ManagerCore(Components):
             action = feed.plan_power(self.buffer)
             if action is not None:
                 self.output.power.append((feed.domain, action))
+
+    standing = member_state  # the name in release 0.2.0

@@ -97,8 +97,8 @@ class CoreOutput:
     """Set when this server is ready to join the cell: its domains, the active one first."""
     resolved: list[RequestResolved] = field(default_factory=list)
     """Results of commands to skip or retry a request, including refusals."""
-    has_new_standing: bool = False
-    """Whether the member state (`ManagerCore.standing`) has changed."""
+    has_new_member_state: bool = False
+    """Whether the member state (`ManagerCore.member_state`) has changed."""
     must_rejoin: bool = False
     """Whether the cell has continued without this server, which must rejoin without its persistent state."""
     departures: list[int] = field(default_factory=list)
@@ -113,7 +113,11 @@ class CoreOutput:
     @property
     def has_more(self) -> bool:
         """Whether there is any work besides proposals, messages, frames and answers. Usually there is none."""
-        is_moving = self.has_new_standing or self.must_rejoin or self.is_leaving or self.must_restart or self.departures
+        is_moving = (
+            self.has_new_member_state or self.must_rejoin or self.is_leaving or self.must_restart or self.departures
+        )
         transfers = self.points or self.parts or self.parts_wanted or self.export or self.points_ended
         domains = self.power or self.boots or self.boots_from_disk or self.joins_with is not None
         return bool(self.events or self.resolved or is_moving or transfers or domains)
+
+    has_new_standing = property(lambda self: self.has_new_member_state)  # the name in release 0.2.0

@@ -86,7 +86,7 @@ class ServerAssembly:
         config: Config,
         server_id: int,
         stack: contextlib.AsyncExitStack,
-        standing: MemberState,
+        member_state: MemberState,
         clock: OffsetClock,
         options: StartOptions | None = None,
         sockets: ProcessSockets | None = None,
@@ -97,8 +97,8 @@ class ServerAssembly:
             config: the complete configuration.
             server_id: the server to build.
             stack: closes the parts.
-            standing: `SERVING` to bootstrap a cell, `RETURNING` to resume from the log if it is usable, `LEARNING` to
-                join without persistent state.
+            member_state: `SERVING` to bootstrap a cell, `RETURNING` to resume from the log if it is usable,
+                `LEARNING` to join without persistent state.
             clock: the wall clock, which fault injection may offset.
             options: the operator's options, and what the previous run left.
             sockets: the listening sockets that outlive this run.
@@ -114,7 +114,7 @@ class ServerAssembly:
         self._import: StateImport | None = None
         self.lifecycle = Lifecycle(self._log_event, self._options.former_incarnation)
         self._log = ServerLog(
-            config, server_id, standing, self._options, stack, self._log_event, self._on_storage_failure
+            config, server_id, member_state, self._options, stack, self._log_event, self._on_storage_failure
         )
 
     @property
@@ -138,14 +138,16 @@ class ServerAssembly:
         if self._config.alarm.command:
             hook = AlarmHook(self._config.alarm, self._config.cell.name, self.events)
             self._stack.push_async_callback(hook.close)
-        self.events.record("manager_started", pid=os.getpid(), standing=self._log.standing.value)
+        self.events.record("manager_started", pid=os.getpid(), standing=self._log.member_state.value)
         self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
         self._listeners = ServerListeners(self._config, self._spool.new_buffer, self.events.record)
         self.lifecycle.spawn(self._listeners.watch_certificate())
         self._log.open(self._spool.new_buffer)
         self._open_audit()
         settings = core_settings(self._config, self._id)
-        core = ManagerCore(settings, monotonic_ms(), self._log.standing, self._log.start.cell, self._clock.wall_us())
+        core = ManagerCore(
+            settings, monotonic_ms(), self._log.member_state, self._log.start.cell, self._clock.wall_us()
+        )
         core.use_buffers(self._spool.new_buffer)
         skew_us = 1000 * self._config.cell.max_clock_skew_ms
         core.read_execution.is_from_the_future = lambda now_us: now_us > self._clock.wall_us() + skew_us
@@ -158,7 +160,7 @@ class ServerAssembly:
             self.lifecycle.rejoin,
             self.lifecycle.end_outdated,
             partial(mark_served, self._paths.state_dir),
-            self._on_standing,
+            self._on_member_state,
             self._clock,
             self._config.limits.log_entries_max,
             self._config.limits.log_bytes_max,
@@ -181,7 +183,7 @@ class ServerAssembly:
             self._on_listening,
         )
         self._set_aside = SetAside(self._config, core, self.events.record)
-        self._audit.open(self._log.standing.value, core.cell, is_loss=self._log.has_loss)
+        self._audit.open(self._log.member_state.value, core.cell, is_loss=self._log.has_loss)
         self.lifecycle.repeat(SYNC_INTERVAL_S, self._audit.tend)
         self.lifecycle.on_halt.append(self.server.halt)
         # After a rejoin, a new server runs in this process. This one must not keep running next to it.
@@ -218,7 +220,7 @@ class ServerAssembly:
         self._stack.push_async_callback(self._channel.transport.close)
         self._stack.push_async_callback(self._exchange.close)
         self._exchange.begin()
-        if self._log.standing is MemberState.SERVING and not self.lifecycle.is_over:
+        if self._log.member_state is MemberState.SERVING and not self.lifecycle.is_over:
             self.lifecycle.booting = asyncio.current_task()
             await self._provisioner.boot_first()
             self._log.marks.end_import()
@@ -262,7 +264,7 @@ class ServerAssembly:
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self._record))
         # The greeting is computed per link: it never offers a version below the one that the cell has agreed on.
         hello = partial(self._hello, release())
-        directory, is_born = self._paths.state("server", self._id), self._log.standing is MemberState.SERVING
+        directory, is_born = self._paths.state("server", self._id), self._log.member_state is MemberState.SERVING
         addresses = private_addresses(self._config)
         lookup = AddressLookup(self._config, own, directory, is_born=is_born)
         self._exchange: ProgressExchange = ProgressExchange(
@@ -295,17 +297,17 @@ class ServerAssembly:
                 on_failure=self._on_storage_failure,
             ),
         )
-        if self._log.standing is MemberState.LEARNING:
+        if self._log.member_state is MemberState.LEARNING:
             self.driver.write_application((delete_all_checkpoints(),), lambda: None)
         self._stack.callback(self.driver.close)
         self.lifecycle.on_halt.append(self.driver.close)
 
     def _log_report(self) -> LogReport:
         progress = Progress(self.driver.core.identity.incarnation, self._log.storage.serial, self._log.storage.runs)
-        standing = self.server.core.standing
-        if standing is MemberState.LEARNING:
+        member_state = self.server.core.member_state
+        if member_state is MemberState.LEARNING:
             return LogReport(progress, self._log.loss, self._log.can_accept_loss)
-        is_joiner = standing is MemberState.RETURNING and not self.driver.core.is_member
+        is_joiner = member_state is MemberState.RETURNING and not self.driver.core.is_member
         return LogReport(progress, "it ended before it had joined the cell again" if is_joiner else "")
 
     def _on_older_copy(self, reason: str) -> None:
@@ -353,14 +355,14 @@ class ServerAssembly:
 
         def tick() -> None:
             core = self.server.core
-            runner.on_tick(monotonic_ms, core.cell.live_servers, may_fence=core.standing is MemberState.SERVING)
+            runner.on_tick(monotonic_ms, core.cell.live_servers, may_fence=core.member_state is MemberState.SERVING)
 
         self.lifecycle.repeat(FENCE_TICK_S, tick)
 
     async def _open_import(self) -> None:
         """Verify the state file to import, if there is one. This reads the whole file, so it runs in a thread."""
         imported = self._options.imported
-        if imported is None or self._log.standing is not MemberState.SERVING:
+        if imported is None or self._log.member_state is not MemberState.SERVING:
             return
         file = OpenStateFile(imported.path)
         self._stack.callback(file.close)
@@ -449,8 +451,8 @@ class ServerAssembly:
         cpu_s = {domain: seen.cpu_seconds for domain, seen in self.domains.observed.items()}
         self.server.core.on_host_load(slowdown(), cpu_s, monotonic_ms())
 
-    def _on_standing(self, standing: MemberState) -> None:
-        if standing is MemberState.SERVING:
+    def _on_member_state(self, member_state: MemberState) -> None:
+        if member_state is MemberState.SERVING:
             self.lifecycle.has_served = True
             self.lifecycle.spawn(asyncio.to_thread(self._log.trust))
             self.lifecycle.spawn(self._ports.open())

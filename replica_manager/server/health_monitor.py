@@ -78,7 +78,7 @@ class HealthMonitor:
             awaited = self._awaited_now(self._unanswered())
             if awaited != self._awaited:
                 self._awaited, self._awaited_since_ms = awaited, self._clock_ms
-        is_serving = self._core.standing is MemberState.SERVING
+        is_serving = self._core.member_state is MemberState.SERVING
         report = Links(node.identity.incarnation if is_serving else 0, sorted(self._heard()), self._is_booting())
         if report != self._reported or now_ms >= self._report_at_ms:
             self._reported, self._report_at_ms = report, now_ms + REPORT_MS
@@ -137,12 +137,12 @@ class HealthMonitor:
         clean = [record for record in copies(cell) if not record.suspicion and record.server not in booting]
         relied_on = Role.PASSIVE if cell.mode.has_passive_replicas else Role.ACTIVE
         unanswered, oldest = self._unanswered(), core.requests.get(core.buffer.prefix + 1)
-        held = core.resolving.held_by_restart() or next((one for one in unanswered if one.is_held), None)
+        held = core.resolver.held_by_restart() or next((one for one in unanswered if one.is_held), None)
         is_unchanged = self._awaited is not None and self._awaited == self._awaited_now(unanswered)
         return Facts(
             own=own,
             mode=cell.mode,
-            standing=core.standing,
+            member_state=core.member_state,
             is_starting=self._is_booting() or not self.is_listening or not (self._has_known_leader or node.leader),
             has_left=has_left,
             servers=cell.live_servers,
@@ -155,7 +155,7 @@ class HealthMonitor:
             active_count=len(cell.domains_in(Role.ACTIVE)),
             clean_domains=Counter(record.server for record in clean),
             lacking=tuple(sorted(set(cell.live_servers) - {one.server for one in clean if one.role is relied_on})),
-            is_reboot_pending=bool(cell.revival.wanted_at) or core.rebooting.paused_ms is not None,
+            is_reboot_pending=bool(cell.revival.wanted_at) or core.reboot.paused_ms is not None,
             has_unapplied_update=has_unapplied_update,
             held_request=0 if held is None else held.sequence,
             undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,

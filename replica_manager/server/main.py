@@ -53,7 +53,7 @@ async def run_server(
     """
     require_unserved(CellPaths.of(config).control_socket(server_id))  # the clearer error, if this server has the ports
     require_client_ports(config, server_id)
-    standing = MemberState.SERVING if is_born else MemberState.RETURNING
+    member_state = MemberState.SERVING if is_born else MemberState.RETURNING
     clock = OffsetClock(SystemClock())
     former_incarnation, loss = 0, ""
     sockets = ProcessSockets(_take_published_socket())
@@ -68,7 +68,7 @@ async def run_server(
     while True:
         async with contextlib.AsyncExitStack() as stack:
             options = StartOptions(frozenset(vouched), is_loss_accepted, imported, former_incarnation, loss)
-            assembly = ServerAssembly(config, server_id, stack, standing, clock, options, sockets)
+            assembly = ServerAssembly(config, server_id, stack, member_state, clock, options, sockets)
             stack.enter_context(systemd.reporting(partial(_status, assembly)))
             stack.callback(assembly.release_ports)
             # runs after everything else is closed, even if `build` fails
@@ -92,11 +92,11 @@ async def run_server(
         # since.
         is_loss_accepted, vouched = False, () if run.has_served else vouched
         if run.has_to_restart:
-            standing, loss = MemberState.RETURNING, ""
+            member_state, loss = MemberState.RETURNING, ""
             continue
         if not run.has_to_rejoin:
             return code
-        standing, former_incarnation, loss = MemberState.LEARNING, run.former_incarnation, run.rejoin_reason
+        member_state, former_incarnation, loss = MemberState.LEARNING, run.former_incarnation, run.rejoin_reason
 
 
 def _status(assembly: ServerAssembly) -> str:

@@ -38,7 +38,7 @@ from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.peers.messaging import PeerMessaging
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.server.storage.compaction import LogKeeping
+from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.storage.recorder import Recorder
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.checkpoints import Checkpoints
@@ -67,7 +67,7 @@ class ReplicaServer:
         rejoin: Callable[[str, int], None],
         end_outdated: Callable[[ReleaseTooOld], None],
         before_first_answer: Callable[[], None] = lambda: None,
-        on_standing: Callable[[MemberState], None] = lambda _standing: None,
+        on_member_state: Callable[[MemberState], None] = lambda _standing: None,
         clock: Clock | None = None,
         log_entries_max: int = 20_000,
         log_bytes_max: int = 256 * 1024 * 1024,
@@ -86,7 +86,7 @@ class ReplicaServer:
                 the new one must exceed.
             end_outdated: ends the process because this release does not support the cell's protocol version.
             before_first_answer: called once, before the first response to any client.
-            on_standing: called when the member state of this server changes.
+            on_member_state: called when the member state of this server changes.
             clock: the wall clock; by default the system's.
             log_entries_max: entries between two checkpoints of the cell state, at which the log is compacted.
             log_bytes_max: the same interval in bytes of log.
@@ -105,11 +105,11 @@ class ReplicaServer:
         self._rejoin, self._end_outdated = rejoin, end_outdated
         self._flush_handle: asyncio.Handle | None = None
         self._timer_handle: asyncio.TimerHandle | None = None
-        self._on_standing = on_standing
+        self._on_member_state = on_member_state
         self._resolving: dict[int, asyncio.Future[str]] = {}
         self._checkpoints = Checkpoints(core, self._touch, events.record)
         self._refresh_started_ms: dict[DomainId, int] = {}
-        self._log = LogKeeping(log_entries_max, log_bytes_max)
+        self._log = LogCompactor(log_entries_max, log_bytes_max)
         self._audit, self._on_staying, self._on_restart_wanted = audit, on_staying, on_restart_wanted
         self.recorder: Recorder | None = None
         self.importing: Callable[[], dict[str, Any] | None] = lambda: None
@@ -120,11 +120,11 @@ class ReplicaServer:
         """Returns the latest drill, for the status. Set only if drills are enabled."""
         self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
         self.monitor = HealthMonitor(core)
-        self.tally = Tally(lambda: core.standing is MemberState.SERVING)
+        self.tally = Tally(lambda: core.member_state is MemberState.SERVING)
         events.count = self.tally.on_event
         self.service_watch = ServiceWatch(events.record)
         self.service_watch.on_failed_fill = self.halt_roll_out
-        events.is_replaying = lambda: core.standing is not MemberState.SERVING
+        events.is_replaying = lambda: core.member_state is not MemberState.SERVING
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0
@@ -333,8 +333,8 @@ class ReplicaServer:
 
     def _move(self, output: CoreOutput) -> None:
         """Carry out the output that concerns membership: join, leave, restart or rejoin."""
-        if output.has_new_standing:
-            self._on_standing(self.core.standing)
+        if output.has_new_member_state:
+            self._on_member_state(self.core.member_state)
         self.agreement.propose_changes(output)
         if output.must_restart:
             self._on_restart_wanted()
@@ -369,7 +369,7 @@ class ReplicaServer:
 
     async def resolve(self, sequence: int, action: str) -> str:
         """Order a decision about an open request. Return why it had no effect, or an empty string."""
-        objection = self.core.resolving.objection_to(sequence, action)
+        objection = self.core.resolver.objection_to(sequence, action)
         if objection:
             return objection
         token = int.from_bytes(os.urandom(7))
@@ -391,9 +391,9 @@ class ReplicaServer:
         return token
 
     def order_roll_out(self, images: Mapping[int, str]) -> int:
-        """Order a roll-out. Return the key under which `core.rolling.asked` will hold the result."""
+        """Order a roll-out. Return the key under which `core.roll_out.asked` will hold the result."""
         token = int.from_bytes(os.urandom(7))
-        self.core.rolling.asked[token] = None
+        self.core.roll_out.asked[token] = None
         self.core.order_roll_out(images, token)
         self._touch()
         return token
@@ -448,7 +448,7 @@ class ReplicaServer:
                 has_left=self.agreement.has_left,
                 is_paused=self.pause.is_paused,
                 has_unapplied_update=self.domains.has_unapplied_update(
-                    with_state if self.core.standing is MemberState.SERVING else ()
+                    with_state if self.core.member_state is MemberState.SERVING else ()
                 ),
             )
         )

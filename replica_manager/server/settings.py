@@ -63,7 +63,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         ),
         repair=RepairSettings(
             is_immediate=mode.has_passive_replicas and config.cell.repair == "immediate",
-            patience_ms=timeouts.state_ms,
+            timeout_ms=timeouts.state_ms,
             feed=_feed_settings(config),
             domains_to_join=len(mode.first_roles),
             extra_active=mode.extra_active(config.cell.extra_active),

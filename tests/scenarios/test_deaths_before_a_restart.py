@@ -69,7 +69,7 @@ def test_a_request_that_one_domain_survived_stays_quarantined_and_can_be_retried
     stuck = stuck_request(cell.cores[1])
     assert stuck is not None
     assert (stuck["sequence"], stuck["held"]) == (number, True)
-    resolving = cell.cores[1].resolving
+    resolving = cell.cores[1].resolver
     assert "can be retried but not skipped" in resolving.objection_to(number, "skip")
     assert resolving.objection_to(number, "retry") == ""
     assert resolving.objection_to(number + 1, "retry") == "it is not open"

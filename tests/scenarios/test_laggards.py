@@ -16,7 +16,7 @@ from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome, Submission
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 
-LAG = LagSettings(requests_max=20, bytes_max=1_000_000, patience_ms=2_000)
+LAG = LagSettings(requests_max=20, bytes_max=1_000_000, timeout_ms=2_000)
 
 
 class Cell(LockstepCell):
@@ -76,7 +76,7 @@ def test_a_server_that_makes_no_progress_is_evicted_and_its_backlog_is_dropped()
 
 def test_a_server_that_catches_up_within_the_timeout_stays() -> None:
     """It is late repeatedly, and its backlog exceeds the bound each time."""
-    cell = Cell(lag=replace(LAG, requests_max=5, patience_ms=4_000))
+    cell = Cell(lag=replace(LAG, requests_max=5, timeout_ms=4_000))
     beyond = 0
     for _ in range(8):
         cell.stand_still(1)

@@ -203,7 +203,7 @@ def test_r1_no_server_takes_part_after_one_has_left():
 
 def test_r1_a_server_that_is_not_serving_refuses():
     cell = ReadingCell()
-    cell.cores[1].membership.standing = MemberState.RESTARTING
+    cell.cores[1].membership.member_state = MemberState.RESTARTING
     cell.reader.send(b"get a")
     assert cell.counts == (0, 1)
 

@@ -14,7 +14,7 @@ from replica_manager.core.cell.entries import (
     decode_entry,
     encode_entry,
 )
-from replica_manager.core.execution import feed, open_answers
+from replica_manager.core.execution import feed
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.cell_restart import BOOT_AGAIN_MS
 from replica_manager.protocol.identifiers import ClientId, DomainId
@@ -166,7 +166,7 @@ def test_answers_to_settled_requests_are_not_kept_for_a_vote(monkeypatch: pytest
     """Settled requests get no votes, so the kept answers would use up the domain's window."""
     former, _ = _former()
     monkeypatch.setattr(domain_answers, "ANSWER_BYTES_FREE", 0)
-    monkeypatch.setattr(open_answers, "ANSWER_BYTES_MAX", 40)
+    monkeypatch.setattr(feed, "ANSWER_BYTES_MAX", 40)
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), 1))
     cell.come_back()
     assert [one.answers.byte_count for core in cell.cores for one in core.feeds.values()] == [0] * 4
@@ -219,7 +219,7 @@ def test_no_domain_is_retired_while_no_machine_boots() -> None:
     assert {record.role for record in cell.cores[0].cell.domains.values()} == {Role.ACTIVE, Role.PASSIVE}
     cell.disks.update(RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1)).disks)
     cell.pass_time(BOOT_AGAIN_MS + 2_000)
-    assert [core.standing for core in cell.cores] == [MemberState.SERVING] * 2, "they are booted once more"
+    assert [core.member_state for core in cell.cores] == [MemberState.SERVING] * 2, "they are booted once more"
     _require_alive(cell)
 
 
@@ -355,13 +355,13 @@ def test_a_server_that_hears_of_a_serving_peer_before_the_restart_is_delivered_k
     former, _ = _former()
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), former.sequence + 1))
     ahead, behind = cell.cores
-    cell.is_unread = lambda server: server == 1 and ahead.standing is MemberState.SERVING
+    cell.is_unread = lambda server: server == 1 and ahead.member_state is MemberState.SERVING
     with pytest.raises(AssertionError, match="'serving', 'restarting'"):
         cell.come_back()
     assert cell.rejoining == []
     cell.is_unread = lambda _: False
     cell.settle()
-    assert behind.standing is MemberState.SERVING
+    assert behind.member_state is MemberState.SERVING
     _require_alive(cell)
 
 
@@ -387,7 +387,7 @@ def test_a_power_cut_while_servers_are_asked_to_skip_a_request_leaves_no_number_
 
 def test_a_server_that_replays_its_log_does_not_report_whether_a_request_is_open() -> None:
     """The request may have been stable here, and answered, before the power cut."""
-    core = ManagerCore(core_settings(0, 1), 0, MemberState.RETURNING, life=9)
+    core = ManagerCore(core_settings(0, 1), 0, MemberState.RETURNING, run_id=9)
     for sequence, entry in enumerate(_asked_to_skip()[0], 1):
         core.deliver(sequence, entry)
     ordered = [decode_entry(payload) for payload in core.take_output().proposals]

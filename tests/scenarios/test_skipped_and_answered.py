@@ -101,7 +101,7 @@ def test_a_request_that_a_later_reply_has_revealed_is_not_skipped() -> None:
     cell.is_lost = lambda *_: False
     cell.submit(0, sink, reader, 1, b"get k")
     assert sink.replies == [(reader, 1, Outcome.ANSWERED, b"x")]
-    assert "a later request may reflect it" in cell.cores[0].resolving.objection_to(number, "skip")
+    assert "a later request may reflect it" in cell.cores[0].resolver.objection_to(number, "skip")
     cell.cores[0].order_resolution(number, "skip", 7)
     cell.settle()
     assert [bool(data["objection"]) for data in cell.told("request_resolved")] == [True, True]

@@ -208,7 +208,7 @@ def test_a_domain_that_is_always_slower_is_given_the_time_that_it_needs() -> Non
     assert told(cell, "vote_stalled") == []
 
 
-class NeverLosesPatience(StallClock):
+class NeverTimesOut(StallClock):
     """Planted: a domain that answers more and more slowly raises its own limit without bound."""
 
     def watch(self, sequence: int, now_ms: int, *, has_vote: bool) -> None:
@@ -245,7 +245,7 @@ def test_a_domain_that_always_uses_up_the_limit_does_not_set_the_pace_of_the_cel
 def test_planted_an_unbounded_timeout_lets_one_domain_set_the_pace() -> None:
     """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
-    assert while_one_domain_takes_its_time(cell, NeverLosesPatience, 30_000) < 20
+    assert while_one_domain_takes_its_time(cell, NeverTimesOut, 30_000) < 20
     assert told(cell, "domain_suspected") == []
 
 

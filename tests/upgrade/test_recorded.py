@@ -120,7 +120,7 @@ def test_what_servers_have_written_is_a_memory(version: int) -> None:
             storage, own = disk_of(rows), MemberId.server(int(name[1:]))
             require_readable(storage, NEWEST_VERSION)
             memory = recall(storage, MemberState.RETURNING, is_complete=True)
-            assert (memory.standing, memory.objection) == (MemberState.RETURNING, "")
+            assert (memory.member_state, memory.objection) == (MemberState.RETURNING, "")
             assert memory.identity is not None
             assert memory.identity.member == own
             cell = memory.cell or new_state(recorded)

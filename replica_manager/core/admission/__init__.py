@@ -3,6 +3,6 @@
 In:     requests from the listeners; delivered entries and stable replies.
 Out:    entries to propose; replies and refusals.
 Owns:   the limits on waiting work (`gate`), the waiting connections (`admission`), the queue of large requests
-        (`large_requests`), and the last reply of each client (`reply_cache`).
+        (`gate`), and the last reply of each client (`admission`).
 Never:  decides whether a request is a duplicate. The replicated client table (`cell.client_table`) does.
 """

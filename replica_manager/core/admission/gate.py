@@ -34,11 +34,11 @@ class LargeRequests:
     agreement, the domains and the other servers, and lets small requests pass between them.
     """
 
-    def __init__(self, cell: CellState, admission: Admission, fragmenting: Fragmenter, bytes_max: int) -> None:
+    def __init__(self, cell: CellState, admission: Admission, fragmenter: Fragmenter, bytes_max: int) -> None:
         """`bytes_max` limits the total size of the waiting requests."""
         self._cell = cell
         self._admission = admission
-        self._fragmenting = fragmenting
+        self._fragmenter = fragmenter
         self._bytes_max = bytes_max
         self.turns: OrderedDict[ClientId, _Turn] = OrderedDict()
         """The requests that have not been proposed yet, oldest first."""
@@ -70,7 +70,7 @@ class LargeRequests:
     def maybe_order(self, output: CoreOutput) -> None:
         """Propose the oldest request, unless another large request or fragmented entry is in progress."""
         is_open = self._ordered is not None and self._admission.awaited_payload(*self._ordered) is not None
-        if is_open or self._fragmenting.queue:
+        if is_open or self._fragmenter.queue:
             return
         while self.turns:
             client, turn = self.turns.popitem(last=False)

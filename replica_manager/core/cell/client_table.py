@@ -1,6 +1,6 @@
 """The replicated half of the client table: each client's last request, kept to execute a request at most once.
 
-The other half, the stable replies, is local to each server (`admission.reply_cache`).
+The other half, the stable replies, is local to each server (`admission.ReplyCache`).
 
 A row includes the digest of the payload. Without it, a different request with the same id and number would receive the
 first one's reply. Only the cell issues ids, and an evicted id is refused for ever. If it were accepted as a new client,

@@ -155,7 +155,7 @@ class CellRestarted(NamedTuple):
     """A cell restart is complete: every domain is back or retired. Each one that is back continues from its cursor."""
 
     cursors: tuple[tuple[DomainId, int], ...]
-    lives: tuple[tuple[DomainId, int], ...]
+    run_ids: tuple[tuple[DomainId, int], ...]
     """The process run that booted each of these domains."""
     settled_through: int
     """No vote is taken up to this sequence number, because domains that already have its effects cannot vote on it

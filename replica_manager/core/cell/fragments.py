@@ -15,7 +15,7 @@ from replica_manager.protocol.large_values import LARGE_BYTES, MemoryBuffer, New
 
 @dataclass(slots=True)
 class _Partial:
-    life: int
+    run_id: int
     number: int
     size: int
     buffer: ValueBuffer
@@ -51,7 +51,7 @@ class PartialEntries:
     def received(self, server: int, life: int, number: int) -> int:
         """Return how many bytes of this incomplete entry have been collected."""
         partial = self._partials.get(server)
-        return len(partial.buffer) if partial is not None and (partial.life, partial.number) == (life, number) else 0
+        return len(partial.buffer) if partial is not None and (partial.run_id, partial.number) == (life, number) else 0
 
     def add(self, server: int, fragment: Fragment) -> bytes | None:
         """Add a fragment that `server` proposed. Return the whole entry if it is now complete."""
@@ -76,7 +76,7 @@ class PartialEntries:
 
     def rows(self) -> list[list[int]]:
         """Return everything except the collected bytes, in a canonical order."""
-        return [[server, one.life, one.number, one.size, len(one.buffer)] for server, one in self._sorted()]
+        return [[server, one.run_id, one.number, one.size, len(one.buffer)] for server, one in self._sorted()]
 
     def contents(self) -> list[bytes]:
         """Return the collected bytes, in the order of `rows`."""
@@ -89,7 +89,7 @@ class PartialEntries:
     def of_rows(cls, rows: Sequence[Sequence[int]], contents: Sequence[bytes]) -> "PartialEntries":
         """Decode the results of `rows` and `contents`."""
         entries = cls()
-        for (server, life, number, size, _), content in zip(rows, contents, strict=True):
-            entries._partials[server] = partial = _Partial(life, number, size, MemoryBuffer())
+        for (server, run_id, number, size, _), content in zip(rows, contents, strict=True):
+            entries._partials[server] = partial = _Partial(run_id, number, size, MemoryBuffer())
             partial.buffer.append(content)
         return entries

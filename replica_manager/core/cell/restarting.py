@@ -27,7 +27,7 @@ class Restarting:
         self.token = token
         self._waiting = set(domains)
         self._cursors: dict[DomainId, int] = {}
-        self._lives: dict[DomainId, int] = {}
+        self._run_ids: dict[DomainId, int] = {}
 
     def is_expected(self, domain: DomainId) -> bool:
         """Whether the domain may report that it is back. It may do so again if its server restarts once more."""
@@ -37,13 +37,13 @@ class Restarting:
         """Record that a domain is back, booted by the process run `life` of its server."""
         self._waiting.discard(domain)
         self._cursors[domain] = cursor
-        self._lives[domain] = life
+        self._run_ids[domain] = life
 
     def note_gone(self, domain: DomainId) -> None:
         """Record that a domain will not come back."""
         self._waiting.discard(domain)
         self._cursors.pop(domain, None)
-        self._lives.pop(domain, None)
+        self._run_ids.pop(domain, None)
 
     @property
     def is_complete(self) -> bool:
@@ -56,9 +56,9 @@ class Restarting:
         return tuple(sorted(self._cursors.items()))
 
     @property
-    def lives(self) -> tuple[tuple[DomainId, int], ...]:
+    def run_ids(self) -> tuple[tuple[DomainId, int], ...]:
         """Each domain that is back, sorted by name, with the process run that booted it."""
-        return tuple(sorted(self._lives.items()))
+        return tuple(sorted(self._run_ids.items()))
 
     def settled_through(self, threshold: int, f_prime: int) -> int:
         """Return the last sequence number on which too few domains can vote; 0 if fewer than `threshold` are back.
@@ -80,20 +80,22 @@ class Restarting:
 
     def row(self) -> list[object]:
         """Return the content in a canonical order."""
-        return [self.token, sorted(self._waiting), sorted(self._cursors.items()), sorted(self._lives.items())]
+        return [self.token, sorted(self._waiting), sorted(self._cursors.items()), sorted(self._run_ids.items())]
 
     @classmethod
     def of_row(cls, row: list[object]) -> "Restarting":
         """Decode the result of `row`."""
-        token, waiting, cursors, lives = row
+        token, waiting, cursors, run_ids = row
         assert isinstance(token, int)
         assert isinstance(waiting, list)
         assert isinstance(cursors, list)
-        assert isinstance(lives, list)
+        assert isinstance(run_ids, list)
         restarting = cls(token, map(DomainId, waiting))
         restarting._cursors = {DomainId(name): cursor for name, cursor in cursors}
-        restarting._lives = {DomainId(name): life for name, life in lives}
+        restarting._run_ids = {DomainId(name): run_id for name, run_id in run_ids}
         return restarting
+
+    lives = run_ids  # the name in release 0.2.0
 
 
 class End(NamedTuple):

@@ -154,7 +154,7 @@ class PlacedReads(NamedTuple):
 
 
 class Feed:
-    """Decides what one local domain is sent next and when it is paused, and checks each answer against what was sent."""
+    """Decides what one local domain is sent and when it is paused, and checks each answer against what was sent."""
 
     def __init__(self, domain: DomainId, role: Role, settings: FeedSettings, first_refresh_updates: int) -> None:
         """Create the feed of a domain that has not connected yet.

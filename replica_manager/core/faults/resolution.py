@@ -46,7 +46,7 @@ def held_data(requests: RequestLog, sequence: int) -> dict[str, int]:
     return {"sequence": sequence, "through": through}
 
 
-class Resolving:
+class Resolver:
     """One server's part in quarantining, skipping and retrying requests."""
 
     def __init__(
@@ -183,7 +183,7 @@ class Resolving:
         return [feed for feed in feeds if feed.power is not Power.GONE and feed.is_filled and feed.cursor > sequence]
 
 
-class AutoResolving:
+class AutoResolver:
     """Skips or retries held requests without an operator (docs/decisions.md, 0030).
 
     A held request is skipped if no client can have seen its effect; every live server confirms this with its consent.
@@ -192,14 +192,14 @@ class AutoResolving:
     """
 
     def __init__(
-        self, server: int, cell: CellState, requests: RequestLog, buffer: UpdateBuffer, resolving: Resolving
+        self, server: int, cell: CellState, requests: RequestLog, buffer: UpdateBuffer, resolver: Resolver
     ) -> None:
         """Start with no held request."""
         self._server = server
         self._cell = cell
         self._requests = requests
         self._buffer = buffer
-        self._resolving = resolving
+        self._resolver = resolver
         self._sequence = 0
         """The held request to which the attempt counters refer."""
         self._skip_count = self._retry_count = 0
@@ -218,14 +218,14 @@ class AutoResolving:
             self._sequence, self._skip_count, self._retry_count, self._since_ms = record.sequence, 0, 0, None
         if self._since_ms is None:
             self._since_ms = now_ms
-        is_skip = self._skip_count < SKIP_ATTEMPTS and not self._resolving.may_be_answered(record)
+        is_skip = self._skip_count < SKIP_ATTEMPTS and not self._resolver.may_be_answered(record)
         if now_ms - self._since_ms >= self._delay_ms(failed_restarts, is_skip=is_skip):
             self._since_ms = now_ms
             self._order(record, "skip" if is_skip else "retry", output)
 
     def _held(self) -> RequestRecord | None:
         lowest = (one for one in self._requests.records(self._buffer.prefix + 1) if one.stable_digest is None)
-        record = self._resolving.held_by_restart() or next(lowest, None)
+        record = self._resolver.held_by_restart() or next(lowest, None)
         return record if record is not None and record.is_held else None
 
     def _delay_ms(self, failed_restarts: int, *, is_skip: bool) -> int:
@@ -253,3 +253,7 @@ class AutoResolving:
         """Raise the alarm for a completed skip, if this server proposed it."""
         if effect.action == "skip" and not effect.objection and self._tokens.get(effect.sequence) == effect.token:
             output.events.append(NamedEvent("request_skipped", {"sequence": effect.sequence}))
+
+
+# Aliases for releases 0.1.0 and 0.2.0.
+Resolving, AutoResolving = Resolver, AutoResolver

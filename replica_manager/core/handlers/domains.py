@@ -53,7 +53,7 @@ class DomainHandler:
         if feed.owes_readable:
             core.output.frames.append((domain, Ping(READS_TOKEN)))
         core.emit("domain_ready", domain=domain, image=hello.image, service=hello.service, cursor=hello.cursor)
-        if core.membership.standing is MemberState.RESTARTING:
+        if core.membership.member_state is MemberState.RESTARTING:
             core.restart.on_linked(domain, hello.cursor, core.output)
         core.repair.on_linked(domain, now_ms, core.output)
         core.needs_pump = True
@@ -94,7 +94,7 @@ class DomainHandler:
         core.read_execution.withdraw(feed, has_crashed=True)
         core.emit("domain_gone", domain=domain, reason=reason, executing=executing)
         is_known = domain in core.cell.domains
-        if core.membership.standing is MemberState.RESTARTING:
+        if core.membership.member_state is MemberState.RESTARTING:
             core.restart.on_lost(domain, reason, now_ms, is_final=is_final)
         elif is_known or core.repair.has_announced(domain):
             final = Stopped(domain, reason, core.cell.sequence, executing)

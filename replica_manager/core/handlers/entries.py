@@ -78,8 +78,8 @@ class EntryHandler:
         effects = apply(core.cell, sequence, agreed)
         # No `match` on this path: class patterns are several times slower than `isinstance`.
         if isinstance(agreed, Entry) and agreed.payload[TAG_BYTE] == FRAGMENT_TAG:
-            core.fragmenting.on_delivered(agreed.server, agreed.payload, is_complete=core.cell.assembled is not None)
-            core.fragmenting.retry()
+            core.fragmenter.on_delivered(agreed.server, agreed.payload, is_complete=core.cell.assembled is not None)
+            core.fragmenter.retry()
             agreed = core.cell.assembled or agreed
         record = None
         if len(effects) == 1 and isinstance(effects[0], RequestAccepted):
@@ -141,17 +141,17 @@ class EntryHandler:
                 core.emit("round_opened", round=effect.round_number, count=effect.activations, sequence=effect.sequence)
                 core.faults.on_round_opened(effect, now_ms, output)
             case RequestKilled():
-                core.resolving.on_killed(effect)
+                core.resolver.on_killed(effect)
             case RequestHeld():
-                core.resolving.on_held(effect, output)
+                core.resolver.on_held(effect, output)
             case ConsentWanted(token=token, is_automatic=is_automatic):
                 # A restarted server no longer knows which replies were stable and were sent to clients, so it must
                 # not answer. The cell stops waiting for its consent when the cell restarts or this server is evicted.
                 if not core.membership.is_coming_back:
-                    core.resolving.on_consent_wanted(effect.sequence, token, output, is_automatic=is_automatic)
+                    core.resolver.on_consent_wanted(effect.sequence, token, output, is_automatic=is_automatic)
             case RequestResolved():
-                core.resolving.on_resolved(effect, output)
-                core.auto_resolving.on_resolved(effect, output)
+                core.resolver.on_resolved(effect, output)
+                core.auto_resolver.on_resolved(effect, output)
             case StateWanted(point=point):
                 self._on_state_wanted(point, now_ms)
             case StateCompared():
@@ -176,9 +176,9 @@ class EntryHandler:
             case RecoveryEnded():
                 core.recovery.on_ended(effect, now_ms, output)
             case ImageSettled() | RollOutBegan() | RollOutRefused() | ImageProved() | RollOutHalted():
-                core.rolling.on_effect(effect, output)
+                core.roll_out.on_effect(effect, output)
             case RollOutEnded() | StateFormatRaised():
-                core.rolling.on_effect(effect, output)
+                core.roll_out.on_effect(effect, output)
             case RestartWanted():
                 core.emit("restart_began")
                 core.restart.on_begun()
@@ -202,7 +202,7 @@ class EntryHandler:
         core.emit("membership_changed", **effect._asdict(), sequence=core.cell.sequence)
         core.output.departures.clear()  # these evictions were planned for the previous membership
         if effect.left_server is not None:
-            core.resolving.on_server_left()
+            core.resolver.on_server_left()
         core.admission.on_membership_changed()
         core.membership.on_membership_changed(core.output)
         core.membership.maybe_leave(core.output)
@@ -258,7 +258,7 @@ class EntryHandler:
             core.board.open(point.point, frozenset(point.donors))
         data: dict[str, object] = {"token": point.token, "donors": list(point.donors)}
         data |= {"domains": list(point.domains), "state_format": point.state_format}
-        if core.membership.standing is MemberState.LEARNING and core.buffer.prefix < point.point:
+        if core.membership.member_state is MemberState.LEARNING and core.buffer.prefix < point.point:
             core.admission.replies_from = point.point
         core.emit(f"{point.kind}_ordered", point=point.point, **data)
         core.rest.begin(point, core.cell.threshold, now_ms)
@@ -274,7 +274,7 @@ class EntryHandler:
         if core.settling is not None:
             core.settling.on_restarted()
         if core.membership.on_cell_restarted(effect, core.output):
-            core.rebooting.has_helped = False
+            core.reboot.has_helped = False
             self._domains.retire_unfeedable(now_ms)
             core.voter.advance_prefix()
             core.voter.recount()
@@ -284,7 +284,9 @@ class EntryHandler:
         """Replace the cell state with a peer's, and continue after `sequence`."""
         core = self._core
         core.require_known_version("the cell state of a peer", state.version)
-        assert core.membership.standing is MemberState.LEARNING, "a serving server's domains would miss skipped entries"
+        assert core.membership.member_state is MemberState.LEARNING, (
+            "a serving server's domains would miss skipped entries"
+        )
         assert state.sequence == sequence, f"the snapshot for position {sequence} is at position {state.sequence}"
         core.cell.load(state)  # unconditionally: every entry delivered from now on follows this state
         core.cell.partials.use_buffers(core.transfer.new_buffer)

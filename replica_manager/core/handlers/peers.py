@@ -74,8 +74,8 @@ class PeerHandler:
                 core.output.parts_wanted.append(PartWanted(point, DomainId(domain), index, server))
             case Part():
                 self.on_part(message)
-            case StatusMessage(standing=standing, delivered=delivered):
-                core.membership.on_status_message(server, MemberState(standing), delivered, core.output)
+            case StatusMessage(standing=member_state, delivered=delivered):
+                core.membership.on_status_message(server, MemberState(member_state), delivered, core.output)
             case Returned():
                 core.restart.lost.note_peer(server, message)
             case Overloaded():

@@ -22,7 +22,7 @@ class VoteHandler:
         for feed in core.feeds.values():
             if feed.answers.byte_count:
                 feed.answers.settle(record.sequence)
-        core.rebooting.has_helped = True
+        core.reboot.has_helped = True
         core.needs_look |= record.deadly_at > 0  # the next request may also be waiting for a surviving domain
         if record.stalled_ms is not None:
             core.emit("stall_ended", sequence=record.sequence, ms=core.now_ms - record.stalled_ms)

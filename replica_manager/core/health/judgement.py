@@ -22,7 +22,7 @@ class Facts:
 
     own: MemberId
     mode: Mode
-    standing: MemberState = MemberState.SERVING
+    member_state: MemberState = MemberState.SERVING
     is_starting: bool = False
     """Whether its first domains are booting, its ports are not open yet, or it has never known a leader."""
     has_left: bool = False
@@ -66,13 +66,15 @@ class Facts:
     clock_conditions: tuple[Condition, ...] = ()
     """The warnings of `clocks.ClockWatch`."""
 
+    standing = property(lambda self: self.member_state)  # the name in release 0.2.0
+
 
 def judge(facts: Facts) -> Health:
     """Return the health of the server that knows `facts`."""
     warnings = facts.clock_conditions + tuple(Condition(Effect.WARNING, *one) for one in _warnings(facts))
     unapplied = (UNAPPLIED_UPDATE,) if facts.has_unapplied_update else ()
-    if facts.standing is not MemberState.SERVING:
-        return Health(facts.standing.value, 0, unapplied + warnings)
+    if facts.member_state is not MemberState.SERVING:
+        return Health(facts.member_state.value, 0, unapplied + warnings)
     network = _Network(facts)
     gaps = unapplied + tuple(Condition(Effect.DEGRADED, *one) for one in _gaps(facts, network))
     if facts.is_starting and not facts.has_left:

@@ -74,10 +74,10 @@ class CellRestart:
         requests: RequestLog,
         buffer: UpdateBuffer,
         make_feed: Callable[[DomainId, Role], Feed],
-        life: int,
+        run_id: int,
     ) -> None:
-        """`life` identifies this process run; no earlier process of this server may have had the same value."""
-        self._run_id = life
+        """`run_id` identifies this process run; no earlier process of this server may have had the same value."""
+        self._run_id = run_id
         self._server = server
         self._cell = cell
         self._feeds = feeds
@@ -122,7 +122,7 @@ class CellRestart:
 
     def learning_peers(self) -> set[int]:
         """Return the peers that report that they are learners. Their removal may not be delivered here yet."""
-        return {server for server, standing in self._present.items() if standing is MemberState.LEARNING}
+        return {server for server, member_state in self._present.items() if member_state is MemberState.LEARNING}
 
     def has_missed_the_cell(self) -> bool:
         """Whether the cell has continued without this server, so that it must rejoin.
@@ -149,7 +149,7 @@ class CellRestart:
 
     def serving(self) -> Sequence[int]:
         """Return the peers that report that they are serving, regardless of what the delivered log says about them."""
-        return [server for server, standing in self._present.items() if standing is MemberState.SERVING]
+        return [server for server, member_state in self._present.items() if member_state is MemberState.SERVING]
 
     @property
     def missing(self) -> list[int]:
@@ -224,7 +224,7 @@ class CellRestart:
     def see_to_lost(self, now_ms: int, output: CoreOutput) -> None:
         """Retire the lost domains if the cell can continue without them; otherwise boot them again periodically."""
         self._retire(self.lost.take(self._linked, now_ms), output)
-        for domain in self.lost.take_patient(now_ms, self._linked):
+        for domain in self.lost.take_due(now_ms, self._linked):
             self._boot(self._cell.domains[domain], output)
 
     def _retire(self, lost: Mapping[DomainId, str], output: CoreOutput) -> None:
@@ -300,7 +300,7 @@ class CellRestart:
             if feed is not None:
                 feed.replay_through = settled
                 feed.active_since = self._cell.sequence  # no running domain has been sent the later requests
-        own_run_ids = {life for domain, life in effect.lives if int(server_of(domain)) == self._server}
+        own_run_ids = {run_id for domain, run_id in effect.run_ids if int(server_of(domain)) == self._server}
         is_ours = own_run_ids == {self._run_id} if own_run_ids else self._token == self._cell.restart_token
         if is_ours:
             self._retire(self.lost.take_all(), output)  # domains that stopped again after they had come back
@@ -367,7 +367,7 @@ class LostDomains:
         taken, self._lost = self._lost, {}
         return {domain: lost.reason for domain, lost in taken.items()}
 
-    def take_patient(self, now_ms: int, linked: Collection[DomainId] = ()) -> list[DomainId]:
+    def take_due(self, now_ms: int, linked: Collection[DomainId] = ()) -> list[DomainId]:
         """Return the domains that are due for another boot attempt. They count as lost until they are back."""
         present = self._present(self._server)
         is_urgent = bool(self._lost) and is_reviving(self._cell) and not self._can_go_on(linked)
@@ -410,13 +410,15 @@ class LostDomains:
         threshold = cell.threshold if linked else cell.mode.threshold(0, has_unfenced_departure=True)
         return len(back) >= threshold
 
+    take_patient = take_due  # the name in release 0.2.0
+
 
 def backoff_ms(attempt: int) -> int:
     """Return how long to wait after `attempt` attempts that did not help."""
     return min(BACKOFF_MS_MAX, BACKOFF_MS_MIN << min(attempt, 16))
 
 
-class Rebooting:
+class RebootMonitor:
     """Decides when a cell with too few running domains restarts, in order to boot the stopped ones from their disks.
 
     The restart boots stopped domains from their disks, but a restarted server no longer knows which replies were

@@ -28,8 +28,10 @@ class LagSettings:
     """Limit on the requests that are kept, with their values, because they are not stable on every live server."""
     bytes_max: int = 512 * 1024 * 1024
     """Limit on the size of those requests and values."""
-    patience_ms: int = 10_000
+    timeout_ms: int = 10_000
     """Beyond either limit, a server is lagging if it has not reached what was stable here this long ago."""
+
+    patience_ms = property(lambda self: self.timeout_ms)  # the name in release 0.2.0
 
 
 class LagMonitor:
@@ -50,7 +52,7 @@ class LagMonitor:
 
         `stable_request` is the newest request in the local stable prefix. A server that keeps up reports it soon.
         """
-        if now_ms - self._mark_ms < self._settings.patience_ms:
+        if now_ms - self._mark_ms < self._settings.timeout_ms:
             return
         reached, self._mark, self._mark_ms = self._mark, stable_request, now_ms
         if not self._is_too_much:

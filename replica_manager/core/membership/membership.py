@@ -39,7 +39,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import REPAIR
-from replica_manager.core.membership.cell_restart import FIRST_VERSION_THAT_TELLS, CellRestart, Rebooting
+from replica_manager.core.membership.cell_restart import FIRST_VERSION_THAT_TELLS, CellRestart, RebootMonitor
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.protocol.identifiers import DomainId
@@ -66,60 +66,60 @@ class Membership:
     def __init__(
         self,
         server: int,
-        standing: MemberState,
-        patience_ms: int,
+        member_state: MemberState,
+        timeout_ms: int,
         cell: CellState,
         need: FreshNeed,
         restart: CellRestart,
         on_learners: Callable[[], None],
-        rebooting: Rebooting | None = None,
+        reboot: RebootMonitor | None = None,
     ) -> None:
-        """Start in the member state `standing`.
+        """Start in the member state `member_state`.
 
         Args:
             server: this server's id.
-            standing: the initial member state.
-            patience_ms: how long a joining server may be unreachable before its fresh domains are retired.
+            member_state: the initial member state.
+            timeout_ms: how long a joining server may be unreachable before its fresh domains are retired.
             cell: roles and membership.
             need: provides the domains with which this server joins.
             restart: boots this server's domains in a cell restart.
             on_learners: called when `learners` may have changed.
-            rebooting: restarts the cell when too few domains are left; None disables that on this server.
+            reboot: restarts the cell when too few domains are left; None disables that on this server.
         """
         self._server = server
-        self.standing = standing
+        self.member_state = member_state
         self.incarnation = 1
         """The incarnation under which this server joins or has joined; set by the caller before the first delivery."""
         self._cell = cell
         self._need = need
         self._restart = restart
         self._on_learners = on_learners
-        self._rebooting = rebooting
+        self._reboot = reboot
         self._now_ms = 0
-        self.learners = {server} if standing is MemberState.LEARNING else set()
+        self.learners = {server} if member_state is MemberState.LEARNING else set()
         """Servers that follow the agreed log but are in no quorum, perhaps including this one. They receive the same
         messages as live servers.
         """
-        self._abandonment = Abandonment(server, patience_ms, cell, self.learners)
+        self._abandonment = Abandonment(server, timeout_ms, cell, self.learners)
         self._has_asked_to_leave = False
         self._join_at_ms = 0
         self._ask_at_ms = 0
         self._relayed: dict[bytes, None] = {}
         """Relayed entries that have not been delivered yet, oldest first."""
         self._relay_at_ms = 0
-        need.is_joining = standing is MemberState.LEARNING
+        need.is_joining = member_state is MemberState.LEARNING
 
     @property
     def is_coming_back(self) -> bool:
         """Whether this server has restarted, and it is not decided yet whether it keeps its log and its domains."""
-        return self.standing in (MemberState.RETURNING, MemberState.RESTARTING)
+        return self.member_state in (MemberState.RETURNING, MemberState.RESTARTING)
 
     @property
     def is_current(self) -> bool:
         """Whether this server has read the agreed log up to the present, or at least as far as a serving peer had."""
-        if self.standing is not MemberState.LEARNING:
-            return self.standing is MemberState.SERVING
-        through = self._need.former_lives_through
+        if self.member_state is not MemberState.LEARNING:
+            return self.member_state is MemberState.SERVING
+        through = self._need.earlier_runs_through
         return through is not None and self._cell.sequence >= through and not self._cell.is_live(self._server)
 
     def follows(self, server: int) -> bool:
@@ -130,18 +130,18 @@ class Membership:
         """Whether a peer reports that it is a learner. It may have delivered its own removal before this server has."""
         return server in self._restart.learning_peers()
 
-    def _set_state(self, standing: MemberState, output: CoreOutput) -> None:
-        former, self.standing = self.standing, standing
-        output.has_new_standing = True
+    def _set_state(self, member_state: MemberState, output: CoreOutput) -> None:
+        former, self.member_state = self.member_state, member_state
+        output.has_new_member_state = True
         self._broadcast_status(output)
-        output.events.append(NamedEvent("standing_changed", {"standing": standing.value, "former": former.value}))
+        output.events.append(NamedEvent("standing_changed", {"standing": member_state.value, "former": former.value}))
 
     # -- peers -------------------------------------------------------------------------------------------------
 
     def send_status(self, server: int, output: CoreOutput) -> None:
         """Send this server's member state to a peer. Called for each new connection and after each change."""
-        output.sends.append((server, StatusMessage(self.standing.value, self._cell.sequence)))
-        if self.standing is MemberState.RESTARTING and self._cell.version >= FIRST_VERSION_THAT_TELLS:
+        output.sends.append((server, StatusMessage(self.member_state.value, self._cell.sequence)))
+        if self.member_state is MemberState.RESTARTING and self._cell.version >= FIRST_VERSION_THAT_TELLS:
             output.sends.append((server, self._restart.report()))
 
     def _broadcast_status(self, output: CoreOutput) -> None:
@@ -151,7 +151,7 @@ class Membership:
 
     def maybe_ask(self, now_ms: int, output: CoreOutput) -> None:
         """Repeat the status message while this server is not serving: it waits for replies, which may be lost."""
-        if self.standing is not MemberState.SERVING and now_ms >= self._ask_at_ms:
+        if self.member_state is not MemberState.SERVING and now_ms >= self._ask_at_ms:
             self._ask_at_ms = now_ms + ASK_AGAIN_MS
             self._broadcast_status(output)
 
@@ -161,9 +161,9 @@ class Membership:
         Every entry from an earlier process run of this server is before that position or still being ordered.
         """
         self._restart.note_peer(server, standing, delivered)
-        if standing is MemberState.SERVING and self._need.former_lives_through is None:
-            self._need.former_lives_through = delivered
-        if standing is not MemberState.SERVING and self.standing is MemberState.SERVING:
+        if standing is MemberState.SERVING and self._need.earlier_runs_through is None:
+            self._need.earlier_runs_through = delivered
+        if standing is not MemberState.SERVING and self.member_state is MemberState.SERVING:
             self.send_status(server, output)
         self._note_learners()
 
@@ -176,7 +176,7 @@ class Membership:
         """Recompute `learners`: the servers that report that they are learning and are not live."""
         self.learners.clear()
         self.learners.update(self._restart.learning_peers().difference(self._cell.live_servers))
-        if self.standing is MemberState.LEARNING:
+        if self.member_state is MemberState.LEARNING:
             # Even if the log, as far as it is delivered here, still lists this server as live from an earlier run.
             self.learners.add(self._server)
         self._on_learners()
@@ -187,7 +187,7 @@ class Membership:
         """Handle a server leaving or joining. If this server has joined, it starts serving."""
         own = self._cell.members[self._server]
         # A learner also delivers entries in which an earlier incarnation was live, so the incarnation must match.
-        if self.standing is MemberState.LEARNING and own.is_live and own.incarnation == self.incarnation:
+        if self.member_state is MemberState.LEARNING and own.is_live and own.incarnation == self.incarnation:
             self._need.is_joining = False
             self._set_state(MemberState.SERVING, output)
             # Propose the undelivered relayed entries directly: a domain may have stopped since the request to join.
@@ -204,7 +204,7 @@ class Membership:
 
     def relay(self, output: CoreOutput) -> None:
         """Send a learner's proposals to a serving peer, because a learner cannot propose entries itself."""
-        if self.standing is not MemberState.LEARNING:
+        if self.member_state is not MemberState.LEARNING:
             return
         wanted = [payload for payload in output.proposals if isinstance(decode_entry(payload), RELAYED)]
         self._relayed.update(dict.fromkeys(wanted))
@@ -222,7 +222,7 @@ class Membership:
 
     def _relay_again(self, now_ms: int, output: CoreOutput) -> None:
         """Repeat undelivered entries: the message may be lost, or the peer may crash. A duplicate entry is ignored."""
-        if self._relayed and self.standing is MemberState.LEARNING and now_ms >= self._relay_at_ms:
+        if self._relayed and self.member_state is MemberState.LEARNING and now_ms >= self._relay_at_ms:
             self._relay_at_ms = now_ms + RELAY_AGAIN_MS
             self._send_to_one(self._relayed, output)
 
@@ -230,7 +230,7 @@ class Membership:
 
     def look_around(self, now_ms: int, output: CoreOutput) -> None:
         """Decide whether this restarted server must rejoin or the whole cell restarts, and advance that restart."""
-        paused_ms = None if self._rebooting is None else self._rebooting.paused_ms
+        paused_ms = None if self._reboot is None else self._reboot.paused_ms
         if paused_ms is not None:
             # This is still the process that paused for the restart; it has yet to exit.
             is_last = not any(map(self._cell.is_live, self._restart.serving()))
@@ -238,9 +238,9 @@ class Membership:
             return
         if self._restart.has_missed_the_cell():
             output.must_rejoin = True
-        if self.standing is MemberState.RETURNING and self._restart.is_together:
+        if self.member_state is MemberState.RETURNING and self._restart.is_together:
             self._set_state(MemberState.RESTARTING, output)
-        if self.standing is MemberState.RESTARTING:
+        if self.member_state is MemberState.RESTARTING:
             self._restart.maybe_begin(now_ms, self._cell.sequence + 1, output)
             self._restart.see_to_lost(now_ms, output)
             if self._cell.restarting is not None:
@@ -251,7 +251,11 @@ class Membership:
         is_ours = self._restart.on_restarted(effect, output)
         data = {"settled_through": effect.settled_through, "cursors": dict(effect.cursors)}
         output.events.append(NamedEvent("cell_restarted", data))
-        if self.standing is not MemberState.RESTARTING or not is_ours or self._server not in self._cell.live_servers:
+        if (
+            self.member_state is not MemberState.RESTARTING
+            or not is_ours
+            or self._server not in self._cell.live_servers
+        ):
             return False
         self._set_state(MemberState.SERVING, output)
         return True
@@ -265,14 +269,14 @@ class Membership:
         counts as crashed (docs/protocol.md, L3: servers without domains).
         """
         live = self._cell.live_servers
-        if self._has_asked_to_leave or self.standing is not MemberState.SERVING:
+        if self._has_asked_to_leave or self.member_state is not MemberState.SERVING:
             return
         if live == (self._server,) or self._server not in live:
             return
         roles = {record.role for record in self._cell.domains_of(self._server)}
         if Role.ACTIVE in roles or Role.PASSIVE in roles:
             return
-        if self._rebooting is None or self._rebooting.may_leave(self._now_ms):
+        if self._reboot is None or self._reboot.may_leave(self._now_ms):
             self._has_asked_to_leave = True
             output.events.append(NamedEvent("server_leaves", {"reason": "none of its domains can vote"}))
             output.is_leaving = True
@@ -280,7 +284,7 @@ class Membership:
     def on_timer(self, now_ms: int, output: CoreOutput) -> None:
         """Run the periodic checks of a serving server or a learner."""
         self._now_ms = now_ms
-        if self.standing is MemberState.SERVING:
+        if self.member_state is MemberState.SERVING:
             self._abandonment.on_timer(now_ms, output)
             if is_reviving(self._cell):
                 self.maybe_leave(output)
@@ -290,10 +294,10 @@ class Membership:
 
     def _maybe_reboot(self, now_ms: int, output: CoreOutput) -> None:
         """Once all live servers have paused, or after `PAUSED_MS`, announce that this server is about to restart."""
-        if self._rebooting is None:
+        if self._reboot is None:
             return
-        self._rebooting.on_timer(now_ms, output)
-        paused_ms = self._rebooting.paused_ms
+        self._reboot.on_timer(now_ms, output)
+        paused_ms = self._reboot.paused_ms
         if paused_ms is None:
             return
         if self._cell.revival.paused.keys() >= set(self._cell.live_servers) or now_ms - paused_ms >= PAUSED_MS:
@@ -312,10 +316,10 @@ class Abandonment:
     in no configuration and is never declared crashed, so the lowest live server retires its domains after a timeout.
     """
 
-    def __init__(self, server: int, patience_ms: int, cell: CellState, learners: Collection[int]) -> None:
-        """A server has disappeared if it has been neither live nor in `learners` for `patience_ms`."""
+    def __init__(self, server: int, timeout_ms: int, cell: CellState, learners: Collection[int]) -> None:
+        """A server has disappeared if it has been neither live nor in `learners` for `timeout_ms`."""
         self._server = server
-        self._timeout_ms = patience_ms
+        self._timeout_ms = timeout_ms
         self._cell = cell
         self._learners = learners
         self._absent_since_ms: dict[int, int] = {}

@@ -17,7 +17,7 @@ from replica_manager.core.output import CoreOutput
 RAISE_AGAIN_MS = 1_000
 
 
-class VersionRaising:
+class VersionUpgrade:
     """One server's view of the protocol versions that the members support."""
 
     def __init__(self, server: int, witness_count: int, newest: int, cell: CellState) -> None:
@@ -67,3 +67,7 @@ class VersionRaising:
         if now_ms >= self._raise_at_ms and self.is_due:
             self._raise_at_ms = now_ms + RAISE_AGAIN_MS
             output.proposals.append(encode_entry(VersionRaised(self.common, self._cell.sequence)))
+
+
+# Alias for releases 0.1.0 and 0.2.0.
+VersionRaising = VersionUpgrade

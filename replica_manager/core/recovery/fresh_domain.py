@@ -67,7 +67,7 @@ class FreshNeed:
         self._buffer = buffer
         self.is_joining = False
         """Whether this server is a learner, which needs fresh domains (normally two) before it can join."""
-        self.former_lives_through: int | None = None
+        self.earlier_runs_through: int | None = None
         """Log position up to which entries may come from earlier process runs of this joining server; None: unknown."""
         self.fresh: FreshDomain | None = None
         """The domain that is booting or loading a snapshot."""
@@ -99,7 +99,7 @@ class FreshNeed:
     @property
     def has_read_departure(self) -> bool:
         """Whether a joining server has read the entries of its earlier runs, up to its removal from the cell."""
-        former = self.former_lives_through
+        former = self.earlier_runs_through
         return former is not None and self._cell.sequence >= former and self._server not in self._cell.live_servers
 
     @property

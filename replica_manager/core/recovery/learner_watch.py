@@ -16,10 +16,10 @@ from replica_manager.protocol.roles import Role
 class LearnerWatch:
     """Monitors a learner's own progress. Does nothing once the server has joined."""
 
-    def __init__(self, server: int, patience_ms: int, cell: CellState, need: FreshNeed, buffer: UpdateBuffer) -> None:
-        """`patience_ms` is the timeout for a relayed entry and for a stable prefix that does not advance."""
+    def __init__(self, server: int, timeout_ms: int, cell: CellState, need: FreshNeed, buffer: UpdateBuffer) -> None:
+        """`timeout_ms` is the timeout for a relayed entry and for a stable prefix that does not advance."""
         self._server = server
-        self._timeout_ms = patience_ms
+        self._timeout_ms = timeout_ms
         self._cell = cell
         self._need = need
         self._buffer = buffer

@@ -52,10 +52,12 @@ class RecoverySettings:
     """Time from the end of one recovery to the start of the next; 0 disables this trigger."""
     resilient_every: int = 10
     """Every n-th complete recovery is resilient: it also compares the state of active replicas."""
-    patience_ms: int = 600_000
+    timeout_ms: int = 600_000
     """Time without progress after which a recovery continues without the servers that delay it."""
     proving_votes: int = 100
     """Number of stable votes that an active domain on a new image must cast before the image is accepted."""
+
+    patience_ms = property(lambda self: self.timeout_ms)  # the name in release 0.2.0
 
 
 class ProactiveRecovery:
@@ -193,7 +195,7 @@ class ProactiveRecovery:
         if all(filled) or (current.point and not current.renewed and not any(filled)):
             return
         quiet_ms = now_ms - self._seen_ms
-        is_stuck = quiet_ms >= max(self._settings.patience_ms, NEXT_FACTOR * self._longest_ms)
+        is_stuck = quiet_ms >= max(self._settings.timeout_ms, NEXT_FACTOR * self._longest_ms)
         if is_stuck and self._may_order(("abort", current.number), now_ms):
             reason = f"no progress for {quiet_ms // 1000} s"
             output.proposals.append(encode_entry(RecoveryAborted(current.number, reason)))
@@ -215,7 +217,7 @@ class ProactiveRecovery:
         if successor.confirmed >= renewal.switched_at - 1:
             # Do not reword: `benchmarks.recovery.phases` matches the prefix "replaced by ", also in release 0.1.0.
             retired, reason = renewal.old, f"replaced by {renewal.successor}"
-        elif now_ms - self._seen_ms >= self._settings.patience_ms:
+        elif now_ms - self._seen_ms >= self._settings.timeout_ms:
             # Keep the old domain and retire the successor. Otherwise this recovery would never end, and a cell that
             # repairs only in recoveries could never repair again.
             retired, reason = renewal.successor, f"it did not catch up to take over from {renewal.old}"

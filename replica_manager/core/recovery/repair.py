@@ -168,7 +168,7 @@ class Booting:
             return
         if need.renewal is not None:
             assert recoveries.current is not None
-            is_due = now_ms - fresh.booted_ordered_ms >= self._settings.patience_ms or not fresh.booted_ordered_ms
+            is_due = now_ms - fresh.booted_ordered_ms >= self._settings.timeout_ms or not fresh.booted_ordered_ms
             if not need.renewal.fresh and not recoveries.current.point and is_due:
                 fresh.booted_ordered_ms, fresh.is_told = now_ms, True
                 state_format = self._feeds[fresh.name].state_format
@@ -209,7 +209,7 @@ class Booting:
             self._feeds[fresh.name].on_gone()
             output.power.append((fresh.name, PowerAction.DESTROY))
             self._need.fresh = None
-        elif now_ms - fresh.ordered_ms >= self._settings.patience_ms:
+        elif now_ms - fresh.ordered_ms >= self._settings.timeout_ms:
             fresh.ordered_ms = now_ms
             output.proposals.append(encode_entry(Stopped(fresh.name, reason, self._cell.sequence)))
 
@@ -351,8 +351,8 @@ class Repair:
         self._buffer = buffer
         self._need = need
         self._booting = booting
-        self._learner = LearnerWatch(server, settings.patience_ms, cell, need, buffer)
-        self._retries = RepairRetries(settings.patience_ms, cell, buffer, booting)
+        self._learner = LearnerWatch(server, settings.timeout_ms, cell, need, buffer)
+        self._retries = RepairRetries(settings.timeout_ms, cell, buffer, booting)
 
     @property
     def lacks_donors(self) -> bool:
@@ -392,7 +392,7 @@ class Repair:
             self._buffer.restart_at(point.point - 1)
         fresh.vote, fresh.pace, fresh.filling = (
             StateVote(point),
-            TransferDeadline(now_ms, self._settings.patience_ms, FILL_FACTOR),
+            TransferDeadline(now_ms, self._settings.timeout_ms, FILL_FACTOR),
             None,
         )
         fresh.is_abort_ordered = False

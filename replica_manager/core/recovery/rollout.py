@@ -75,7 +75,7 @@ class Proof:
         self._next = max(self._next, through + 1)
 
 
-class RollingOut:
+class RollOutDriver:
     """One server's part in the roll-outs of its cell."""
 
     def __init__(
@@ -249,3 +249,7 @@ class RollingOut:
                 return f"server {server}: its {place.value} domain is next"
             case _:
                 return "finishing"
+
+
+# Alias for releases 0.1.0 and 0.2.0.
+RollingOut = RollOutDriver

@@ -25,16 +25,16 @@ FILL_FACTOR = 10
 class TransferDeadline:
     """Decides what counts as progress in the transfer for one snapshot position."""
 
-    def __init__(self, now_ms: int, patience_ms: int, fill_factor: int | None = None) -> None:
+    def __init__(self, now_ms: int, timeout_ms: int, fill_factor: int | None = None) -> None:
         """Start the deadlines when the donors are asked for their snapshots.
 
         Args:
             now_ms: monotonic time.
-            patience_ms: the caller's timeout for a transfer without progress.
+            timeout_ms: the caller's timeout for a transfer without progress.
             fill_factor: loading the agreed snapshot may take this multiple of the time for sending it; None: no limit.
         """
         self._began_ms = now_ms
-        self._timeout_ms = patience_ms
+        self._timeout_ms = timeout_ms
         self._sends_until_ms: int | None = None
         self._grace_until_ms: int | None = None
         self._fill_factor = fill_factor

@@ -53,7 +53,7 @@ class Export:
         """The token of the current export; 0: none."""
         self._attempt = 0
         self._vote: StateVote | None = None
-        self._deadline = TransferDeadline(0, settings.patience_ms)
+        self._deadline = TransferDeadline(0, settings.timeout_ms)
         self.filling: Filling | None = None
         """The progress of writing the file; None until the first part is agreed."""
         self.service_time_us = 0
@@ -109,7 +109,7 @@ class Export:
         if point is None or (point.kind, point.host) != (EXPORT, self._server) or point.token == self._token:
             return
         if point.point != self._closed_point or self._looked_ms >= self._close_again_ms:
-            self._closed_point, self._close_again_ms = point.point, self._looked_ms + self._settings.patience_ms
+            self._closed_point, self._close_again_ms = point.point, self._looked_ms + self._settings.timeout_ms
             output.proposals.append(encode_entry(PointClosed(point.point, [])))
 
     def on_refused(self, token: int, open_point: int, output: CoreOutput) -> None:
@@ -125,7 +125,7 @@ class Export:
         """Handle a delivered snapshot position: start the vote if it belongs to the current attempt."""
         is_own = (point.kind, point.host, point.token) == (EXPORT, self._server, self._token)
         if is_own and point.attempt == self._attempt:
-            self._vote, self._deadline = StateVote(point), TransferDeadline(self._looked_ms, self._settings.patience_ms)
+            self._vote, self._deadline = StateVote(point), TransferDeadline(self._looked_ms, self._settings.timeout_ms)
             self.service_time_us = self._cell.last_timestamp_us
 
     def on_state_digests(self, report: StateDigests, output: CoreOutput) -> None:
@@ -229,7 +229,7 @@ class Export:
         )
         if moved != self._moved or is_waiting:
             self._moved, self._moved_ms = moved, now_ms
-        elif now_ms - self._moved_ms >= self._settings.patience_ms:
+        elif now_ms - self._moved_ms >= self._settings.timeout_ms:
             self._moved_ms = now_ms
             self._on_timeout(output)
 

@@ -43,14 +43,14 @@ class _Incoming:
 class ResultTransfer:
     """The outgoing and incoming transfers of one server, for all its peers."""
 
-    def __init__(self, settings: FragmentSettings, requests: RequestLog, life: int) -> None:
-        """`life` identifies this process run. Transfer ids count up from it, so they differ from earlier runs' ids."""
+    def __init__(self, settings: FragmentSettings, requests: RequestLog, run_id: int) -> None:
+        """`run_id` identifies this process run. Transfer ids count up from it, so no earlier run has used them."""
         self._settings = settings
         self._requests = requests
         self.new_buffer: NewBuffer = MemoryBuffer
         self._outgoing: dict[int, deque[_Outgoing]] = {}
         self._incoming: dict[int, _Incoming] = {}
-        self._transfer = life
+        self._transfer = run_id
 
     def divert(self, now_ms: int, output: CoreOutput) -> None:
         """Replace each large result in `output.sends` by its first parts, and queue the rest."""

@@ -11,7 +11,7 @@ class RepairSettings:
 
     is_immediate: bool
     """Whether a lost replica is replaced at once. Otherwise the next proactive recovery restores redundancy."""
-    patience_ms: int
+    timeout_ms: int
     """Timeout for a lack of progress while snapshots are sent or loaded."""
     feed: FeedSettings
     domains_to_join: int = 2

@@ -28,14 +28,14 @@ class _Peer:
 class CatchUp:
     """Monitors the stable prefix of every peer."""
 
-    def __init__(self, patience_ms: int, *, is_helping: bool = True) -> None:
+    def __init__(self, timeout_ms: int, *, is_helping: bool = True) -> None:
         """Start with no known peer.
 
         Args:
-            patience_ms: resend to a peer whose stable prefix has not advanced for this long.
+            timeout_ms: resend to a peer whose stable prefix has not advanced for this long.
             is_helping: whether to resend at all; False in a mode where each server uses only its own domain's result.
         """
-        self._timeout_ms = patience_ms
+        self._timeout_ms = timeout_ms
         self._is_helping = is_helping
         self._peers: dict[int, _Peer] = {}
 

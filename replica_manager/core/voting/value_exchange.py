@@ -48,7 +48,7 @@ class ValueExchange:
         requests: RequestLog,
         feeds: Mapping[DomainId, Feed],
         learners: AbstractSet[int],
-        patience_ms: int,
+        timeout_ms: int,
     ) -> None:
         """Create the exchange for one server.
 
@@ -58,14 +58,14 @@ class ValueExchange:
             requests: the records whose values are exchanged.
             feeds: the feeds of the local domains.
             learners: servers that follow the agreed log but are in no quorum.
-            patience_ms: how long to wait for a local domain or for a peer's reply before asking the next server.
+            timeout_ms: how long to wait for a local domain or for a peer's reply before asking the next server.
         """
         self._server = server
         self._cell = cell
         self._requests = requests
         self._feeds = feeds
         self._learners = learners
-        self._timeout_ms = patience_ms
+        self._timeout_ms = timeout_ms
         self._missing: dict[int, _Missing] = {}
         self._now_ms = 0
         self._without_domain: frozenset[int] = frozenset()

@@ -104,8 +104,8 @@ class _Assembly:
         log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss)
         self._stack.push_async_callback(self._close_log, log)
         log.storage.on_sync_failure = lambda error: self._loop.call_soon_threadsafe(self._on_storage_failure, error)
-        standing = MemberState.SERVING if is_born else MemberState.LEARNING if log.is_new else MemberState.RETURNING
-        self._events.record("manager_started", pid=os.getpid(), standing=standing.value)
+        member_state = MemberState.SERVING if is_born else MemberState.LEARNING if log.is_new else MemberState.RETURNING
+        self._events.record("manager_started", pid=os.getpid(), standing=member_state.value)
         keys = ServerKeys(config, self._id, log, self._events.record)
         spool, signatures = DirectorySpool(directory), Signatures(keys.signer)
         self._stack.callback(spool.close)
@@ -115,18 +115,18 @@ class _Assembly:
         settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first), accepts_loss=accepts_loss)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
         core = ByzantineCore(*parts, wall_us=self._wall_us, random=random, now_ms=monotonic_ms())
-        audit = self._open_audit(standing, is_loss=log.has_accepted_loss)
+        audit = self._open_audit(member_state, is_loss=log.has_accepted_loss)
         server = ByzantineServer(config, core, log, keys, self._events, audit, self._on_storage_failure)
         self._stack.callback(server.worker.close)
         self.lifecycle.on_halt.append(server.halt)
         self._server = server
         return server
 
-    def _open_audit(self, standing: MemberState, *, is_loss: bool) -> AuditLog:
+    def _open_audit(self, member_state: MemberState, *, is_loss: bool) -> AuditLog:
         file = AuditFile(self._paths.audit_log(self._id), self._paths.audit_head(self._id))
         audit = AuditLog(self._id, self._wall_us, file, self._report, is_synced=self._config.cell.durability != "none")
         self._stack.callback(audit.close)
-        audit.open(standing.value, None, is_loss=is_loss)
+        audit.open(member_state.value, None, is_loss=is_loss)
         self.lifecycle.repeat(SYNC_INTERVAL_S, audit.tend)
         return audit
 

@@ -26,7 +26,7 @@ class ClockExchange:
         core, channel = self._server.core, self._server.channel
         self._clocks.look(self._service_us())
         self._server.monitor.clock_conditions = self._clocks.conditions
-        for member in sorted(core.raising.others):
+        for member in sorted(core.upgrade.others):
             spoken = channel.transport.version_with(member)
             if spoken is not None and spoken.version >= CLOCKS_SINCE:
                 channel.post(member, self._clocks.watch.reading_for(member, self._clocks.now()))
@@ -45,8 +45,8 @@ class ClockExchange:
         core, ahead_us = self._server.core, self._ahead_us()
         if not ahead_us:
             return {"released_s": 0}
-        if core.standing is not MemberState.SERVING:
-            raise RequestRefused("not_ready", f"this server is {core.standing.value}", "wait until it serves")
+        if core.member_state is not MemberState.SERVING:
+            raise RequestRefused("not_ready", f"this server is {core.member_state.value}", "wait until it serves")
         if core.cell.version < CLOCKS_SINCE:
             message = f"a cell at protocol version {core.cell.version} cannot set the service's time back"
             raise RequestRefused("no_effect", message, "upgrade all members, or see 'clock_wrong' in docs/runbook.md")
@@ -60,7 +60,7 @@ class ClockExchange:
     def _service_us(self) -> int:
         """A learner reads old entries, whose time an operator may have set back since."""
         core = self._server.core
-        return 0 if core.standing is MemberState.LEARNING else core.cell.newest_clock_us
+        return 0 if core.member_state is MemberState.LEARNING else core.cell.newest_clock_us
 
     def _ahead_us(self) -> int:
         ahead_us = self._service_us() - self._clocks.now().wall_us

@@ -110,7 +110,7 @@ class OperatorCommands:
         except msgspec.ValidationError as error:
             raise RequestRefused("bad_request", f"roll needs an image for each server: {error}") from error
         self._require_serving()
-        asked, token = self._server.core.rolling.asked, self._server.order_roll_out(images)
+        asked, token = self._server.core.roll_out.asked, self._server.order_roll_out(images)
         for _ in range(round(EFFECT_S / LOOK_S)):
             if asked[token] is not None:
                 break
@@ -155,9 +155,9 @@ class OperatorCommands:
         return {"leaving": core.settings.server}
 
     def _require_serving(self) -> None:
-        standing = self._server.core.standing
-        if standing is not MemberState.SERVING:
-            raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
+        member_state = self._server.core.member_state
+        if member_state is not MemberState.SERVING:
+            raise RequestRefused("not_ready", f"this server is {member_state.value}", "wait until it serves")
 
     def _domain(self, parameters: dict[str, Any], *roles: Role) -> DomainRecord:
         self._require_serving()

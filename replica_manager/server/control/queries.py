@@ -96,7 +96,7 @@ class ServerHandlers:
         member.
         """
         core, transport = self._server.core, self._transport
-        spoken = {member: transport.version_with(member) for member in core.raising.others}
+        spoken = {member: transport.version_with(member) for member in core.upgrade.others}
         return {
             "cell": core.cell.version,
             "newest": core.settings.newest_version,
@@ -162,9 +162,9 @@ class ServerHandlers:
 
     async def checkpoint(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         """Order a checkpoint, and wait until every domain has sent its snapshot."""
-        if (standing := self._server.core.standing) is not MemberState.SERVING:
+        if (member_state := self._server.core.member_state) is not MemberState.SERVING:
             # The cell accepts no entries from this server, so the wait would never end.
-            raise RequestRefused("not_ready", f"this server is {standing.value}", "wait until it serves")
+            raise RequestRefused("not_ready", f"this server is {member_state.value}", "wait until it serves")
         return await self._server.checkpoint()
 
     def stop(self, parameters: dict[str, Any]) -> dict[str, Any]:

@@ -42,8 +42,8 @@ def cell_report(core: ManagerCore) -> dict[str, Any]:
             "disk_bytes": core.buffer.disk_bytes,
         },
         "clients": len(cell.clients),
-        "standing": core.standing.value,
-        "waits_for": core.restart.missing if core.standing in COMING_BACK else [],
+        "standing": core.member_state.value,
+        "waits_for": core.restart.missing if core.member_state in COMING_BACK else [],
         "suspected": _reasons(core, lambda record: record.suspicion if record.role is not Role.RETIRED else ""),
         "convicted": _reasons(core, lambda record: record.reason if record.reason.startswith("convicted") else ""),
         "repair": repair_report(core),
@@ -88,13 +88,13 @@ def repair_report(core: ManagerCore) -> dict[str, Any] | None:
 
 def roll_out_report(core: ManagerCore) -> dict[str, Any] | None:
     """Return the progress of the current image roll-out; None if there is none."""
-    current, proof = core.cell.roll_outs.current, core.rolling.proof
+    current, proof = core.cell.roll_outs.current, core.roll_out.proof
     if current is None:
         return None
     return {
         **_roll_out_row(current),
         "outcome": "goes back" if current.halted else "under way",
-        "step": core.rolling.describe(),
+        "step": core.roll_out.describe(),
         "votes": None if proof is None else proof.votes,
         "votes_wanted": core.settings.recovery.proving_votes,
     }
@@ -160,7 +160,7 @@ def _renewal_step(core: ManagerCore, current: Recovery, renewal: Renewal) -> str
 
 def stuck_request(core: ManagerCore) -> dict[str, Any] | None:
     """Return the oldest open request if it is held, contested or stalled, with its votes and the silent domains."""
-    record = core.resolving.held_by_restart() or core.requests.get(core.buffer.prefix + 1)
+    record = core.resolver.held_by_restart() or core.requests.get(core.buffer.prefix + 1)
     if record is None or not (record.is_held or record.is_contested or record.stalled_ms is not None):
         return None
     groups: dict[str, list[str]] = {}

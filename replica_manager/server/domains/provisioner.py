@@ -51,7 +51,7 @@ class Provisioner:
         The core puts the reason into the agreed log.
         """
         try:
-            if is_fresh and self._log.standing is MemberState.LEARNING and not self._log.has_dropped_former:
+            if is_fresh and self._log.member_state is MemberState.LEARNING and not self._log.has_dropped_former:
                 # A learner boots nothing until a peer serves and has enough domains to provide a snapshot. Until then,
                 # this server's old log and disks may be the only copy of the state.
                 cell = self._core.cell

@@ -28,7 +28,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.ordering.member_driver import AgreementDriver
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.server.storage.compaction import LogKeeping, LogStep
+from replica_manager.server.storage.compaction import LogCompactor, LogStep
 from replica_manager.server.storage.member_log import put_version
 from replica_manager.system.clock import monotonic_ms
 
@@ -40,7 +40,7 @@ class AgreementEvents:
         self,
         core: ManagerCore,
         driver: AgreementDriver,
-        log: LogKeeping,
+        log: LogCompactor,
         audit: AuditLog | None,
         *,
         record: Callable[..., None],
@@ -67,7 +67,7 @@ class AgreementEvents:
         """Write a checkpoint or compact the log if that is due, and send the snapshots that are due."""
         core = self._core
         self._keep_log(
-            self._log.next_step(core.cell, core.standing, core.retention.durable, self._driver.core.decided_bytes)
+            self._log.next_step(core.cell, core.member_state, core.retention.durable, self._driver.core.decided_bytes)
         )
         core.buffer.wanted_on_disk = self._log.wanted_on_disk
         self._provide_snapshots()
@@ -102,7 +102,7 @@ class AgreementEvents:
         self._driver.write_application((put_version(version),), written)
 
     def _keep_log(self, step: LogStep | None) -> None:
-        """Carry out a step of `LogKeeping`: write a checkpoint, or compact the log up to one."""
+        """Carry out a step of `LogCompactor`: write a checkpoint, or compact the log up to one."""
         if step is None:
             return
         if step.compact_through:
@@ -155,7 +155,7 @@ class AgreementEvents:
         cell = self._core.cell
         for member in self._snapshots.take_due(cell, monotonic_ms()):
             self._driver.provide_snapshot(member, cell.sequence, cell.encode())
-        self._core.fragmenting.is_paused = self._log.awaits_gap or self._snapshots.awaits_gap
+        self._core.fragmenter.is_paused = self._log.awaits_gap or self._snapshots.awaits_gap
 
     def _on_snapshot(self, sequence: int, application: bytes) -> None:
         """Install a peer's snapshot of the cell state. The entries that it replaces are no longer available.
@@ -163,7 +163,7 @@ class AgreementEvents:
         Only a learner can use it. Any other server has domains that need those entries, so it must rejoin.
         """
         self._record("snapshot_installed", sequence=sequence, bytes=len(application))
-        if self._core.standing is not MemberState.LEARNING:
+        if self._core.member_state is not MemberState.LEARNING:
             self._has_missed = True
             self.come_back("the other servers no longer have the requests that this server's domains lack")
             return

@@ -34,7 +34,7 @@ def make_node(
     def admit(payload: bytes) -> bytes:
         return lower_timestamp(payload, wall_us(), skew_us)
 
-    if log.standing is MemberState.SERVING:
+    if log.member_state is MemberState.SERVING:
         return Node.bootstrap(Identity(own, 1), settings, members, random.Random(), monotonic_ms(), admit)
     known = log.start.identity
     if known is not None:

@@ -92,7 +92,7 @@ class PeerMessaging:
         spoken = self._channel.transport.version_with(member)
         assert spoken is not None, "a link that is up has exchanged greetings"
         self._record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
-        self._core.raising.on_up(member, spoken.version)
+        self._core.upgrade.on_up(member, spoken.version)
         self._monitor.on_up(member, spoken.version)
         if member.is_server:
             self._sent_positions.pop(member.number, None)
@@ -102,7 +102,7 @@ class PeerMessaging:
     def on_down(self, member: MemberId) -> None:
         """Handle a broken link."""
         self._record("peer_down", member=str(member))
-        self._core.raising.on_down(member)
+        self._core.upgrade.on_down(member)
         self._monitor.on_down(member)
         if member.is_server:
             self._core.on_peer_down(member.number)

@@ -24,7 +24,7 @@ class LogStep(NamedTuple):
     """The sequence number up to which agreement may delete the log; 0 for none."""
 
 
-class LogKeeping:
+class LogCompactor:
     """Schedules the checkpoints and the compaction of one server's log."""
 
     def __init__(self, interval_entries: int, interval_bytes: int) -> None:
@@ -90,3 +90,7 @@ class LogKeeping:
         self._compacted, self._compacted_bytes = self._written, self._written_bytes
         # Delete the older checkpoints with the next write to the log, so never before the log's start has moved.
         return LogStep(delete_checkpoints_before(self._compacted), compact_through=self._compacted)
+
+
+# Alias for releases 0.1.0 and 0.2.0.
+LogKeeping = LogCompactor

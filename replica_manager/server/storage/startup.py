@@ -31,7 +31,7 @@ class ServerLog:
         self,
         config: Config,
         server_id: int,
-        standing: MemberState,
+        member_state: MemberState,
         options: StartOptions,
         stack: contextlib.AsyncExitStack,
         record: Callable[..., None],
@@ -42,7 +42,7 @@ class ServerLog:
         Args:
             config: the complete configuration.
             server_id: this server.
-            standing: the member state in which the server is asked to start.
+            member_state: the member state in which the server is asked to start.
             options: the operator's options, and what the previous run left.
             stack: closes the log.
             record: logs an event.
@@ -55,7 +55,7 @@ class ServerLog:
         self._opened: SqliteStableStorage | None = None
         self._has_former_log = False
         self.marks = LogMarks(self._directory, config.cell.durability)
-        self.standing = standing
+        self.member_state = member_state
         """The member state in which this run starts. `open` changes it to `LEARNING` if the log cannot be used."""
         self.loss = options.loss
         """Why this server started without the log that it had."""
@@ -89,27 +89,27 @@ class ServerLog:
         is_complete = self.marks.is_log_whole or self._is_loss_accepted
         self._open_log()
         is_empty = is_log_empty(self.storage)
-        if self.standing is MemberState.SERVING and (self.marks.has_former or not is_empty):
+        if self.member_state is MemberState.SERVING and (self.marks.has_former or not is_empty):
             raise (ImportUnfinished if self.marks.is_importing else CellHasServed)(self._state_dir)
         require_readable(self.storage, self._config.cell.speak_at_most)
         if is_sole_survivor:
             self.storage.write(writes_to_undo_departure(read_log(self.storage, new_buffer())))
-        self.start = recall(self.storage, self.standing, is_complete=is_complete)
-        if self.marks.is_importing and self.start.standing is MemberState.RETURNING:
+        self.start = recall(self.storage, self.member_state, is_complete=is_complete)
+        if self.marks.is_importing and self.start.member_state is MemberState.RETURNING:
             self.start = StartState(
                 MemberState.LEARNING, objection="the import with which the cell began was not finished"
             )
-        if self.start.standing is MemberState.LEARNING and not is_empty:
+        if self.start.member_state is MemberState.LEARNING and not is_empty:
             self.storage.close()
             if self.start.objection in ("", NOT_SYNCED):
                 self.marks.put_aside(self.start.objection or self.loss)
             else:
                 self.marks.set_log_aside()
             self._open_log()
-        self.standing = self.start.standing
+        self.member_state = self.start.member_state
         self.loss = self.marks.former_reason or self.start.objection or self.loss
         self._has_former_log = self.marks.has_former and not self.loss.startswith(DAMAGED)
-        keep_agreed_settings(self._directory, self._config, is_new=self.standing is MemberState.SERVING)
+        keep_agreed_settings(self._directory, self._config, is_new=self.member_state is MemberState.SERVING)
         if self.start.objection:
             self._record("memory_lost", reason=self.loss)
 
@@ -119,7 +119,7 @@ class ServerLog:
         try:
             log = open_log(directory, durability, accepts_loss=self._is_loss_accepted)
             if isinstance(log, str):
-                if self.standing is MemberState.SERVING:
+                if self.member_state is MemberState.SERVING:
                     raise CellHasServed(self._state_dir)
                 if self.marks.has_former:
                     self.marks.set_log_aside(label_for(log))
@@ -140,7 +140,7 @@ class ServerLog:
         Call this after every check that may refuse the start, so that a refusal leaves the markers unchanged.
         """
         self.marks.begin()
-        if self.has_loss or self.standing is MemberState.SERVING:
+        if self.has_loss or self.member_state is MemberState.SERVING:
             self.marks.trust()
 
     def trust(self) -> None:

@@ -21,7 +21,7 @@ from replica_manager.server.storage.snapshots import read_checkpoint
 class StartState(NamedTuple):
     """The member state and the persistent state with which a server starts."""
 
-    standing: MemberState
+    member_state: MemberState
     identity: Identity | None = None
     """The identity that owns the log; None if there is no usable log."""
     cell: CellState | None = None

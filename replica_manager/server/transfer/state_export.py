@@ -151,8 +151,8 @@ class StateExport:
         return self._run(_Sender.path, _Sender)
 
     async def _run(self, path: Path | str, open_writer: Callable[[], _Writer]) -> AsyncIterator[dict[str, Any]]:
-        if self._core.standing is not MemberState.SERVING:
-            raise RequestRefused("not_ready", f"this server is {self._core.standing.value}", "wait until it serves")
+        if self._core.member_state is not MemberState.SERVING:
+            raise RequestRefused("not_ready", f"this server is {self._core.member_state.value}", "wait until it serves")
         if self._writer is not None:
             raise RequestRefused(
                 "under_way", f"this server is already exporting to {self._writer.path}", "see spare status"

@@ -67,7 +67,7 @@ def core_settings(
         watch=WatchSettings(applied_timeout_ms=5_000, state_timeout_ms=5_000, execution_limit_ms=20_000),
         repair=RepairSettings(
             is_immediate=is_repairing and mode.has_passive_replicas,
-            patience_ms=10_000,
+            timeout_ms=10_000,
             feed=feed,
             domains_to_join=len(mode.first_roles),
             extra_active=faults.extra_active,

@@ -44,10 +44,10 @@ class RestartedCell(LockstepCell):
             mode: how it replicates.
         """
         known = len(agreed) if known is None else known
-        life = len(agreed) + 1
+        run_id = len(agreed) + 1
         self._begin(
             [
-                _recalled(core_settings(server, f, mode_name=mode), agreed[:known], base, life)
+                _recalled(core_settings(server, f, mode_name=mode), agreed[:known], base, run_id)
                 for server, base in enumerate(bases)
             ]
         )
@@ -64,15 +64,15 @@ class RestartedCell(LockstepCell):
 
     def come_back(self, limit_ms: int = 10_000) -> None:
         """Have the servers meet and their domains boot; return when all servers serve."""
-        self._tell_standings()
+        self._send_member_states()
         for core in self.cores:
             core.on_timer(self.now_ms)
         self.order.extend(self._tail)
         for _ in range(limit_ms // 50):
             self.tick(50)
-            if all(core.standing is MemberState.SERVING for core in self.cores):
+            if all(core.member_state is MemberState.SERVING for core in self.cores):
                 return
-        raise AssertionError(f"servers are {[core.standing.value for core in self.cores]}")
+        raise AssertionError(f"servers are {[core.member_state.value for core in self.cores]}")
 
     def states(self) -> list[dict[bytes, bytes]]:
         """Return the states of all domains that are there."""
@@ -86,20 +86,20 @@ class RestartedCell(LockstepCell):
         if self.syncs or not isinstance(frame, Sync):
             super()._hand(core, domain, frame)
 
-    def _tell_standings(self) -> None:
+    def _send_member_states(self) -> None:
         for server, core in enumerate(self.cores):
             for peer in range(len(self.cores)):
                 if peer != server:
                     self.cores[peer].on_peer_message(
-                        server, StatusMessage(core.standing.value, core.cell.sequence), self.now_ms
+                        server, StatusMessage(core.member_state.value, core.cell.sequence), self.now_ms
                     )
 
     def _serve(self, core: ManagerCore, output: CoreOutput) -> None:
         super()._serve(core, output)
         if core is self.cores[0]:
             self._compared += [point for point in output.points if isinstance(point, StateCompared)]
-        if output.has_new_standing:
-            self._tell_standings()
+        if output.has_new_member_state:
+            self._send_member_states()
         if output.must_rejoin:
             self.rejoining.append(core.settings.server)
         for domain in output.boots_from_disk:
@@ -111,11 +111,11 @@ class RestartedCell(LockstepCell):
             core.on_domain_linked(domain, disk.hello())
 
 
-def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: int, life: int) -> ManagerCore:
+def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: int, run_id: int) -> ManagerCore:
     cell = CellState(settings.mode.f, CLIENTS_MAX, mode=settings.mode.name)
     for sequence, entry in enumerate(agreed[:base], 1):
         apply(cell, sequence, entry)
-    core = ManagerCore(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), life)
+    core = ManagerCore(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), run_id)
     for sequence, entry in enumerate(agreed[base:], base + 1):
         core.deliver(sequence, entry)
     return core

@@ -11,13 +11,13 @@ from replica_manager.protocol.peer_messages import Position, StatusMessage
 from tests.replica_manager.core.lockstep_cell import core_settings
 
 OWN, PEER = 1, 0
-FORMER_LIFE, THIS_LIFE = 77, 78
+EARLIER_RUN, THIS_RUN = 77, 78
 
 
 def learner() -> ManagerCore:
     """Return server 1, which knows nothing."""
     core = ManagerCore(core_settings(OWN, 1), 0, MemberState.LEARNING)
-    core.membership.incarnation = THIS_LIFE
+    core.membership.incarnation = THIS_RUN
     return core
 
 
@@ -31,12 +31,12 @@ def test_a_join_of_a_former_life_makes_nobody_serve() -> None:
     """It would open its ports, and wait for ever for a cell that has gone on without it."""
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
-    core.deliver(2, join(FORMER_LIFE, 3))
+    core.deliver(2, join(EARLIER_RUN, 3))
     core.deliver(3, ServerLeft(OWN, False))
-    assert core.standing is MemberState.LEARNING
+    assert core.member_state is MemberState.LEARNING
     assert OWN in core.membership.learners
-    core.deliver(4, join(THIS_LIFE, 5))
-    assert core.standing is MemberState.SERVING
+    core.deliver(4, join(THIS_RUN, 5))
+    assert core.member_state is MemberState.SERVING
     assert OWN not in core.membership.learners
 
 
@@ -49,7 +49,7 @@ def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves()
     output.proposals.append(ended)
     core.membership.relay(output)
     assert (output.proposals, output.sends) == ([], []), "nobody is there to ask"
-    core.deliver(2, join(THIS_LIFE, 5))
+    core.deliver(2, join(THIS_RUN, 5))
     assert core.take_output().proposals.count(ended) == 1
     core.on_timer(100_000)
     assert ended not in core.take_output().proposals
@@ -57,9 +57,9 @@ def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves()
 
 def test_who_was_there_from_the_start_and_reads_that_another_one_left_goes_on_learning() -> None:
     core = ManagerCore(core_settings(OWN, 2), 0, MemberState.LEARNING)
-    core.membership.incarnation = THIS_LIFE
+    core.membership.incarnation = THIS_RUN
     core.deliver(1, ServerLeft(2, False))
-    assert core.standing is MemberState.LEARNING
+    assert core.member_state is MemberState.LEARNING
 
 
 def presences(output: CoreOutput) -> list[tuple[int, str]]:

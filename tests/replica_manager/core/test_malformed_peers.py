@@ -37,13 +37,13 @@ from tests.simulation.fake_storage import FakeStableStorage
 class OneServer:
     """The shell of server 0 with a real node, on a network in memory."""
 
-    def __init__(self, standing: MemberState = MemberState.SERVING, audit: AuditLog | None = None) -> None:
+    def __init__(self, member_state: MemberState = MemberState.SERVING, audit: AuditLog | None = None) -> None:
         self.events = EventLog(0, lambda: 0)
         self.stopped: list[str] = []
         self.outdated: list[ReleaseTooOld] = []
         self.network = FakePeerNetwork()
         self.server = server = ReplicaServer(
-            ManagerCore(core_settings(0, 1), 0, standing),
+            ManagerCore(core_settings(0, 1), 0, member_state),
             self.events,
             self.stopped.append,
             lambda reason, _incarnation: self.stopped.append(reason),

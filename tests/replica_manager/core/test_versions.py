@@ -24,7 +24,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.membership.version_upgrade import VersionRaising
+from replica_manager.core.membership.version_upgrade import VersionUpgrade
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
@@ -42,7 +42,7 @@ def let_speak(cell: LockstepCell, *versions: int) -> None:
     for server, core in enumerate(cell.cores):
         for peer in range(len(cell.cores)):
             if peer != server:
-                core.raising.on_up(MemberId.server(peer), min(versions[server], versions[peer]))
+                core.upgrade.on_up(MemberId.server(peer), min(versions[server], versions[peer]))
 
 
 def versions(cell: LockstepCell) -> list[int]:
@@ -80,21 +80,21 @@ def test_with_one_old_server_the_cell_stays_at_its_version(spoken: tuple[int, in
 def test_a_refused_raise_is_ordered_anew_and_not_tried_again_blindly() -> None:
     """Agreement's queue was full; meanwhile a member may have gone."""
     core = LockstepCell().cores[0]
-    core.raising.on_up(S1, 2)
+    core.upgrade.on_up(S1, 2)
     core.on_timer(1_000)
     (proposal,) = core.take_output().proposals
     assert decode_entry(proposal) == VersionRaised(2, core.cell.sequence)
     core.on_proposal_refused(proposal)
-    core.raising.on_down(S1)
+    core.upgrade.on_down(S1)
     core.on_timer(3_000)
     assert core.take_output().proposals == []
-    core.raising.on_up(S1, 2)
+    core.upgrade.on_up(S1, 2)
     core.on_timer(3_050)
     assert core.take_output().proposals == [proposal]
 
 
-def raising(cell: CellState | None = None, newest: int = 2) -> VersionRaising:
-    return VersionRaising(0, 1, newest, cell or CellState(1, 10))
+def raising(cell: CellState | None = None, newest: int = 2) -> VersionUpgrade:
+    return VersionUpgrade(0, 1, newest, cell or CellState(1, 10))
 
 
 def test_a_witness_counts_like_a_server() -> None:
@@ -159,9 +159,9 @@ def test_at_version_1_the_state_has_the_bytes_that_it_always_had() -> None:
 # -- who cannot go on ------------------------------------------------------------------------------------------------
 
 
-def held_back(standing: MemberState = MemberState.SERVING, cell: CellState | None = None) -> ManagerCore:
+def held_back(member_state: MemberState = MemberState.SERVING, cell: CellState | None = None) -> ManagerCore:
     """Return a server that may speak version 1 only, as a program that knows no other one."""
-    return ManagerCore(replace(core_settings(1, 1), newest_version=1), 0, standing, cell)
+    return ManagerCore(replace(core_settings(1, 1), newest_version=1), 0, member_state, cell)
 
 
 def test_a_server_that_reads_in_the_order_that_the_cell_speaks_what_it_does_not_ends() -> None:

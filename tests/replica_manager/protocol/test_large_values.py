@@ -32,7 +32,7 @@ from replica_manager.protocol.peer_messages import Result, ResultPart, ResultRec
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.domains.wrapper_session import LargeFrameDecoder, frame_parts
 from replica_manager.server.ordering.agreement_events import GAP_WAIT_MS_MAX, WaitingSnapshots
-from replica_manager.server.storage.compaction import LogKeeping
+from replica_manager.server.storage.compaction import LogCompactor
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 
 LARGE = random.Random(1).randbytes(3 * LARGE_BYTES + 5)
@@ -120,7 +120,7 @@ def test_a_vote_on_megabytes_may_be_later_but_not_beyond_the_maximum() -> None:
 
 
 def test_a_checkpoint_waits_for_a_gap_between_large_entries_but_not_for_ever() -> None:
-    cell, keeping = CellState(1, 10), LogKeeping(1_000, 100)
+    cell, keeping = CellState(1, 10), LogCompactor(1_000, 100)
     cell.partials.add(0, Fragment(1, 1, 9 * len(LARGE), 0, 0, 2 * LARGE))
     assert keeping.next_step(cell, MemberState.SERVING, 0, 199) is None
     assert keeping.awaits_gap

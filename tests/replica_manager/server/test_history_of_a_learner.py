@@ -22,7 +22,7 @@ def test_the_entry_with_which_a_peer_left_does_not_make_a_learner_serve() -> Non
     core = learner()
     core.deliver(1, ServerLeft(PEER, fenced=False))
     assert OWN in core.cell.live_servers
-    assert core.standing is MemberState.LEARNING
+    assert core.member_state is MemberState.LEARNING
 
 
 def test_the_entry_with_which_a_former_self_joined_does_not_make_a_learner_serve() -> None:
@@ -31,4 +31,4 @@ def test_the_entry_with_which_a_former_self_joined_does_not_make_a_learner_serve
     core.deliver(1, ServerLeft(OWN, fenced=False))
     core.deliver(2, ServerJoined(OWN, 2, encode_joiners("s1.g3", "s1.g4")))
     assert OWN in core.cell.live_servers
-    assert core.standing is MemberState.LEARNING
+    assert core.member_state is MemberState.LEARNING

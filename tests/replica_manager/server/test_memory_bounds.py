@@ -9,7 +9,7 @@ import pytest
 
 from exec_wrapper.protocol.wire import Executed, FromWrapper, ToWrapper
 from replica_manager.core.cell.client_table import ClientTable
-from replica_manager.core.execution import open_answers
+from replica_manager.core.execution import feed as feed_module
 from replica_manager.core.execution.request_log import KEPT_FOR_EXPLANATION, RequestLog, RequestRecord
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import ClientId, DomainId
@@ -96,7 +96,7 @@ def after_requests(cell: LockstepCell, verbose: DomainId, slow: DomainId, count:
 
 def test_answers_that_no_vote_has_settled_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Containment: a domain that answers while the others are busy does not fill its manager's memory."""
-    monkeypatch.setattr(open_answers, "ANSWER_BYTES_MAX", 10_000_000)
+    monkeypatch.setattr(feed_module, "ANSWER_BYTES_MAX", 10_000_000)
     cell = LockstepCell(1)
     slow, verbose = DomainId("s0.g1"), DomainId("s1.g1")
     assert after_requests(cell, verbose, slow, 50) <= 11_000_000
@@ -106,7 +106,7 @@ def test_answers_that_no_vote_has_settled_are_bounded(monkeypatch: pytest.Monkey
 
 def test_a_domain_whose_answers_grow_behind_what_it_was_handed_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was handed hundreds of requests before it had answered anything."""
-    monkeypatch.setattr(open_answers, "ANSWER_BYTES_LIMIT", 40_000_000)
+    monkeypatch.setattr(feed_module, "ANSWER_BYTES_LIMIT", 40_000_000)
     cell = LockstepCell(1, is_repairing=False)
     slow, verbose = DomainId("s0.g1"), DomainId("s1.g1")
     cell.pause(verbose)

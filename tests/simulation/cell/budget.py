@@ -113,7 +113,7 @@ class Budget:
 
         One whose order was lost with its server counts for ever.
         """
-        if isinstance(server.core.rolling.asked.get(token), str):
+        if isinstance(server.core.roll_out.asked.get(token), str):
             return True
         has_ended = all(
             any(one.token == token for one in server.core.cell.roll_outs.ended) for server in self.remaining

@@ -61,7 +61,7 @@ class Operator:
     def _help(self) -> None:
         """Remove the cause of a request that the cell may not skip; it has to find out by itself that it is gone."""
         for server in (one for one in self._budget.remaining if one.is_serving):
-            resolving = server.core.resolving
+            resolving = server.core.resolver
             for record in filter(None, (resolving.held_by_restart(), *open_records(server)[:1])):
                 if record.is_held and record.payload in self._history.lethal and resolving.may_be_answered(record):
                     self._history.lethal.discard(record.payload)

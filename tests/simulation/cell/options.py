@@ -28,7 +28,7 @@ CLIENT_TABLE_ENTRIES_MAX = 50
 HISTORY_BYTES_AMPLE = 64 * 1024 * 1024
 BEST_EFFORT_SHARE = 0.4
 DISPUTES = DisputeSettings(timeout_ms=4_000, replace_interval_ms=3_000)
-NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, patience_ms=1_500)
+NARROW_LAG = LagSettings(requests_max=12, bytes_max=1_000_000, timeout_ms=1_500)
 READS_SHARE = 0.75
 DEADLY_READ_SHARE = 0.25
 CLOCK_JUMP_SHARE = 0.15
@@ -202,7 +202,7 @@ class Options:
             watch=WatchSettings(applied_timeout_ms=3_000, state_timeout_ms=2_000, execution_limit_ms=8_000),
             repair=RepairSettings(
                 is_immediate=self.mode.has_passive_replicas,
-                patience_ms=2_000,
+                timeout_ms=2_000,
                 feed=self.feed_settings(),
                 domains_to_join=len(self.mode.first_roles),
                 extra_active=self.mode.extra_active(self.extra_active),
@@ -215,7 +215,7 @@ class Options:
             recovery=RecoverySettings(
                 updates=self.recovery_updates,
                 resilient_every=3,
-                patience_ms=10_000,
+                timeout_ms=10_000,
                 proving_votes=self.proving_votes,
             ),
         )

@@ -21,13 +21,13 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.fault_handling import FaultHandling
-from replica_manager.core.faults.resolution import Resolving
+from replica_manager.core.faults.resolution import Resolver
 from replica_manager.core.faults.watch import DomainWatch
 from replica_manager.core.handlers.domains import DomainHandler
 from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.core.membership.lag_monitor import LagMonitor
 from replica_manager.core.membership.membership import Membership
-from replica_manager.core.membership.version_upgrade import VersionRaising
+from replica_manager.core.membership.version_upgrade import VersionUpgrade
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.recovery.fresh_domain import FreshDomain
 from replica_manager.core.recovery.repair import Booting, Repair
@@ -125,7 +125,7 @@ def hold_nothing(server: "SimulatedServer") -> None:
     in_part("faults", HopesForSurvivors)(server)
 
 
-class FeedsHeld(Resolving):
+class FeedsHeld(Resolver):
     """Says that a request is held, and feeds it on."""
 
     def on_killed(self, effect: RequestKilled | RequestHeld) -> None:
@@ -136,7 +136,7 @@ class FeedsHeld(Resolving):
         output.events.append(NamedEvent("request_held", {"sequence": effect.sequence}))
 
 
-class FeedsSuccessors(Resolving):
+class FeedsSuccessors(Resolver):
     """Has whoever steps in for the dead execute what they have died of."""
 
     def on_killed(self, effect: RequestKilled | RequestHeld) -> None:
@@ -319,11 +319,11 @@ class KeepsEverything(IntakeGate):
 
 def keep_for_whoever_stands_still(server: SimulatedServer) -> None:
     """Neither bound."""
-    server.core.laggards.__class__ = GivesUpNobody
+    server.core.lag_monitor.__class__ = GivesUpNobody
     server.core.gate.__class__ = KeepsEverything
 
 
-class RaisesUnheard(VersionRaising):
+class RaisesUnheard(VersionUpgrade):
     """It is enough that this server speaks a version."""
 
     def _compare(self) -> None:
@@ -384,9 +384,9 @@ FAULT_CANARIES = {
     "plans-without-guards": Canary(plan_without_guards, "rest|liveness"),
     "keeps-surplus": Canary(in_cell("table", KeepsSurplus), "rest: .*suspected", _is_silent_and_not_renewed),
     "holds-nothing": Canary(hold_nothing, "held|liveness", lambda options: options.is_poisoned),
-    "feeds-held": Canary(in_part("resolving", FeedsHeld), "held", lambda options: options.is_poisoned),
+    "feeds-held": Canary(in_part("resolver", FeedsHeld), "held", lambda options: options.is_poisoned),
     "feeds-successors": Canary(
-        in_part("resolving", FeedsSuccessors), "met one too", lambda options: options.is_poisoned
+        in_part("resolver", FeedsSuccessors), "met one too", lambda options: options.is_poisoned
     ),
     "convicts-on-suspicion": Canary(in_part("entry_handler", ConvictsOnSuspicion), "no conviction", _is_slow),
     "gives-up-on-suspicion": Canary(in_part("entry_handler", GivesUpOnSuspicion), "suspicion alone", _is_slow),
@@ -417,7 +417,7 @@ FAULT_CANARIES = {
         keep_for_whoever_stands_still, "kept", lambda options: options.still_servers > 0
     ),
     "raises-unheard": Canary(
-        in_part("raising", RaisesUnheard), "version", lambda options: options.is_upgraded and bool(options.old_servers)
+        in_part("upgrade", RaisesUnheard), "version", lambda options: options.is_upgraded and bool(options.old_servers)
     ),
     "says-nothing-twice": Canary(say_nothing_twice, "liveness|rest", _is_lossy),
 }

@@ -19,7 +19,7 @@ from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
-from replica_manager.server.storage.compaction import LogKeeping, LogStep
+from replica_manager.server.storage.compaction import LogCompactor, LogStep
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.options import ALL_END, Options
 from tests.simulation.cell.server import SimulatedServer
@@ -29,9 +29,9 @@ class FeedsEarly(ManagerCore):
     """Feeds domains before all are back."""
 
     def _pump(self) -> None:
-        standing, self.membership.standing = self.membership.standing, MemberState.SERVING
+        member_state, self.membership.member_state = self.membership.member_state, MemberState.SERVING
         super()._pump()
-        self.membership.standing = standing
+        self.membership.member_state = member_state
 
 
 class SettlesNothing(CellRestart):
@@ -104,19 +104,23 @@ class ServesTooSoon(Membership):
         super().on_membership_changed(output)
 
 
-class CutsAhead(LogKeeping):
+class CutsAhead(LogCompactor):
     """Cuts the log where it is now, and not where the cell state was written."""
 
-    def next_step(self, cell: CellState, standing: MemberState, durable_here: int, log_bytes: int) -> LogStep | None:
+    def next_step(
+        self, cell: CellState, member_state: MemberState, durable_here: int, log_bytes: int
+    ) -> LogStep | None:
         """Cut too far."""
-        step = super().next_step(cell, standing, durable_here, log_bytes)
+        step = super().next_step(cell, member_state, durable_here, log_bytes)
         return step._replace(compact_through=cell.sequence) if step is not None and step.compact_through else step
 
 
-class CutsWhatDisksLack(LogKeeping):
+class CutsWhatDisksLack(LogCompactor):
     """Cuts the log as soon as the cell state is written."""
 
-    def next_step(self, cell: CellState, standing: MemberState, durable_here: int, log_bytes: int) -> LogStep | None:
+    def next_step(
+        self, cell: CellState, member_state: MemberState, durable_here: int, log_bytes: int
+    ) -> LogStep | None:
         """Cut without asking how far disks are."""
         return super().next_step(cell, MemberState.LEARNING, cell.sequence, log_bytes)
 
@@ -139,7 +143,7 @@ class DeletesAtOnce(DeletionRule):
         return "in use" if domain is not None and self._cell.is_present(domain) else ""
 
 
-def in_log(planted: type[LogKeeping]) -> Plant:
+def in_log(planted: type[LogCompactor]) -> Plant:
     """Plant in what decides about the log."""
 
     def plant(server: SimulatedServer) -> None:

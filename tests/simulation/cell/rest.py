@@ -31,7 +31,7 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
     unordered = server.agreement.undelivered_count if isinstance(server.agreement, Node) else 0
     is_lowest = server.number == min(core.cell.live_servers)
     found = {
-        f"it is still {core.standing.value}": core.standing is not MemberState.SERVING,
+        f"it is still {core.member_state.value}": core.member_state is not MemberState.SERVING,
         f"{unordered} own entries are not ordered": unordered > 0,
         f"stable up to {core.buffer.prefix} of {core.requests.last}": core.buffer.prefix < core.requests.last,
         f"checkpoint {core.cell.open_point} is open": core.cell.open_point > 0,
@@ -42,7 +42,7 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
         # A roll-out has kept it back, or who orders it has come back just now and counts more updates than the others.
         "a recovery is due": is_lowest and core.recovery.is_due(server.world.now_ms),
         "a dissenter is to be replaced": core.settling is not None and bool(core.settling.disputes.dissents),
-        "the version is to be raised": core.raising.is_due,
+        "the version is to be raised": core.upgrade.is_due,
         # It waits while a server is away, if no fault is tolerated then.
         "a roll-out is under way": core.cell.roll_outs.current is not None and core.cell.f_prime > 0,
         f"{core.admission.waiting_count} clients wait": core.admission.waiting_count > 0,

@@ -29,7 +29,7 @@ from replica_manager.protocol.reasons import DISSENT
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.server.settings import lower_timestamp
-from replica_manager.server.storage.compaction import LogKeeping, LogStep
+from replica_manager.server.storage.compaction import LogCompactor, LogStep
 from replica_manager.server.storage.snapshots import delete_all_checkpoints
 from replica_manager.server.storage.stored_state import StartState, recall
 from replica_manager.server.transfer.part_spool import UpdateSpool
@@ -103,10 +103,10 @@ class SimulatedServer(SimulatedMember):
             self.history.event(self.number, "memory lost")
         if self.options.is_upgraded and self.life:
             self.newest_version = self.options.new_version
-        if memory.standing is MemberState.LEARNING and self.keeps_disks:
+        if memory.member_state is MemberState.LEARNING and self.keeps_disks:
             self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
-        self.core = ManagerCore(settings, self.world.now_ms, memory.standing, memory.cell, life=self.life + 1)
+        self.core = ManagerCore(settings, self.world.now_ms, memory.member_state, memory.cell, run_id=self.life + 1)
         self.core.voter.on_prefix = self._on_stable
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
         self.spool = MemorySpool()
@@ -115,10 +115,10 @@ class SimulatedServer(SimulatedMember):
         self.file = ExportedFile(self)
         self.linked_cursors: dict[DomainId, int] = {}
         """Of domains that came back: what they had done before is not voted on again."""
-        self.log = LogKeeping(self.options.checkpoint_entries, self.options.log_bytes_max)
+        self.log = LogCompactor(self.options.checkpoint_entries, self.options.log_bytes_max)
         self._is_core_armed = False
         self._missed: deque[Callable[[], None]] | None = None
-        self._keeps_for_itself = memory.standing is not MemberState.SERVING
+        self._keeps_for_itself = memory.member_state is not MemberState.SERVING
         """Whether fresh domains are filled here, or domains execute the log again: they need requests too."""
         self._keeps_for_others = False
         """Whether a server has come that is to join."""
@@ -129,10 +129,10 @@ class SimulatedServer(SimulatedMember):
         self.core.membership.incarnation = self.agreement.identity.incarnation
         self.core.reads.frontier = partial(frontier, self)
         self.core.read_execution.is_from_the_future = lambda now_us: now_us > self.wall_us + SKEW_US
-        if memory.standing is MemberState.LEARNING:
+        if memory.member_state is MemberState.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
-        self.hosted.open(keep_disks=memory.standing is MemberState.RETURNING or self.keeps_disks)
-        if memory.standing is MemberState.SERVING:
+        self.hosted.open(keep_disks=memory.member_state is MemberState.RETURNING or self.keeps_disks)
+        if memory.member_state is MemberState.SERVING:
             images = first_images(list(self.core.feeds), self.options)
             for domain in self.core.feeds:
                 self.core.note_image(domain, images.get(domain, ""))
@@ -145,7 +145,7 @@ class SimulatedServer(SimulatedMember):
 
     def _make_node(self, memory: StartState) -> Node:
         settings, draw, now_ms = self.options.agreement_settings(), self.world.random, self.world.now_ms
-        if memory.standing is MemberState.SERVING:
+        if memory.member_state is MemberState.SERVING:
             return Node.bootstrap(Identity(self.own, 1), settings, self._members, draw, now_ms, self._admit)
         known = memory.identity
         if known is not None:
@@ -189,7 +189,7 @@ class SimulatedServer(SimulatedMember):
     def on_link_lost(self, peer: "SimulatedServer", life: int) -> None:
         """A connection to a peer has ended, and there is no new one."""
         if peer.life == life or not peer.is_up:
-            self.notice(partial(self.core.raising.on_down, peer.own))
+            self.notice(partial(self.core.upgrade.on_down, peer.own))
             self.notice(partial(self.core.on_peer_down, peer.number))
             self.touch()
 
@@ -207,7 +207,7 @@ class SimulatedServer(SimulatedMember):
         self.history.event(self.number, "rejoining")
         self._start_again(MemberState.LEARNING)
 
-    def _start_again(self, standing: MemberState) -> None:
+    def _start_again(self, member_state: MemberState) -> None:
         self.end_life()
         self.storage.sync(self.storage.unsynced_count)
         self.hosted.end()
@@ -216,7 +216,7 @@ class SimulatedServer(SimulatedMember):
 
         def come_back() -> None:
             if life == self.life:
-                self.start(standing)
+                self.start(member_state)
 
         self.world.after(self.world.random.randrange(*REJOIN_US), come_back)
 
@@ -228,7 +228,7 @@ class SimulatedServer(SimulatedMember):
     @property
     def is_serving(self) -> bool:
         """Whether clients can connect."""
-        return self.is_up and self.core.standing is MemberState.SERVING
+        return self.is_up and self.core.member_state is MemberState.SERVING
 
     def _admit(self, payload: bytes) -> bytes:
         self.history.leader_clock_us = max(self.history.leader_clock_us, self.wall_us)
@@ -273,7 +273,7 @@ class SimulatedServer(SimulatedMember):
                 self._tell_position(peer)
         assert isinstance(self.agreement, Node)
         durable, log_bytes = self.core.retention.durable, self.agreement.decided_bytes
-        self._keep_log(self.log.next_step(self.core.cell, self.core.standing, durable, log_bytes))
+        self._keep_log(self.log.next_step(self.core.cell, self.core.member_state, durable, log_bytes))
         self.core.buffer.wanted_on_disk = self.log.wanted_on_disk
         self.touch()
         self.later(TICK_US, self._tick)
@@ -364,7 +364,7 @@ class SimulatedServer(SimulatedMember):
                     cell = self.core.cell
                     self.agreement.provide_snapshot(member, cell.sequence, cell.encode(), self.world.now_ms)
                 case SnapshotInstalled(sequence=sequence, application=application):
-                    if self.core.standing is not MemberState.LEARNING:
+                    if self.core.member_state is not MemberState.LEARNING:
                         self.rejoin()
                         return
                     self.history.begin_order(self.number)
@@ -394,7 +394,7 @@ class SimulatedServer(SimulatedMember):
     def hear_version(self, peer: MemberId) -> None:
         """What is spoken on a link that is new."""
         version = min(self.newest_version, self.peers[peer.number].newest_version)
-        self.notice(partial(self.core.raising.on_up, peer, version))
+        self.notice(partial(self.core.upgrade.on_up, peer, version))
 
     def _peers(self) -> list[int]:
         near = {*self.core.cell.live_servers, *self.core.membership.learners}

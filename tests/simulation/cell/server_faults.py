@@ -94,7 +94,9 @@ class ServerFaults:
     def relapse(self) -> bool:
         """A server that is about to join ends once more: it comes back, or it does not."""
         draw = self._world.random
-        joining = [server for server in self._servers if server.is_up and server.core.standing is MemberState.LEARNING]
+        joining = [
+            server for server in self._servers if server.is_up and server.core.member_state is MemberState.LEARNING
+        ]
         if not joining or draw.random() >= RELAPSE_CHANCE:
             return False
         server = draw.choice(joining)
@@ -112,7 +114,7 @@ class ServerFaults:
         budget, draw = self._budget, self._world.random
         if budget.is_poisoned:
             return False
-        if any(server.is_up and server.core.standing is not MemberState.SERVING for server in self._servers):
+        if any(server.is_up and server.core.member_state is not MemberState.SERVING for server in self._servers):
             self._servers[0].history.event(-1, "restart interrupted")
         self._servers[0].history.event(-1, "power lost")
         if is_first and self._options.stays_away and budget.free and budget.free_acceptors:

@@ -141,7 +141,7 @@ def apply_resolve(
     """Apply a command to skip or retry a request, or a server's answer to a proposed skip."""
     match entry:
         case Resolve():
-            return _begin_resolving(cell, entry)
+            return _begin_resolution(cell, entry)
         case Consent() if cell.version >= FIRST_VERSION_OF_CONSENTS:
             return ()  # it answers a skip that was cancelled when the version was raised
         case Consent() | SkipConsent():
@@ -165,7 +165,7 @@ def _apply_consent(cell: CellState, sequence: int, server: int, entry: Consent |
     return conclude_skips(cell, sequence)
 
 
-def _begin_resolving(cell: CellState, entry: Resolve) -> tuple[Effect, ...]:
+def _begin_resolution(cell: CellState, entry: Resolve) -> tuple[Effect, ...]:
     number, action, token = entry.sequence, entry.action, entry.token
     has_tokens = cell.version >= FIRST_VERSION_OF_CONSENTS
     # A request that one domain had executed before a restart counts as stable, but may still be held for the others. It

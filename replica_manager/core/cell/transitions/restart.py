@@ -57,7 +57,7 @@ def apply_restart(cell: CellState, sequence: int, entry: RestartBegun | Restarte
     match entry:
         case RestartBegun(token=token):
             return _begin_restart(cell, sequence, token)
-        case Restarted(domain=domain, cursor=cursor, token=token, life=life):
+        case Restarted(domain=domain, cursor=cursor, token=token, life=run_id):
             current, record = cell.restarting, cell.table.present(domain)
             if current is None or current.token != token or record is None or not current.is_expected(record.domain):
                 return ()
@@ -67,7 +67,7 @@ def apply_restart(cell: CellState, sequence: int, entry: RestartBegun | Restarte
                 effects += release_point(cell, record.domain)
                 current.note_gone(record.domain)
             else:
-                current.note_back(record.domain, cursor, life)
+                current.note_back(record.domain, cursor, run_id)
             return (*effects, *conclude_restart(cell, sequence))
 
 
@@ -173,7 +173,7 @@ def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
         for member in cell.members.values():
             member.durable = cell.durable_all
         release_ended(cell)
-    return [*effects, CellRestarted(current.cursors, current.lives, settled, agreed)]
+    return [*effects, CellRestarted(current.cursors, current.run_ids, settled, agreed)]
 
 
 # -- crashed domains ---------------------------------------------------------------------------------------------------

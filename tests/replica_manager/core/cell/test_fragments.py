@@ -43,8 +43,8 @@ def cell_with_request(payload: bytes = UPLOAD) -> tuple[CellState, bytes]:
     return cell, encode_entry(Request(issued.client, 1, 5_000, bytes(16), payload))
 
 
-def fragments_of(entry: bytes, life: int = 1, size: int = 100) -> list[Fragment]:
-    return [Fragment(life, 1, len(entry), at, 5_000, entry[at : at + size]) for at in range(0, len(entry), size)]
+def fragments_of(entry: bytes, run_id: int = 1, size: int = 100) -> list[Fragment]:
+    return [Fragment(run_id, 1, len(entry), at, 5_000, entry[at : at + size]) for at in range(0, len(entry), size)]
 
 
 def accepted(cell: CellState, fragments: list[Fragment], server: int = 0) -> list[bytes]:
@@ -68,7 +68,7 @@ def test_duplicates_and_fragments_behind_a_gap_change_nothing() -> None:
 
 def test_fragments_of_other_servers_and_former_processes_are_not_mixed_in() -> None:
     cell, entry = cell_with_request()
-    ours, former = fragments_of(entry, life=2), fragments_of(bytes(len(entry)), life=1)
+    ours, former = fragments_of(entry, run_id=2), fragments_of(bytes(len(entry)), run_id=1)
     assert accepted(cell, former[:1] + ours[1:]) == []
     assert accepted(cell, ours[:2]) == accepted(cell, ours[2:], server=1) == []
     assert accepted(cell, former[2:3] + ours[2:]) == [UPLOAD]

@@ -49,7 +49,11 @@ def test_all_of_it_travels() -> None:
     waiting = restarting(5, 9)
     waiting.note_back(DomainId("s1.g1"), 7, 2)
     again = Restarting.of_row(waiting.row())
-    assert (again.token, again.cursors, again.lives) == (1, (("s0.g1", 5), ("s1.g1", 7)), (("s0.g1", 1), ("s1.g1", 2)))
+    assert (again.token, again.cursors, again.run_ids) == (
+        1,
+        (("s0.g1", 5), ("s1.g1", 7)),
+        (("s0.g1", 1), ("s1.g1", 2)),
+    )
     assert again.row() == waiting.row()
 
 

@@ -11,7 +11,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed, FeedSettings, Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.faults.resolution import Resolving
+from replica_manager.core.faults.resolution import Resolver
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
@@ -39,7 +39,7 @@ class Bench:
         self.feeds[ACTIVE].on_linked(2, 2)
         self.feeds[PASSIVE].on_linked(1, 2)
         self.voter = Voter(self.cell, self.requests, UpdateBuffer(), lambda _: None, lambda _: None)
-        self.resolving = Resolving(0, self.cell, self.requests, self.feeds, self.voter)
+        self.resolver = Resolver(0, self.cell, self.requests, self.feeds, self.voter)
         self.output = CoreOutput()
 
     def record(self, sequence: int = 1) -> RequestRecord:
@@ -51,13 +51,13 @@ class Bench:
         return [decode_entry(proposal) for proposal in self.output.proposals]
 
     def resolve(self, action: str, objection: str = "", sequence: int = 1) -> None:
-        self.resolving.on_resolved(RequestResolved(sequence, action, 5, objection), self.output)
+        self.resolver.on_resolved(RequestResolved(sequence, action, 5, objection), self.output)
 
 
 def test_a_number_at_which_a_domain_stopped_is_deadly_from_then_on() -> None:
     bench = Bench()
-    bench.resolving.on_killed(RequestKilled(1, 1, 0))
-    bench.resolving.on_killed(RequestKilled(9, 9, 0))
+    bench.resolver.on_killed(RequestKilled(1, 1, 0))
+    bench.resolver.on_killed(RequestKilled(9, 9, 0))
     assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (7, 0)
 
 
@@ -67,10 +67,10 @@ def test_what_a_dead_domain_had_been_handed_behind_it_is_deadly_too_from_the_fir
     Who was activated after the first death keeps waiting when a second one follows.
     """
     bench = Bench()
-    bench.resolving.on_killed(RequestKilled(1, 2, 0))
+    bench.resolver.on_killed(RequestKilled(1, 2, 0))
     assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (7, 7)
     bench.cell.sequence = 8
-    bench.resolving.on_killed(RequestKilled(2, 2, 0))
+    bench.resolver.on_killed(RequestKilled(2, 2, 0))
     assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (7, 7)
 
 
@@ -78,7 +78,7 @@ def test_a_number_is_held_if_it_is_open_here() -> None:
     bench = Bench()
     bench.record(2).stable_digest = RIGHT
     for sequence in (1, 2, 9):
-        bench.resolving.on_held(RequestHeld(sequence, sequence, 0), bench.output)
+        bench.resolver.on_held(RequestHeld(sequence, sequence, 0), bench.output)
     assert (bench.record(1).is_held, bench.record(2).is_held) == (True, False)
     assert [event.data["sequence"] for event in bench.output.events] == [1, 2, 9]
 
@@ -89,7 +89,7 @@ def test_a_server_consents_to_skip_what_is_open_and_lets_no_vote_end_it_then(
 ) -> None:
     bench = Bench()
     bench.record().stable_digest = RIGHT if is_stable else None
-    bench.resolving.on_consent_wanted(sequence, 5, bench.output)
+    bench.resolver.on_consent_wanted(sequence, 5, bench.output)
     (consent,) = bench.ordered()
     assert isinstance(consent, Consent)
     assert (consent.sequence, consent.is_open) == (sequence, is_open)
@@ -107,7 +107,7 @@ def test_a_domain_that_was_not_handed_the_number_has_nothing_of_it(
     bench.feeds[ACTIVE].cursor, bench.feeds[PASSIVE].cursor = cursors
     if is_gone:
         bench.feeds[PASSIVE].on_gone()
-    bench.resolving.on_consent_wanted(1, 5, bench.output)
+    bench.resolver.on_consent_wanted(1, 5, bench.output)
     assert bench.ordered() == [Consent(1, True, has_fresh)]
 
 
@@ -115,7 +115,7 @@ def test_at_version_2_a_server_names_the_order_that_it_answers_and_who_executed_
     """All decide alike then whose word does not count any more."""
     bench = Bench()
     bench.cell.version = 2
-    bench.resolving.on_consent_wanted(1, 5, bench.output)
+    bench.resolver.on_consent_wanted(1, 5, bench.output)
     assert bench.ordered() == [SkipConsent(1, 5, True, [ACTIVE], True)]
     bench.resolve("skip")
     assert bench.ordered()[1:] == [], "the cell itself gives them up"
@@ -124,7 +124,7 @@ def test_at_version_2_a_server_names_the_order_that_it_answers_and_who_executed_
 def test_nothing_behind_a_number_becomes_stable_while_servers_are_asked_to_skip_it() -> None:
     """It may show what the number did."""
     bench = Bench()
-    bench.resolving.on_consent_wanted(1, 5, bench.output)
+    bench.resolver.on_consent_wanted(1, 5, bench.output)
     for domain in (ACTIVE, PEER):
         bench.voter.record_vote(domain, 2, RIGHT)
     bench.voter.record_notice(2, RIGHT)

@@ -98,7 +98,7 @@ TABLE = {
     "full": (cell(is_stalled=True, is_intake_full=True), "not_serving", 0, "intake_full"),
     "paused": (cell(is_intake_paused=True), "not_serving", 0, "intake_paused"),
     "starting": (cell(dead="s1", is_starting=True, leader=None), "starting", 0, "server_missing"),
-    "learning": (cell(standing=MemberState.LEARNING, active_count=0), "learning", 0, ""),
+    "learning": (cell(member_state=MemberState.LEARNING, active_count=0), "learning", 0, ""),
     "version 2": (cell(version=2, version_max=2), "serving", 1, "version_held_back"),
     "version 1": (cell(version=1), "serving", 1, "version_held_back version_defects"),
     "clocks": (cell(clock_conditions=wrong_clocks()), "serving", 1, "clock_skew clock_jumped service_time_ahead"),

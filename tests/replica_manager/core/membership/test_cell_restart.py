@@ -22,7 +22,7 @@ from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
-TOKEN, LIFE, NOW_MS = 50, 7, 10_000
+TOKEN, RUN_ID, NOW_MS = 50, 7, 10_000
 
 
 class Bench:
@@ -40,7 +40,7 @@ class Bench:
             self.requests,
             self.buffer,
             lambda name, role: Feed(name, role, FEED, 10),
-            LIFE,
+            RUN_ID,
         )
         self.output = CoreOutput()
 
@@ -71,15 +71,15 @@ class Bench:
         return record
 
 
-def restarted(settled: int, *lives: tuple[DomainId, int]) -> CellRestarted:
-    return CellRestarted(tuple((name, 1) for name, _ in lives), lives, settled, 0)
+def restarted(settled: int, *run_ids: tuple[DomainId, int]) -> CellRestarted:
+    return CellRestarted(tuple((name, 1) for name, _ in run_ids), run_ids, settled, 0)
 
 
 # -- who is there ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("standing", "is_together"),
+    ("member_state", "is_together"),
     [
         (None, False),
         (MemberState.RETURNING, True),
@@ -89,11 +89,11 @@ def restarted(settled: int, *lives: tuple[DomainId, int]) -> CellRestarted:
     ],
 )
 def test_the_cell_restarts_when_every_live_server_has_started_again(
-    standing: MemberState | None, is_together: bool
+    member_state: MemberState | None, is_together: bool
 ) -> None:
     bench = Bench()
-    if standing is not None:
-        bench.restart.note_peer(1, standing)
+    if member_state is not None:
+        bench.restart.note_peer(1, member_state)
     assert bench.restart.is_together is is_together
     assert bench.restart.missing == ([] if is_together else [1])
     assert bench.begin() == ([RestartBegun(TOKEN)] if is_together else [])
@@ -115,8 +115,8 @@ def test_a_peer_whose_link_broke_is_not_there() -> None:
 
 def test_peers_that_serve_or_learn_are_told_apart() -> None:
     bench = Bench()
-    for server, standing in ((1, MemberState.SERVING), (2, MemberState.LEARNING), (3, MemberState.RETURNING)):
-        bench.restart.note_peer(server, standing)
+    for server, member_state in ((1, MemberState.SERVING), (2, MemberState.LEARNING), (3, MemberState.RETURNING)):
+        bench.restart.note_peer(server, member_state)
     assert bench.restart.serving() == [1]
     assert bench.restart.learning_peers() == {2}
 
@@ -231,8 +231,8 @@ def test_a_domain_that_is_back_says_from_where_it_goes_on() -> None:
     bench.restart.note_peer(1, MemberState.RETURNING)
     assert bench.link(A0, 5) == [], "nobody has asked yet"
     bench.answer()
-    assert bench.link(P0, 6) == [Restarted(P0, 6, TOKEN, LIFE)]
-    assert bench.link(P0, 7) == [Restarted(P0, 7, TOKEN, LIFE)]
+    assert bench.link(P0, 6) == [Restarted(P0, 6, TOKEN, RUN_ID)]
+    assert bench.link(P0, 7) == [Restarted(P0, 7, TOKEN, RUN_ID)]
 
 
 def test_in_a_restart_that_follows_another_domains_that_are_back_say_so_again() -> None:
@@ -241,7 +241,7 @@ def test_in_a_restart_that_follows_another_domains_that_are_back_say_so_again() 
     bench.answer()
     bench.link(A0, 5)
     assert bench.answer(TOKEN + 1) == []
-    assert bench.ordered() == [Restarted(A0, 5, TOKEN + 1, LIFE)], "the other one has not said Hello"
+    assert bench.ordered() == [Restarted(A0, 5, TOKEN + 1, RUN_ID)], "the other one has not said Hello"
 
 
 # -- the end -------------------------------------------------------------------------------------------------------
@@ -254,7 +254,7 @@ def test_what_is_settled_is_executed_by_everybody_and_voted_on_by_nobody() -> No
     bench.cell.sequence = 5
     bench.buffer.restart_at(1)
     bench.answer()
-    assert bench.restart.on_restarted(restarted(3, (A0, LIFE), (P0, LIFE), (A1, 1)), bench.output)
+    assert bench.restart.on_restarted(restarted(3, (A0, RUN_ID), (P0, RUN_ID), (A1, 1)), bench.output)
     assert [record.is_settled for record in records] == [False, True, True, False, False]
     # Of what nobody had lived through it is still unknown whether it kills.
     assert [record.deadly_at for record in records] == [0, 0, 0, 0, 3]
@@ -271,7 +271,7 @@ def test_what_was_skipped_is_not_held_again_whatever_it_had_ended() -> None:
     skipped.is_skipped = True
     bench.cell.sequence = 2
     bench.answer()
-    bench.restart.on_restarted(restarted(2, (A0, LIFE), (P0, LIFE), (A1, 1)), bench.output)
+    bench.restart.on_restarted(restarted(2, (A0, RUN_ID), (P0, RUN_ID), (A1, 1)), bench.output)
     assert [record.is_held for record in (held, skipped)] == [True, False]
     assert [event.data["sequence"] for event in bench.output.events if event.kind == "request_held"] == [1]
 
@@ -281,38 +281,38 @@ def test_a_prefix_that_is_beyond_what_is_settled_stays() -> None:
     bench.buffer.restart_at(3)
     bench.answer()
     bench.buffer.take_in(4, b"update")
-    assert bench.restart.on_restarted(restarted(4, (A0, LIFE)), bench.output)
+    assert bench.restart.on_restarted(restarted(4, (A0, RUN_ID)), bench.output)
     assert (bench.buffer.prefix, bench.buffer.entry_count) == (4, 1)
-    assert bench.restart.on_restarted(restarted(2, (A0, LIFE)), bench.output)
+    assert bench.restart.on_restarted(restarted(2, (A0, RUN_ID)), bench.output)
     assert bench.buffer.prefix == 4
 
 
 def test_only_domains_that_are_back_execute_what_is_settled() -> None:
     bench = Bench()
     bench.answer()
-    bench.restart.on_restarted(restarted(3, (A0, LIFE)), bench.output)
+    bench.restart.on_restarted(restarted(3, (A0, RUN_ID)), bench.output)
     assert (bench.feeds[A0].replay_through, bench.feeds[P0].replay_through) == (3, 0)
 
 
 @pytest.mark.parametrize(
     ("lives", "is_ours"),
     [
-        ([(A0, LIFE), (P0, LIFE), (A1, 1)], True),
-        ([(A0, LIFE), (A1, 1)], True),
-        ([(A0, LIFE), (P0, LIFE - 1)], False),
-        ([(A0, LIFE - 1), (P0, LIFE - 1)], False),
-        ([(A1, LIFE)], False),
+        ([(A0, RUN_ID), (P0, RUN_ID), (A1, 1)], True),
+        ([(A0, RUN_ID), (A1, 1)], True),
+        ([(A0, RUN_ID), (P0, RUN_ID - 1)], False),
+        ([(A0, RUN_ID - 1), (P0, RUN_ID - 1)], False),
+        ([(A1, RUN_ID)], False),
     ],
 )
 def test_the_end_of_an_earlier_restart_is_not_the_one_of_this_process(
-    lives: list[tuple[DomainId, int]], is_ours: bool
+    run_ids: list[tuple[DomainId, int]], is_ours: bool
 ) -> None:
     """The log may tell of it, when the power went again."""
     bench = Bench()
     bench.restart.note_peer(1, MemberState.RESTARTING)
     bench.begin()
     bench.answer()
-    assert bench.restart.on_restarted(restarted(0, *lives), bench.output) is is_ours
+    assert bench.restart.on_restarted(restarted(0, *run_ids), bench.output) is is_ours
     again = bench.begin(NOW_MS + 1, TOKEN + 1)
     assert again == ([] if is_ours else [RestartBegun(TOKEN + 1)]), "after such a one it may go on"
 

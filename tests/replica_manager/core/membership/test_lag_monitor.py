@@ -29,12 +29,12 @@ class Bench:
         self.requests.kept_count, self.requests.kept_bytes = kept, size
         for number, stable in ((0, 6), (1, 6), (2, 2)):
             self.cell.members[number].stable = stable
-        self.laggards = LagMonitor(server, settings, self.cell, self.requests)
+        self.lag_monitor = LagMonitor(server, settings, self.cell, self.requests)
         self.output = CoreOutput()
 
     def tick(self, now_ms: int, stable: int = 6) -> list[int]:
         """One tick; return who is to leave."""
-        self.laggards.on_timer(now_ms, stable, self.output)
+        self.lag_monitor.on_timer(now_ms, stable, self.output)
         found = list(self.output.departures)
         self.output.departures.clear()
         return found

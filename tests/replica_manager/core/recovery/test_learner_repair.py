@@ -27,7 +27,7 @@ def joining(former_through: int | None = 1) -> Bench:
     bench.order(ServerLeft(0, True))
     bench.feeds.clear()
     bench.need.is_joining = True
-    bench.need.former_lives_through = former_through
+    bench.need.earlier_runs_through = former_through
     bench.ordered()
     return bench
 
@@ -45,7 +45,7 @@ def test_a_server_that_is_to_join_boots_when_it_knows_which_names_its_former_liv
 def test_a_server_whose_former_self_is_live_waits() -> None:
     """The order has not come here yet in which that one left."""
     bench = Bench()
-    bench.need.is_joining, bench.need.former_lives_through = True, 0
+    bench.need.is_joining, bench.need.earlier_runs_through = True, 0
     bench.tick()
     assert bench.booted() == []
 

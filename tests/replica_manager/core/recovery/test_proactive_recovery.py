@@ -174,14 +174,14 @@ def test_what_serves_an_operator_gives_way_to_a_recovery(kind: str, is_ordered: 
 
 
 def test_only_the_lowest_live_server_orders_for_all() -> None:
-    bench = Bench(RecoverySettings(patience_ms=100), server=1)
+    bench = Bench(RecoverySettings(timeout_ms=100), server=1)
     bench.begin(Renewal(0, FRESH))
     assert bench.tick(START_MS) == []
     assert bench.tick(START_MS + 1_000) == []
 
 
 def test_when_nothing_moves_it_goes_on_without_whoever_holds_it_up() -> None:
-    bench = Bench(RecoverySettings(patience_ms=5_000))
+    bench = Bench(RecoverySettings(timeout_ms=5_000))
     current = bench.begin(Renewal(0, FRESH), Renewal(1))
     bench.tick(START_MS + 100)
     assert bench.tick(START_MS + 5_099) == []
@@ -194,7 +194,7 @@ def test_when_nothing_moves_it_goes_on_without_whoever_holds_it_up() -> None:
 
 def test_a_state_may_take_as_long_as_it_is_large() -> None:
     """Each server sees to its own; how long that takes shows when the first one is through."""
-    bench = Bench(RecoverySettings(patience_ms=5_000), server=1)
+    bench = Bench(RecoverySettings(timeout_ms=5_000), server=1)
     bench.cell.members[0].is_live = False
     current = bench.begin(Renewal(0, FRESH), Renewal(1, "s1.g3"), point=9)
     assert bench.tick(START_MS) == []
@@ -245,7 +245,7 @@ def test_the_old_domain_goes_when_its_successor_has_done_everything_before() -> 
 
 def test_a_successor_that_never_catches_up_goes_and_the_old_domain_stays() -> None:
     """Else no recovery could ever begin again, nor, where only recoveries repair, a repair."""
-    bench = Bench(RecoverySettings(patience_ms=1_000))
+    bench = Bench(RecoverySettings(timeout_ms=1_000))
     bench.begin(Renewal(0, FRESH, 1, True, OLD, SUCCESSOR, 20), point=9)
     bench.feeds[SUCCESSOR].confirmed = 18
     assert bench.tick(START_MS) == bench.tick(START_MS + 999) == []

@@ -31,7 +31,7 @@ from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput
-from replica_manager.core.recovery.rollout import ORDER_AGAIN_MS, Proof, RollingOut, RollOutEffect
+from replica_manager.core.recovery.rollout import ORDER_AGAIN_MS, Proof, RollOutDriver, RollOutEffect
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.roles import Role
 
@@ -94,7 +94,9 @@ class Bench:
             feed.on_linked(6, 5)
             feed.state_format = 1
             self.booted[record.domain] = OLD
-        self.rolling = RollingOut(server, PROVING_VOTES, self.cell, self.feeds, self.requests, self.buffer, self.booted)
+        self.driver = RollOutDriver(
+            server, PROVING_VOTES, self.cell, self.feeds, self.requests, self.buffer, self.booted
+        )
         self.output = CoreOutput()
 
     def begin(self) -> RollOut:
@@ -111,7 +113,7 @@ class Bench:
         return current
 
     def tick(self, now_ms: int = NOW_MS) -> list[CellEntry]:
-        self.rolling.on_timer(now_ms, self.output)
+        self.driver.on_timer(now_ms, self.output)
         found = [decode_entry(proposal) for proposal in self.output.proposals]
         self.output.proposals.clear()
         return found
@@ -150,13 +152,13 @@ def test_the_oldest_format_is_the_servers_and_who_is_retired_does_not_count() ->
 
 def test_an_operator_begins_and_halts_it() -> None:
     bench = Bench()
-    bench.rolling.order({1: "image-2", 0: "image-3"}, 7, bench.output)
-    bench.rolling.halt("too early", bench.output)
+    bench.driver.order({1: "image-2", 0: "image-3"}, 7, bench.output)
+    bench.driver.halt("too early", bench.output)
     assert [decode_entry(one) for one in bench.output.proposals] == [RollOutBegun(7, [(0, "image-3"), (1, "image-2")])]
-    assert bench.rolling.describe() == ""
+    assert bench.driver.describe() == ""
     bench.output.proposals.clear()
     current = bench.begin()
-    bench.rolling.halt("too late", bench.output)
+    bench.driver.halt("too late", bench.output)
     assert [decode_entry(one) for one in bench.output.proposals] == [HaltRollOut(current.number, "too late")]
 
 
@@ -210,10 +212,10 @@ def test_of_an_image_that_is_proved_nothing_more_is_counted() -> None:
     bench = Bench()
     current = bench.prove()
     bench.tick()
-    assert bench.rolling.proof is not None
+    assert bench.driver.proof is not None
     current.proving = ""
     bench.tick()
-    assert bench.rolling.proof is None
+    assert bench.driver.proof is None
 
 
 def test_votes_of_one_domain_do_not_prove_the_image_of_another() -> None:
@@ -222,17 +224,17 @@ def test_votes_of_one_domain_do_not_prove_the_image_of_another() -> None:
     assert len(bench.tick()) == 1
     current.proving = P0
     assert bench.tick(NOW_MS + ORDER_AGAIN_MS) == []
-    assert bench.rolling.proof is not None
-    assert (bench.rolling.proof.domain, bench.rolling.proof.votes) == (P0, 0)
+    assert bench.driver.proof is not None
+    assert (bench.driver.proof.domain, bench.rolling.proof.votes) == (P0, 0)
 
 
 def test_who_asked_for_one_learns_its_number_or_the_objection() -> None:
     bench = Bench()
-    bench.rolling.asked |= {5: None, 6: None}
-    bench.rolling.on_effect(RollOutBegan(3, 5, ((0, NEW),)), bench.output)
-    bench.rolling.on_effect(RollOutRefused(6, "the cell restarts"), bench.output)
-    bench.rolling.on_effect(RollOutRefused(7, "of another server"), bench.output)
-    assert bench.rolling.asked == {5: 3, 6: "the cell restarts"}
+    bench.driver.asked |= {5: None, 6: None}
+    bench.driver.on_effect(RollOutBegan(3, 5, ((0, NEW),)), bench.output)
+    bench.driver.on_effect(RollOutRefused(6, "the cell restarts"), bench.output)
+    bench.driver.on_effect(RollOutRefused(7, "of another server"), bench.output)
+    assert bench.driver.asked == {5: 3, 6: "the cell restarts"}
 
 
 @pytest.mark.parametrize(
@@ -252,7 +254,7 @@ def test_who_asked_for_one_learns_its_number_or_the_objection() -> None:
 def test_what_the_order_says_of_images_is_told(effect: RollOutEffect, kind: str, said: dict[str, object]) -> None:
     bench = Bench()
     bench.cell.sequence = 9
-    bench.rolling.on_effect(effect, bench.output)
+    bench.driver.on_effect(effect, bench.output)
     (event,) = bench.output.events
     assert event.kind == kind
     assert event.data.items() >= {"sequence": 9, **said}.items()
@@ -261,14 +263,14 @@ def test_what_the_order_says_of_images_is_told(effect: RollOutEffect, kind: str,
 def test_people_are_told_what_a_roll_out_does_now() -> None:
     bench = Bench()
     current = bench.begin()
-    assert bench.rolling.describe() == "server 0: its active domain is next"
+    assert bench.driver.describe() == "server 0: its active domain is next"
     bench.cell.recoveries.begin_step(0, Role.ACTIVE, NEW, 1)
-    assert bench.rolling.describe() == "server 0: replacing the active domain with one on image-2, booting"
+    assert bench.driver.describe() == "server 0: replacing the active domain with one on image-2, booting"
     bench.cell.recoveries.current = None
     current.proving = A0
-    assert bench.rolling.describe() == "server 0: s0.g1 is proving the image"
+    assert bench.driver.describe() == "server 0: s0.g1 is proving the image"
     current.proving = ""
     bench.cell.table.change(bench.cell.domains[P0], Role.RETIRED, "killed", 1)
-    assert bench.rolling.describe() == "waiting: server 0 has no clean passive domain"
+    assert bench.driver.describe() == "waiting: server 0 has no clean passive domain"
     current.leave_out(0, "late")
-    assert bench.rolling.describe() == "finishing"
+    assert bench.driver.describe() == "finishing"

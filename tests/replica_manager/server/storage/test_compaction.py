@@ -11,7 +11,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.server.storage.compaction import LogKeeping
+from replica_manager.server.storage.compaction import LogCompactor
 
 INTERVAL = 10
 INTERVAL_BYTES = 1000
@@ -26,10 +26,10 @@ def cell_at(sequence: int, durable: int) -> CellState:
     return cell
 
 
-def written(cell: CellState, standing: MemberState = MemberState.SERVING) -> LogKeeping:
+def written(cell: CellState, member_state: MemberState = MemberState.SERVING) -> LogCompactor:
     """Return what keeps a log whose first checkpoint is on the disk."""
-    keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
-    step = keeping.next_step(cell, standing, cell.sequence, 0)
+    keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
+    step = keeping.next_step(cell, member_state, cell.sequence, 0)
     assert step is not None
     assert isinstance(step.write, Put)
     assert step.position == cell.sequence
@@ -63,14 +63,14 @@ def test_a_learner_cuts_at_its_snapshot_and_not_above_what_its_domains_have_on_t
 
 
 def test_nothing_is_written_while_a_checkpoint_is_on_its_way_to_the_disk() -> None:
-    keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
+    keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
     assert keeping.next_step(cell_at(12, durable=0), MemberState.SERVING, 0, 0) is not None
     assert keeping.next_step(cell_at(30, durable=0), MemberState.SERVING, 0, 0) is None
 
 
 def test_a_log_of_few_large_entries_is_cut_too() -> None:
     """Requests may have a megabyte each: counted in entries alone, a log would fill every disk at once."""
-    keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
+    keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
     assert keeping.next_step(cell_at(3, durable=0), MemberState.SERVING, 3, INTERVAL_BYTES - 1) is None
     step = keeping.next_step(cell_at(4, durable=0), MemberState.SERVING, 4, INTERVAL_BYTES)
     assert step is not None
@@ -84,7 +84,7 @@ def test_a_log_of_few_large_entries_is_cut_too() -> None:
 
 def test_disks_that_keep_a_log_from_being_cut_may_take_their_time_until_it_is_twice_as_long() -> None:
     """Then nobody waits for the next refresh of a sleeper, which may be hours away."""
-    keeping = LogKeeping(INTERVAL, INTERVAL_BYTES)
+    keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
     step = keeping.next_step(cell_at(4, durable=0), MemberState.SERVING, 0, INTERVAL_BYTES)
     assert step is not None
     keeping.on_written(step.position)

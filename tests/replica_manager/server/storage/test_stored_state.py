@@ -34,19 +34,19 @@ def storage_of_a_newborn() -> FakeStableStorage:
 
 
 def test_an_empty_storage_is_no_memory() -> None:
-    assert recall(FakeStableStorage(), MemberState.RETURNING, is_complete=True).standing is MemberState.LEARNING
+    assert recall(FakeStableStorage(), MemberState.RETURNING, is_complete=True).member_state is MemberState.LEARNING
 
 
 def test_a_storage_of_which_the_newest_may_be_missing_is_no_memory() -> None:
     memory = recall(storage_of_a_newborn(), MemberState.RETURNING, is_complete=False)
-    assert memory.standing is MemberState.LEARNING
+    assert memory.member_state is MemberState.LEARNING
     assert memory.identity is None
     assert memory.objection == "the log is not synced"
 
 
 def test_a_complete_storage_is_taken_up_again_with_its_identity() -> None:
     memory = recall(storage_of_a_newborn(), MemberState.RETURNING, is_complete=True)
-    assert memory.standing is MemberState.RETURNING
+    assert memory.member_state is MemberState.RETURNING
     assert memory.identity == OWN
     assert memory.cell is None, "the log begins with the cell"
 
@@ -55,7 +55,7 @@ def test_who_is_to_learn_uses_nothing_of_what_is_there() -> None:
     storage = storage_of_a_newborn()
     storage.write([put_checkpoint(0, CellState(1, 10))])
     memory = recall(storage, MemberState.LEARNING, is_complete=True)
-    assert (memory.standing, memory.identity, memory.cell) == (MemberState.LEARNING, None, None)
+    assert (memory.member_state, memory.identity, memory.cell) == (MemberState.LEARNING, None, None)
 
 
 def test_a_large_log_is_not_read_to_know_whose_it_is() -> None:

@@ -203,7 +203,7 @@ def test_what_cannot_be_written_is_refused_before_anything_is_ordered(cell: Cell
     assert "exists" in str(refusal(cell, tmp_path / "f"))
     assert "No such file or directory" in str(refusal(cell, tmp_path / "no" / "f"))
     assert refusal(cell, "f").code == "bad_request"
-    cell.cores[0].membership.standing = MemberState.LEARNING
+    cell.cores[0].membership.member_state = MemberState.LEARNING
     assert refusal(cell, tmp_path / "g").code == "not_ready"
     assert cell.told("export_ordered") == []
     assert (tmp_path / "f").read_text() == "precious"

@@ -37,7 +37,7 @@ from replica_manager.protocol.roles import Role
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH = DomainId("s0.g3")
-TOKEN, LIFE = 100, 7
+TOKEN, RUN_ID = 100, 7
 
 
 class Cell:
@@ -57,8 +57,8 @@ class Cell:
     def begin(self, token: int = TOKEN) -> tuple[Effect, ...]:
         return self.order(RestartBegun(token))
 
-    def back(self, domain: DomainId, cursor: int = 1, token: int = TOKEN, life: int = LIFE) -> tuple[Effect, ...]:
-        return self.order(Restarted(domain, cursor, token, life))
+    def back(self, domain: DomainId, cursor: int = 1, token: int = TOKEN, run_id: int = RUN_ID) -> tuple[Effect, ...]:
+        return self.order(Restarted(domain, cursor, token, run_id))
 
     def all_back(self, cursor: int = 1) -> tuple[Effect, ...]:
         effects: tuple[Effect, ...] = ()
@@ -134,10 +134,10 @@ def test_when_all_are_back_all_are_active_and_go_on_from_their_own_cursors() -> 
     cell.begin()
     for domain, cursor in ((A0, 9), (P0, 4), (A1, 8)):
         assert cell.back(domain, cursor) == ()
-    effects = cell.back(P1, 5, life=LIFE + 1)
+    effects = cell.back(P1, 5, run_id=RUN_ID + 1)
     (end,) = [effect for effect in effects if isinstance(effect, CellRestarted)]
     assert end.cursors == ((A0, 9), (P0, 4), (A1, 8), (P1, 5))
-    assert end.lives == ((A0, LIFE), (P0, LIFE), (A1, LIFE), (P1, LIFE + 1))
+    assert end.run_ids == ((A0, RUN_ID), (P0, RUN_ID), (A1, RUN_ID), (P1, RUN_ID + 1))
     assert end.settled_through == 7
     assert {cell.role_of(domain) for domain in (A0, P0, A1, P1)} == {Role.ACTIVE}
     assert cell.state.restarting is None
@@ -182,10 +182,10 @@ def test_who_is_not_waited_for_is_not_back(why: str) -> None:
 def test_a_later_process_of_a_server_says_anew_who_is_back() -> None:
     cell = Cell(served=10)
     cell.begin()
-    cell.back(A0, 5, life=1)
-    cell.back(A0, 6, life=2)
+    cell.back(A0, 5, run_id=1)
+    cell.back(A0, 6, run_id=2)
     assert cell.state.restarting is not None
-    assert (cell.state.restarting.cursors, cell.state.restarting.lives) == (((A0, 6),), ((A0, 2),))
+    assert (cell.state.restarting.cursors, cell.state.restarting.run_ids) == (((A0, 6),), ((A0, 2),))
 
 
 @pytest.mark.parametrize("entry", [Stopped(P1, "no disk", 0, 0), Convicted(P1, 0, "differs", 0)])
@@ -198,7 +198,7 @@ def test_who_does_not_come_back_is_not_waited_for(entry: CellEntry) -> None:
         cell.back(domain, 4)
     cell.order(entry)
     assert cell.state.restarting is not None
-    assert cell.state.restarting.lives == ((A0, LIFE), (P0, LIFE))
+    assert cell.state.restarting.run_ids == ((A0, RUN_ID), (P0, RUN_ID))
     (end,) = [effect for effect in cell.back(A1, 4) if isinstance(effect, CellRestarted)]
     assert end.cursors == ((A0, 4), (P0, 4), (A1, 4))
     assert cell.role_of(P1) is Role.RETIRED
