@@ -4,7 +4,9 @@ import ast
 import enum
 import importlib
 import inspect
+import re
 from collections.abc import Iterator
+from functools import cache
 from inspect import Parameter
 from pathlib import Path
 from typing import Any
@@ -36,17 +38,34 @@ def public_names() -> dict[str, Parameters | None]:
 
 
 def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
-    """Return a line for each recorded name that is gone or no longer accepts the recorded calls."""
+    """Return a line for each recorded name that is gone or no longer accepts the recorded calls.
+
+    The constructor of an internal class may change. Its name and its methods must stay.
+    """
     broken = []
     for name, before in recorded.items():
         try:
-            now = parameters_of(_resolve(name))
+            value = _resolve(name)
         except (ImportError, AttributeError):
             broken.append(f"{name} is gone")
             continue
-        if before is not None and (reason := incompatibility(before, now)):
+        if before is None or (inspect.isclass(value) and value not in public_classes()):
+            continue
+        if reason := incompatibility(before, parameters_of(value)):
             broken.append(f"{name}: {reason}")
     return broken
+
+
+@cache
+def public_classes() -> frozenset[type]:
+    """Return the classes that the manual declares public, including those of a public module."""
+    table = re.findall(r"(?m)^\| `([\w.]+)` \| (`.*?`) \|", (ROOT / "docs/reference/python-api.md").read_text())
+    found: list[object] = []
+    for module, names in table:
+        for name in re.findall(r"`(\w+)`", names):
+            value = getattr(importlib.import_module(module), name, None) or importlib.import_module(f"{module}.{name}")
+            found += vars(value).values() if inspect.ismodule(value) else [value]
+    return frozenset(filter(inspect.isclass, found))
 
 
 def parameters_of(value: object) -> Parameters | None:

@@ -75,6 +75,13 @@ def test_a_missing_module_or_member_is_named() -> None:
     assert broken_names(dict.fromkeys(names)) == [f"{name} is gone" for name in names]
 
 
+def test_only_the_constructor_of_an_internal_class_may_change() -> None:
+    public = "replica_manager.client.failover_client:FailoverClient"
+    internal = "replica_manager.core.manager:ManagerCore"
+    recorded = dict.fromkeys((public, internal, f"{internal}.submit"), parameters_of(lambda former: None))
+    assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in (public, f"{internal}.submit")]
+
+
 def test_key_paths_ignore_list_positions_and_the_names_of_domains() -> None:
     document = {"rows": [{"a": 1}, {"b": {"s0.g12": {"c": None}}}]}
     assert list(key_paths(document)) == [".rows", ".rows[].a", ".rows[].b", ".rows[].b.*", ".rows[].b.*.c"]
