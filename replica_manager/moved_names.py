@@ -131,7 +131,6 @@ MODULES = {
     ".core.cell.transitions.version": ".core.cell.transitions.apply",
     ".core.execution.feed_progress": ".core.execution.feed",
     ".core.execution.open_answers": ".core.execution.feed",
-    ".core.execution.power": ".core.execution.feed",
     ".core.faults.auto_resolution": ".core.faults.resolution",
     ".core.membership.abandonment": ".core.membership.membership",
     ".core.membership.lost_domains": ".core.membership.cell_restart",

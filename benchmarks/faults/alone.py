@@ -13,7 +13,7 @@ from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.single_domain import DomainFailed, DomainSource, FreshDomain, fresh_domain
 from benchmarks.harness.statistics import median_interval, percentile
 from exec_wrapper.protocol.wire import Applied, ApplyUpdates, Execute, Executed
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 
 # -- pausing and resuming --------------------------------------------------------------------------------------
 # Measures the time to pause and to resume a domain, which a refresh needs in addition to applying its updates.

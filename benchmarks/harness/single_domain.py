@@ -15,7 +15,7 @@ import msgspec
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.hypervisor.selection import open_hypervisor

@@ -28,7 +28,7 @@ from replica_manager.byzantine.settlement import (
 )
 from replica_manager.byzantine.settler import Answer, Settler
 from replica_manager.byzantine.tentative_feed import TentativeFeed
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.protocol.request_line import request_line
 from replica_manager.protocol.requests import Outcome
 

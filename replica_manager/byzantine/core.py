@@ -45,7 +45,7 @@ from replica_manager.byzantine.skipping import Skipping
 from replica_manager.byzantine.status import CoreStatus, DomainStatus, Explanation
 from replica_manager.byzantine.tentative_feed import TentativeFeed
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import UNREQUESTED, WRAPPER_ERROR
 from replica_manager.protocol.state_digest import StateOrderError

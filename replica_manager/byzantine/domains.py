@@ -16,7 +16,7 @@ from exec_wrapper.protocol.wire import WrapperHello
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.output import Boot, Discard
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of
 
 KEY = b"core/d"

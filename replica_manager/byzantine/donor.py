@@ -24,7 +24,7 @@ from replica_manager.byzantine.messages import (
     StateWanted,
     StateWantedFrom,
 )
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.state_digest import StateOrderError, StateReader
 

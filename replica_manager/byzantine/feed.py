@@ -21,7 +21,7 @@ from exec_wrapper.protocol.wire import (
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.journal import Entry
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.protocol.reasons import SYNC_OUT_OF_RANGE, WRONG_ANSWER
 from replica_manager.protocol.requests import Outcome

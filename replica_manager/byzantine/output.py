@@ -8,7 +8,7 @@ from agreement.storage import Write
 from exec_wrapper.protocol.wire import ToWrapper
 from replica_manager.byzantine.client_messages import ToClient
 from replica_manager.byzantine.messages import PeerMessage
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 
 

@@ -13,7 +13,7 @@ from replica_manager.byzantine.outcomes import Outcomes
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.byzantine.status import RecoveryStatus
 from replica_manager.byzantine.transfer import OUTRUN, Transfer, choose_donors
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 
 ATTEMPTS_MAX = 3
 """A replacement is abandoned after this many failures, unless the server cannot execute without it."""

@@ -14,7 +14,7 @@ from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
 from replica_manager.core.cell.entries import FRAGMENT_TAG, NEWEST_TAG_OF_VERSION, TAG_BYTE, encode_entry, is_known_to
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.components import Components
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.handlers.commands import CommandHandler
 from replica_manager.core.handlers.domains import DomainHandler
 from replica_manager.core.handlers.entries import EntryHandler

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from exec_wrapper.protocol.wire import StatePart, ToWrapper
 from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
 from replica_manager.core.cell.entries import CellEntry
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import ManagerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink

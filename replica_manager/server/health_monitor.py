@@ -7,7 +7,7 @@ from typing import NamedTuple
 from agreement.identifiers import MemberId
 from agreement.interface import AgreementNode
 from replica_manager.core.cell.copies import copies
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore

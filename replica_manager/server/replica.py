@@ -17,7 +17,7 @@ from agreement.output import Delivery, Event
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.entries import CellEntry
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.health.judgement import judge
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput

@@ -19,7 +19,7 @@ from agreement.identifiers import MemberId
 from agreement.storage import Put, Write
 from exec_wrapper.protocol.encoding import encode_frame
 from exec_wrapper.protocol.wire import ToWrapper
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.server.peers.codec import PeerCodec

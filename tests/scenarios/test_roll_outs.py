@@ -16,7 +16,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.rollouts import Done, RollOut, RollStep, Waiting, plan_roll_out
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import DomainRecord, Role

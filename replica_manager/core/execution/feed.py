@@ -23,7 +23,6 @@ There are three special cases:
 Source: docs/protocol.md, L1: one feed per domain; R4: blame for a crash.
 """
 
-import enum
 from collections import deque
 from dataclasses import dataclass
 from hashlib import sha256
@@ -31,6 +30,7 @@ from typing import NamedTuple
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read, Sync, TakeState, ToWrapper, new_tuple
 from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
@@ -66,29 +66,6 @@ EXECUTE_BYTES_IN_FLIGHT_MAX = 8 * 1024 * 1024
 
 Otherwise large requests could fill the queue to a domain, which would look as if the domain had stopped reading.
 """
-
-
-class Power(enum.Enum):
-    """Whether a domain is running or paused."""
-
-    STARTING = "starting"
-    RUNNING = "running"
-    SUSPENDING = "suspending"
-    SUSPENDED = "suspended"
-    RESUMING = "resuming"
-    GONE = "gone"
-
-
-class PowerAction(enum.Enum):
-    """An action that the server must request from the hypervisor."""
-
-    SUSPEND = "suspend"
-    RESUME = "resume"
-    DESTROY = "destroy"
-    SERVE = "serve"
-    """Give the domain the full CPU share."""
-    YIELD = "yield"
-    """Give the domain a low CPU share, so that it does not slow down those that serve clients."""
 
 
 class OpenAnswers:

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from replica_manager.core.cell.effects import RoundOpened
 from replica_manager.core.cell.entries import Convicted, Demote, Offer, Promote, Stalled, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.overload import Overload

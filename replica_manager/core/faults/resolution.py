@@ -18,7 +18,8 @@ from replica_manager.core.cell.effects import RequestHeld, RequestKilled, Reques
 from replica_manager.core.cell.entries import AutoResolve, Consent, SkipConsent, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.transitions.faults import FIRST_VERSION_OF_CONSENTS
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, NamedEvent

@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from exec_wrapper.protocol.wire import TEXT_BYTES_MAX
 from replica_manager.core.cell.entries import Suspected, encode_entry
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.faults.overload import Overload
 from replica_manager.core.output import CoreOutput

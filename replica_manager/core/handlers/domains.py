@@ -7,7 +7,7 @@ from replica_manager.core.cell.entries import PointClosed, Stopped
 from replica_manager.core.cell.transitions.restart import end_entry
 from replica_manager.core.components import Components
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import (

@@ -45,7 +45,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.components import Components
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.handlers.domains import DomainHandler
 from replica_manager.protocol.identifiers import DomainId

@@ -7,7 +7,8 @@ from replica_manager.core.cell.recoveries import Renewal
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.recovery import in_order_of_renewal
 from replica_manager.core.cell.transitions.restart import stays_without_domains
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.transfer.deadlines import TransferDeadline
 from replica_manager.core.transfer.filling import Filling

@@ -27,7 +27,8 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recover
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.core.cell.transitions.rollout import may_recover
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role

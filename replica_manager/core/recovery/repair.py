@@ -50,7 +50,8 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.cell.state_points import RECOVERY, REPAIR, StatePoint
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import Feed, Power, PowerAction
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, FreshBoot, NamedEvent

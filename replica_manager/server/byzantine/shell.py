@@ -16,7 +16,7 @@ from replica_manager.byzantine.output import Boot, Output
 from replica_manager.config.marks import mark_served
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import BOOT_FAILED_PREFIX

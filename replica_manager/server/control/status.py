@@ -8,7 +8,8 @@ from typing import Any
 
 from replica_manager.core.cell.recoveries import Recovery, Renewal
 from replica_manager.core.cell.rollouts import RollOut
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.voting.split_votes import VOID, is_disputed

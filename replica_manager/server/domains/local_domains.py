@@ -14,7 +14,7 @@ from typing import Any, Literal, Protocol
 
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.core.execution.errors import LinkError
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.starvation import Starvation
 from replica_manager.hypervisor.interface import (
     DiskLeft,

@@ -18,7 +18,7 @@ from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import Boot, Discard, NamedEvent, Output
 from replica_manager.byzantine.settings import Application, Settings
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from tests.agreement.pbft.fake_signer import RULES, FakeSigner, key_of, membership_of
 from tests.simulation.fake_domain import DomainDied, FakeDisk, FakeDomain

@@ -11,7 +11,8 @@ from dataclasses import replace
 from agreement.paxos.messages import Change, Entry
 from exec_wrapper.protocol.wire import Pong, StateSet, ToWrapper
 from replica_manager.core.cell.entries import CellEntry, encode_entry
-from replica_manager.core.execution.feed import FeedSettings, Power, PowerAction
+from replica_manager.core.execution.feed import FeedSettings
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.faults.fault_handling import FaultSettings
 from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.manager import ManagerCore

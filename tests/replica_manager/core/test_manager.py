@@ -7,7 +7,7 @@ from replica_manager.core.cell.effects import ClientIssued, RequestAccepted
 from replica_manager.core.cell.entries import OpenClient, Request, decode_entry, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import StableNotice

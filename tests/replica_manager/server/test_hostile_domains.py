@@ -24,7 +24,7 @@ from exec_wrapper.protocol.wire import (
 )
 from replica_manager.core.cell.entries import RecoveryPoint, encode_entry
 from replica_manager.core.execution.errors import LinkError
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.manager import ManagerCore
 from replica_manager.hypervisor.interface import DiskLeft, DomainSpec, DomainState, HypervisorUnavailable
 from replica_manager.protocol.identifiers import DomainId

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, FromWrapper, SetPart, SyncBefore, TakeState, ToWrapper
 from replica_manager.byzantine.output import Boot, Output
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from tests.simulation.byzantine.situations import describe
 from tests.simulation.cell.misbehaviour import Misbehaviour

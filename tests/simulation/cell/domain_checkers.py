@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import UNPROVEN

@@ -6,7 +6,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Read, SetPart, SetState, Sync, TakeState, ToWrapper
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import WRAPPER_FAILED
 from tests.simulation.cell.copy_checkers import check_copies_remain

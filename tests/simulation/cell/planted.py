@@ -16,7 +16,8 @@ from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.client_table import ClientTable, Verdict
 from replica_manager.core.cell.effects import RoleChanged
 from replica_manager.core.cell.entries import Progress, decode_entry
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.update_buffer import UpdateBuffer

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 from agreement.changes import Change, Entry
 from agreement.paxos.node import Node
 from replica_manager.core.cell.entries import Progress, Suspected, decode_entry
-from replica_manager.core.execution.feed import Feed, Power
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import Power
 from replica_manager.core.faults.role_plan import plan_roles
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.member_state import MemberState

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillOrder

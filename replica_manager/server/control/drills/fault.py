@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Executed, FromWrapper
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.voting.split_votes import split_digest
 from replica_manager.core.voting.vote_count import vote_digest

@@ -4,14 +4,8 @@ import pytest
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
 from replica_manager.core.execution.errors import FeedMisuse
-from replica_manager.core.execution.feed import (
-    EXECUTE_BYTES_IN_FLIGHT_MAX,
-    EXECUTES_IN_FLIGHT_MAX,
-    Feed,
-    FeedSettings,
-    Power,
-    PowerAction,
-)
+from replica_manager.core.execution.feed import EXECUTE_BYTES_IN_FLIGHT_MAX, EXECUTES_IN_FLIGHT_MAX, Feed, FeedSettings
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.protocol.identifiers import ClientId, DomainId

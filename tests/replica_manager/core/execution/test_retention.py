@@ -15,7 +15,8 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.execution.feed import Feed, PowerAction
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
 from replica_manager.core.execution.update_buffer import UpdateBuffer

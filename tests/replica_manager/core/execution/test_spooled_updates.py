@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from agreement.errors import StorageError
 from exec_wrapper.protocol.wire import ApplyUpdates, Sync, ToWrapper
 from replica_manager.core.cell.entries import Suspected
-from replica_manager.core.execution.feed import Feed, PowerAction
+from replica_manager.core.execution.feed import Feed
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import SpoolSettings, UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId

@@ -24,7 +24,8 @@ from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.fault_handling import FaultHandling, FaultSettings

@@ -8,7 +8,8 @@ import pytest
 from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
 from replica_manager.core.cell.entries import CellEntry, Consent, SkipConsent, Stopped, decode_entry
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.resolution import Resolver

@@ -7,7 +7,8 @@ import pytest
 
 from replica_manager.core.cell.entries import CellEntry, Suspected, decode_entry
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.faults.watch import DomainWatch, WatchSettings
 from replica_manager.core.output import CoreOutput

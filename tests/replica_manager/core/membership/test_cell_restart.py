@@ -295,7 +295,7 @@ def test_only_domains_that_are_back_execute_what_is_settled() -> None:
 
 
 @pytest.mark.parametrize(
-    ("lives", "is_ours"),
+    ("run_ids", "is_ours"),
     [
         ([(A0, RUN_ID), (P0, RUN_ID), (A1, 1)], True),
         ([(A0, RUN_ID), (A1, 1)], True),

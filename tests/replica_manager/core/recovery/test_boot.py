@@ -20,7 +20,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.recoveries import RESILIENT
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.output import FreshBoot
 from replica_manager.core.recovery.repair import BACKOFF_MS_MIN
 from replica_manager.core.transfer.settings import RepairSettings

@@ -15,7 +15,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.transitions.apply import apply
-from replica_manager.core.execution.feed import Power
+from replica_manager.core.execution.power import Power
 from replica_manager.core.recovery.repair import BACKOFF_MS_MIN
 from replica_manager.protocol.identifiers import DomainId
 from tests.replica_manager.core.recovery.repair_bench import FEED, FRESH, GOOD, P1, TIMEOUT_MS, Bench

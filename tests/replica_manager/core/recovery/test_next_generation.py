@@ -16,7 +16,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state_points import RECOVERY
-from replica_manager.core.execution.feed import Power, PowerAction
+from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.recovery.repair import BACKOFF_MS_MAX
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.recovery.repair_bench import (

@@ -19,7 +19,8 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recover
 from replica_manager.core.cell.restarting import Restarting
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, REPAIR, StatePoint
-from replica_manager.core.execution.feed import Feed, FeedSettings, Power
+from replica_manager.core.execution.feed import Feed, FeedSettings
+from replica_manager.core.execution.power import Power
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.proactive_recovery import (
     ORDER_AGAIN_MS,

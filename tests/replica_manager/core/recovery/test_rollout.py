@@ -225,7 +225,7 @@ def test_votes_of_one_domain_do_not_prove_the_image_of_another() -> None:
     current.proving = P0
     assert bench.tick(NOW_MS + ORDER_AGAIN_MS) == []
     assert bench.driver.proof is not None
-    assert (bench.driver.proof.domain, bench.rolling.proof.votes) == (P0, 0)
+    assert (bench.driver.proof.domain, bench.driver.proof.votes) == (P0, 0)
 
 
 def test_who_asked_for_one_learns_its_number_or_the_objection() -> None:

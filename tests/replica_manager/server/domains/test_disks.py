@@ -10,7 +10,7 @@ from replica_manager.config.loader import load
 from replica_manager.config.marks import OWNER_MARK
 from replica_manager.core.cell.entries import Suspected
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.execution.feed import PowerAction
+from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.recovery.fresh_domain import domains_that_stay
 from replica_manager.lab.down import plan_fresh
 from replica_manager.protocol.control_errors import ForeignDirectory
