@@ -72,6 +72,7 @@ nav:
           - reference/state-files.md
 
       - Services and programs:
+          - reference/service-description.md
           - service-environment.md
           - database-limits.md
           - reference/python-api.md

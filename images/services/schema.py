@@ -1,4 +1,4 @@
-"""The format of `service.toml`. docs/wrap-your-service.md documents every key.
+"""The format of `service.toml`. docs/reference/service-description.md documents every key.
 
 Field names are the keys of the file. Rules that involve several keys are in
 `replica_manager.admin.services.description_check`.

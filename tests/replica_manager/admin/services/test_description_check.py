@@ -18,7 +18,7 @@ PHP = '[php]\nroot = "/srv/shop"\n'
 NODE = '[node]\ndirectory = "/srv"\nscript = "a.js"\n'
 READS = TOP + 'reads = ["/"]\n'
 PROCESS = '[[process]]\nname = "a"\ncommand = ["a"]\n'
-GUIDE = Path(__file__).parents[4] / "docs" / "wrap-your-service.md"
+REFERENCE = Path(__file__).parents[4] / "docs" / "reference" / "service-description.md"
 
 
 def written(directory: Path, text: str) -> Path:
@@ -112,8 +112,8 @@ def test_a_shipped_description_is_correct_and_short(name: str) -> None:
     assert len(path.read_text().splitlines()) <= 60
 
 
-def test_the_guide_documents_every_key_and_no_other() -> None:
-    sections = re.findall(r"^### (.*)\n((?:(?!#).*\n)*)", GUIDE.read_text().partition("## Reference")[2], re.MULTILINE)
+def test_the_reference_documents_every_key_and_no_other() -> None:
+    sections = re.findall(r"^## (.*)\n((?:(?!#).*\n)*)", REFERENCE.read_text(), re.MULTILINE)
     documented = {
         name: set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
         for heading, text in sections
