@@ -13,7 +13,7 @@ def git(project: Path, *words: str) -> None:
 
 
 def test_every_state_of_the_sources_has_a_mark_of_its_own(tmp_path: Path) -> None:
-    """Samples of one change must not be gone on with under another one."""
+    """A run must not resume from samples of different code."""
     source = tmp_path / "module.py"
     source.write_text("one = 1\n")
     git(tmp_path, "init")

@@ -26,7 +26,7 @@ def report(**changes: Any) -> dict[str, Any]:
 
 
 def test_a_good_run_has_no_problem() -> None:
-    """Nor has one that was not to swap."""
+    """A run without a swap has no problem either."""
     assert problems_of(report()) == []
     assert problems_of(report(settings={"swaps": False}, swap={})) == []
 
@@ -48,7 +48,7 @@ def test_a_good_run_has_no_problem() -> None:
         ({"checkpoints": [{"point": 7, "is_equal": True, "digests": {"s0.g3": "a"}}]}, "no domain of s1"),
     ],
 )
-def test_everything_that_is_wrong_is_named(changes: dict[str, Any], word: str) -> None:
+def test_every_problem_is_named(changes: dict[str, Any], word: str) -> None:
     """One line for each."""
     (problem,) = problems_of(report(**changes))
     assert word in problem

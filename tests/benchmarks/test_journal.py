@@ -1,4 +1,4 @@
-"""The journal of a measurement: an interrupted run goes on, and nothing that was measured is lost."""
+"""The journal of a measurement: an interrupted run continues, and nothing that was measured is lost."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ def lines(directory: Path) -> list[str]:
     return (directory / NAME).read_text().splitlines()
 
 
-def test_what_was_recorded_is_there_for_the_next_run_of_the_same_command(tmp_path: Path) -> None:
+def test_recorded_samples_are_available_to_the_next_run_of_the_same_command(tmp_path: Path) -> None:
     """Tuples of the settings come back as lists and are the same header all the same."""
     with Journal(tmp_path, HEADER) as journal:
         journal.record("a", {"value": 1})
@@ -27,8 +27,8 @@ def test_what_was_recorded_is_there_for_the_next_run_of_the_same_command(tmp_pat
     assert len(lines(tmp_path)) == 4
 
 
-def test_nothing_is_kept_that_was_measured_with_other_sources(tmp_path: Path) -> None:
-    """Somebody edits the checkout during a run: cells that start from then on are another program."""
+def test_no_sample_is_kept_after_the_sources_have_changed(tmp_path: Path) -> None:
+    """If the checkout is edited during a run, later cells run different code."""
     commits = iter(["abc", "abc+1"])
     with Journal(tmp_path, HEADER, commit_now=lambda: next(commits)) as journal:
         journal.record("a", 1)
@@ -37,7 +37,7 @@ def test_nothing_is_kept_that_was_measured_with_other_sources(tmp_path: Path) ->
         assert journal.samples == {"a": 1}
 
 
-def test_samples_of_an_unknown_commit_are_not_gone_on_with(tmp_path: Path) -> None:
+def test_samples_of_an_unknown_commit_are_not_resumed(tmp_path: Path) -> None:
     for _ in range(2):
         with Journal(tmp_path, {"commit": "unknown"}) as journal:
             assert journal.samples == {}
@@ -87,10 +87,10 @@ def test_a_header_that_was_never_finished_is_written_again(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("other", [{**HEADER, "commit": "def"}, {**HEADER, "settings": {"rounds": 8}}])
-def test_another_commit_or_other_settings_begin_anew_and_the_former_ones_go_on(
+def test_another_commit_or_other_settings_start_a_new_journal_and_the_old_one_can_be_resumed(
     tmp_path: Path, other: dict[str, object]
 ) -> None:
-    """A look at one part must not cost the samples of hours."""
+    """A short run of one part must not discard hours of samples."""
     for header, key in ((HEADER, "a"), (other, "b"), ({"third": 3}, "c")):
         with Journal(tmp_path, header) as journal:
             assert journal.samples == {}
@@ -109,7 +109,7 @@ def test_a_file_of_another_kind_is_moved_aside(tmp_path: Path) -> None:
         assert (journal.samples, journal.set_aside) == ({}, tmp_path / "samples.1.jsonl")
 
 
-def test_a_line_in_the_middle_that_is_no_record_is_told_and_nothing_is_changed(tmp_path: Path) -> None:
+def test_an_invalid_line_in_the_middle_is_reported_and_nothing_is_changed(tmp_path: Path) -> None:
     with Journal(tmp_path, HEADER) as journal:
         journal.record("a", 1)
     raw = (tmp_path / NAME).read_bytes().replace(b'"key"', b'"kex"') + b'{"key":"b","sample":2}\n'
@@ -129,8 +129,8 @@ def test_a_second_run_leaves_the_journal_of_the_first_one_alone(tmp_path: Path, 
         assert journal.samples == {"a": 1}
 
 
-def test_beginning_anew_keeps_the_earlier_samples_aside(tmp_path: Path) -> None:
-    """Whoever goes on afterwards does so with the newest samples."""
+def test_a_fresh_start_keeps_the_earlier_samples_aside(tmp_path: Path) -> None:
+    """A later run resumes from the newest samples."""
     for number in (1, 2):
         with Journal(tmp_path, HEADER, is_fresh=True) as journal:
             assert journal.samples == {}
@@ -143,7 +143,7 @@ def test_beginning_anew_keeps_the_earlier_samples_aside(tmp_path: Path) -> None:
         assert journal.samples == {"a": 2}
 
 
-def test_what_is_measured_again_is_not_there_meanwhile_and_replaced_then(tmp_path: Path) -> None:
+def test_a_sample_that_is_measured_again_is_hidden_until_it_is_replaced(tmp_path: Path) -> None:
     with Journal(tmp_path, HEADER) as journal:
         journal.record("a", 1)
         journal.forget(["a", "never"])

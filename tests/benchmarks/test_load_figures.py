@@ -1,4 +1,4 @@
-"""What the times of replies say about a crash."""
+"""The figures of a crash, derived from the times of replies."""
 
 import pytest
 
@@ -42,7 +42,7 @@ def test_a_burst_of_late_replies_behind_a_silence_is_not_service() -> None:
     assert recovered_ms(replied_us, CRASH_US, 80) == 700
 
 
-def test_what_never_recovers_has_no_time() -> None:
+def test_a_throughput_that_never_recovers_has_no_recovery_time() -> None:
     assert recovered_ms(steady(0, CRASH_US), CRASH_US, 80) is None
     assert recovered_ms([], CRASH_US, 80) is None
 
@@ -52,7 +52,7 @@ def test_a_gap_counts_from_the_crash_and_to_the_end() -> None:
     assert longest_gap_ms([], 0, 5_000) == 5.0
 
 
-def test_a_crash_run_says_what_was_left_in_the_first_second() -> None:
+def test_a_crash_run_reports_the_throughput_of_the_first_second() -> None:
     replied_us = with_pause(400_000)
     figures = crash_figures(LoadResult(replied_us, [1.0] * len(replied_us), ["undecided"]), CRASH_US, 5, 3)
     assert (figures["before_rps"], figures["first_second_share"]) == (100.0, 0.6)
@@ -72,8 +72,8 @@ def test_a_run_without_any_reply_divides_by_nothing() -> None:
     assert crash_figures(LoadResult([], [], []), CRASH_US, 5, 3)["first_second_share"] == 0.0
 
 
-def test_an_outage_is_the_longest_silence_after_the_strike() -> None:
-    """What was silent before it does not count."""
+def test_an_outage_is_the_longest_silence_after_the_fault() -> None:
+    """A silence before the fault does not count."""
     replied_us = [0, *steady(8_000_000, CRASH_US), *steady(CRASH_US + 2_000_000, 2 * CRASH_US)]
     figures = outage_figures(LoadResult(replied_us, [1.0, 2_003.0], []), CRASH_US, 2 * CRASH_US)
     assert (figures["without_service_ms"], figures["longest_latency_ms"]) == (2000.0, 2003.0)

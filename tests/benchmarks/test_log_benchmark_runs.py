@@ -36,8 +36,8 @@ def processes_with(word: str) -> list[str]:
     return [line for line in found if word in line]
 
 
-def test_all_three_systems_are_measured_and_an_interrupted_run_goes_on(tmp_path: Path) -> None:
-    """What cannot be measured is named, what was measured is not measured again, and nothing is left running."""
+def test_all_three_systems_are_measured_and_an_interrupted_run_continues(tmp_path: Path) -> None:
+    """The report names systems that cannot run. Nothing is measured twice, and nothing is left running."""
     done = run(tmp_path, "--rounds", "1")
     assert done.exit_code == 0, done.output
     report = json.loads((tmp_path / "report.json").read_text())
@@ -86,7 +86,9 @@ def test_a_session_that_an_election_disturbed_is_measured_again(
     assert len(json.loads((tmp_path / "report.json").read_text())["samples"]) == 1
 
 
-def test_what_is_missing_is_said_with_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_system_is_reported_with_the_package_to_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     done = run(tmp_path, "--system", "etcd")
     assert done.exit_code == 1

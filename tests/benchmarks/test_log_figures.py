@@ -41,7 +41,7 @@ def all_samples(plan: Plan) -> list[Sample]:
     ]
 
 
-def test_every_point_is_compared_once_per_round_and_everybody_is_first_at_times() -> None:
+def test_every_point_is_compared_once_per_round_and_every_system_is_sometimes_first() -> None:
     comparisons = list(make_plan().comparisons())
     places = [(c.round, c.durability, c.point) for c in comparisons]
     assert len(places) == len(set(places)) == 3 * 2 * 4
@@ -51,7 +51,7 @@ def test_every_point_is_compared_once_per_round_and_everybody_is_first_at_times(
     assert make_plan().session_count() == 48
 
 
-def test_what_is_complete_is_not_measured_again_and_half_a_comparison_is() -> None:
+def test_only_incomplete_comparisons_are_measured_again() -> None:
     plan = make_plan()
     taken = all_samples(plan)
     assert left_to_do(plan, taken) == []

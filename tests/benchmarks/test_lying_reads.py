@@ -16,7 +16,7 @@ LIAR = "s1.g1"
 
 
 @pytest.mark.parametrize("lies_again", [False, True], ids=["only-on-the-read", "also-on-the-repetition"])
-def test_the_liar_is_convicted_only_if_it_also_lies_on_the_repetition(tmp_path: Path, lies_again: bool) -> None:
+def test_the_liar_is_proven_faulty_only_if_it_also_lies_on_the_repetition(tmp_path: Path, lies_again: bool) -> None:
     plan = MeasuredPlan(tmp_path, service=SERVICES["key-value"].measured, stall_start_ms=20_000)
     with measured_cell(plan, ignore) as cell, CellClients(cell) as clients:
 

@@ -1,4 +1,4 @@
-"""The machine's speed in one time beside that in another."""
+"""The machine's speed in one time window, compared with another."""
 
 from benchmarks.harness.load.results import Window
 from benchmarks.recovery.session import Probe, slowdown

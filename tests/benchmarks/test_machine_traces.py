@@ -1,4 +1,4 @@
-"""What a cell leaves behind on a machine, and what it does not answer for."""
+"""What a cell leaves behind on a machine, and what belongs to others."""
 
 import subprocess
 from collections.abc import Iterator
@@ -57,7 +57,7 @@ def test_mounts_and_devices_of_the_cell_count(tmp_path: Path) -> None:
     assert left_behind(before, _traces(tmp_path)) == {}
 
 
-def test_what_others_mount_meanwhile_does_not_count(tmp_path: Path) -> None:
+def test_mounts_of_other_programs_do_not_count(tmp_path: Path) -> None:
     """Another cell with disks of its own starts while this one ends."""
     (tmp_path / "cell").mkdir()
     before = _traces(tmp_path)

@@ -22,7 +22,7 @@ async def _take(pace: Pace, count: int) -> list[float]:
 
 
 def test_at_a_rate_requests_are_due_at_equal_distances_however_late_they_are_asked_for() -> None:
-    """Whoever asks late sees how late that is."""
+    """A client that asks late gets the original due time."""
 
     async def run() -> list[float]:
         pace = Pace(100.0)
@@ -38,13 +38,13 @@ def test_at_a_rate_requests_are_due_at_equal_distances_however_late_they_are_ask
     assert [round(later - former, 6) for former, later in pairwise(due)] == [0.01] * 5
 
 
-def test_without_a_rate_a_request_is_due_whenever_somebody_asks() -> None:
+def test_without_a_rate_a_request_is_due_whenever_a_client_asks() -> None:
     before_s = time.monotonic()
     (due_s,) = asyncio.run(_take(Pace(0.0), 1))
     assert before_s <= due_s <= time.monotonic()
 
 
-def test_at_the_end_nothing_is_due_for_whoever_waits_or_asks() -> None:
+def test_after_the_end_no_request_is_due() -> None:
     async def run() -> list[float | None]:
         pace = Pace(0.001)
         waiting = [asyncio.create_task(pace.next_due()) for _ in range(3)]
@@ -57,7 +57,7 @@ def test_at_the_end_nothing_is_due_for_whoever_waits_or_asks() -> None:
     assert asyncio.run(run()) == [None, None, None]
 
 
-def test_what_is_due_at_the_end_is_still_sent_by_who_goes_on() -> None:
+def test_a_request_that_is_due_at_the_end_is_still_sent_by_a_free_client() -> None:
     """A busy machine may stand still at that very moment; such requests are not lost."""
 
     async def run() -> tuple[list[float], int]:
@@ -77,7 +77,7 @@ def test_what_is_due_at_the_end_is_still_sent_by_who_goes_on() -> None:
     assert unsent == 0
 
 
-def test_requests_that_nobody_sends_though_they_wait_are_counted_and_given_up() -> None:
+def test_due_requests_that_no_client_sends_are_counted_and_dropped() -> None:
     async def run() -> tuple[int, float | None]:
         pace = Pace(1000.0)
         running = asyncio.create_task(pace.run())

@@ -62,7 +62,7 @@ def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_p
     assert (printed["failed_requests"], printed["load_rps"], len(printed["recoveries"])) == (0, found["load_rps"], 2)
 
 
-def test_a_recovery_with_many_values_tells_its_phases_and_the_managers_memory(tmp_path: Path) -> None:
+def test_a_recovery_with_many_values_reports_its_phases_and_the_managers_memory(tmp_path: Path) -> None:
     found = bench(tmp_path, "--part", "large-state", "--values", "1000")["large_state"]
     assert found["state_bytes"] == 1000 * 4096
     assert list(found["stream_s"]) == ["take", "vote", "transfer", "set"]
@@ -87,7 +87,7 @@ def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.db
-def test_a_data_set_is_recovered_both_ways_while_users_go_on(tmp_path: Path) -> None:
+def test_a_data_set_is_recovered_both_ways_while_users_continue(tmp_path: Path) -> None:
     """The tiny one here: how long it takes is not looked at."""
     found = bench(tmp_path, "--part", "data-set", "--data-set", "tiny", "--interval-s", "1")["data_set"]
     assert [row["kind"] for row in found["recoveries"]] == ["lightweight", "resilient"]

@@ -17,12 +17,12 @@ def event(at_s: float, server: int, kind: str, **data: Any) -> dict[str, Any]:
 
 
 def role(at_s: float, teller: int, domain: str, role: str, reason: str) -> dict[str, Any]:
-    """Return what a server tells of a domain's role."""
+    """Return a server's event about a domain's role."""
     return event(at_s, teller, "role_changed", domain=domain, role=role, reason=reason)
 
 
 def of_server(server: int, number: int, booting_s: float, filled_s: float, switched_s: float) -> list[dict[str, Any]]:
-    """Return what a server tells of a recovery that began at 10 s and whose point was ordered at 30 s."""
+    """Return a server's events for a recovery that began at 10 s and whose snapshot was ordered at 30 s."""
     fresh, sleeper, old = (f"s{server}.g{generation}" for generation in (3, 2, 1))
     other = 1 - server
     return [
@@ -59,19 +59,19 @@ def test_phases_follow_each_other_and_add_up_to_the_recovery() -> None:
 
 
 def test_taking_voting_transferring_and_setting_overlap() -> None:
-    """A state that is given for a checkpoint meanwhile is none of the recovery's."""
+    """A snapshot for a concurrent checkpoint does not belong to the recovery."""
     other = event(44, 0, "state_given", domain="s0.g2", point=9)
     steps = steps_of([*whole_recovery(), other], 4)
     assert steps.stream_s == {"take": (0.0, 1.9), "vote": (0.5, 3.0), "transfer": (0.5, 7.0), "set": (0.5, 8.0)}
 
 
-def test_the_parts_of_the_agreed_state_are_told() -> None:
+def test_the_parts_of_the_agreed_snapshot_are_reported() -> None:
     assert steps_of(whole_recovery(), 4).parts == 12
     silent = [one for one in whole_recovery() if one["kind"] != "repair_state_agreed"]
     assert steps_of(silent, 4).parts == 0
 
 
-def test_a_servers_steps_are_what_it_says_of_its_own_domains() -> None:
+def test_a_servers_steps_come_from_its_events_about_its_own_domains() -> None:
     """Others hear of its switch a little earlier."""
     second = steps_of(whole_recovery(), 4).servers[1]
     assert (second.server, second.fresh) == (1, "s1.g3")
@@ -83,7 +83,7 @@ def test_the_order_of_events_does_not_matter() -> None:
     assert steps_of(reversed(whole_recovery()), 4) == steps_of(whole_recovery(), 4)
 
 
-def test_what_another_recovery_did_is_not_counted() -> None:
+def test_events_of_another_recovery_are_not_counted() -> None:
     """The one before has ended when this one begins."""
     earlier = [{**one, "at_us": one["at_us"] - 45 * SECOND} for one in whole_recovery(3)]
     assert steps_of([*earlier, *whole_recovery()], 4) == steps_of(whole_recovery(), 4)

@@ -180,7 +180,7 @@ def test_each_target_of_the_data_set_is_missed_alone(values: dict[str, Any], tar
     assert missed(with_data_set(**values)) == [target]
 
 
-def test_the_summary_tells_of_the_data_set() -> None:
+def test_the_summary_describes_the_data_set() -> None:
     report = with_data_set()
     text = "\n".join(summary_lines({**report, "bars": targets(report, "subprocess")}))
     for words in (
@@ -203,11 +203,11 @@ def test_the_saturated_recovery_has_no_target() -> None:
     assert missed(report) == []
 
 
-def test_what_was_not_measured_has_no_target() -> None:
+def test_an_unmeasured_part_has_no_target() -> None:
     assert targets({"settings": {"session": {"recoveries": 2}}}, "libvirt") == []
 
 
-def test_failed_requests_are_counted_and_told() -> None:
+def test_failed_requests_are_counted_and_reported() -> None:
     found = load_series([], failed=30)
     assert (found["requests"], found["failed_requests"], len(found["failures"])) == (2430, 30, 20)
 
@@ -241,7 +241,7 @@ def test_a_report_without_load_has_no_picture(tmp_path: Path) -> None:
     assert plot_report({"large_state": document()["large_state"]}, tmp_path) == []
 
 
-def test_progress_is_told_when_the_stage_changes() -> None:
+def test_progress_is_reported_when_the_stage_changes() -> None:
     """Every part of a state would be a line otherwise."""
     told: list[str] = []
     tell = throttled(told.append)
@@ -250,7 +250,7 @@ def test_progress_is_told_when_the_stage_changes() -> None:
     assert told == ["booting: s0", "filling: 1 of 9", "switching: s0"]
 
 
-def test_what_a_reader_looks_for_first_is_at_the_beginning_of_the_report() -> None:
+def test_the_key_figures_are_at_the_beginning_of_the_report() -> None:
     """By the names that a script reads; nothing before the load was measured."""
     found = headline(document())
     assert [row["number"] for row in found["recoveries"]] == [1, 2]

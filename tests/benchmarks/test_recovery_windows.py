@@ -1,4 +1,4 @@
-"""What the times of replies say about a recovery."""
+"""The figures of a recovery, derived from the times of replies."""
 
 from benchmarks.harness.load.results import (
     LoadResult,
@@ -24,11 +24,11 @@ def load(*spans: tuple[float, float, int, float]) -> LoadResult:
     return LoadResult.of(replies, [])
 
 
-def test_the_time_to_compare_with_is_as_long_and_ends_where_the_recovery_begins() -> None:
+def test_the_baseline_has_the_same_length_and_ends_where_the_recovery_begins() -> None:
     assert window_before(DURING, 0) == Window(90 * SECOND, 100 * SECOND)
 
 
-def test_the_time_to_compare_with_begins_after_what_was_before() -> None:
+def test_the_baseline_begins_after_the_previous_recovery_or_the_warm_up() -> None:
     """An earlier recovery, or the warming up, is not compared with."""
     assert window_before(DURING, 97 * SECOND) == Window(97 * SECOND, 100 * SECOND)
 

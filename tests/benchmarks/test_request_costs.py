@@ -22,7 +22,7 @@ def test_a_family_is_told_apart_by_the_names_of_its_programs() -> None:
     assert "application server" in found
 
 
-def test_what_was_used_before_does_not_count() -> None:
+def test_earlier_use_does_not_count() -> None:
     assert difference({"a": 5, "b": 1}, {"a": 3}) == {"a": 2, "b": 1}
 
 

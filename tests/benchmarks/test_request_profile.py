@@ -76,7 +76,7 @@ def test_the_raw_format_of_the_sampler_is_read() -> None:
     assert parse(text) == [Sampled((run, module), 12), Sampled((Frame("0x7f", "/lib/d.py"),), 3)]
 
 
-def test_a_thread_that_waits_counts_for_nobody() -> None:
+def test_a_waiting_thread_counts_for_no_component() -> None:
     waits = [
         (*below(), Frame("EpollSelector.select", "/usr/lib/python3.11/selectors.py")),
         (*stack(), Frame("StorageWorker._take_waiting", f"{ROOT}replica_manager/server/storage/storage_worker.py")),

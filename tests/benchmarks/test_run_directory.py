@@ -26,7 +26,7 @@ def test_a_cell_takes_the_place_of_one_with_another_name(tmp_path: Path) -> None
     assert CellPaths.of(config) == former.paths
 
 
-def test_what_a_killed_run_has_left_goes_with_its_cell_and_its_databases(tmp_path: Path) -> None:
+def test_the_cell_and_the_databases_of_a_killed_run_are_removed(tmp_path: Path) -> None:
     directory = tmp_path / "system"
     directory.mkdir()
     former = Cell(directory)

@@ -1,4 +1,4 @@
-"""What every `Clock` promises: the wall clock in microseconds, as wrong as it was told to be."""
+"""The contract of `Clock`: the wall clock in microseconds, with the offset that was set."""
 
 import time
 from collections.abc import Callable

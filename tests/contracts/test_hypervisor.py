@@ -93,7 +93,7 @@ def test_another_specification_under_a_known_id_is_refused(implementation: Imple
 
 @every
 def test_a_channel_path_of_more_than_107_bytes_is_refused(implementation: Implementation) -> None:
-    """No socket can be bound to it; the sentence names the limit, and nothing is left of the attempt."""
+    """No socket can be bound to it. The error names the limit, and nothing is left of the attempt."""
 
     async def scenario(bench: Bench) -> None:
         spec = bench.spec(1)
@@ -110,7 +110,7 @@ def test_a_channel_path_of_more_than_107_bytes_is_refused(implementation: Implem
 
 @every
 def test_an_unknown_domain_is_the_callers_mistake(implementation: Implementation) -> None:
-    """Except for `destroy`: that it is not there is what was asked for."""
+    """`destroy` is the exception, since its goal is that the domain does not exist."""
 
     async def scenario(bench: Bench) -> None:
         nobody = DomainId("s0.g77")
@@ -127,7 +127,7 @@ def test_an_unknown_domain_is_the_callers_mistake(implementation: Implementation
 
 
 @every
-def test_asking_again_for_the_state_that_is_there_does_nothing(implementation: Implementation) -> None:
+def test_requesting_the_current_state_does_nothing(implementation: Implementation) -> None:
     """`start`, `suspend` and `resume` are idempotent, and each change is reported once."""
 
     async def scenario(bench: Bench) -> None:
@@ -174,7 +174,7 @@ def test_the_channel_can_be_connected_as_soon_as_start_returns(implementation: I
 
 @every_with_processes
 def test_a_suspended_domain_uses_no_cpu_time(implementation: Implementation) -> None:
-    """SPARE §4.3.2: a passive domain in resource-saving mode costs no CPU; resumed, it goes on where it was."""
+    """SPARE §4.3.2: a passive domain in resource-saving mode costs no CPU; resumed, it continues where it was."""
 
     async def scenario(bench: Bench) -> None:
         spec = await bench.running(1)
@@ -216,7 +216,7 @@ def test_a_destroyed_domain_is_gone_with_its_disk(implementation: Implementation
 
 @every
 def test_a_kept_disk_outlives_its_domain(implementation: Implementation) -> None:
-    """For forensics: `keep_disk` keeps what a convicted domain has written."""
+    """`keep_disk` preserves what a faulty domain has written, for forensics."""
 
     async def scenario(bench: Bench) -> None:
         spec = await bench.running(1)
@@ -268,7 +268,7 @@ def test_a_killed_domain_starts_again_from_its_own_disk(implementation: Implemen
 
 @every
 def test_events_come_in_order_and_once(implementation: Implementation) -> None:
-    """Whoever adds up suspended seconds from events gets the truth; only an asked-for end is called `destroyed`."""
+    """Suspended time can be summed from the events. Only a requested end is reported as `destroyed`."""
 
     async def scenario(bench: Bench) -> None:
         spec = await bench.running(1)
@@ -288,7 +288,7 @@ def test_events_come_in_order_and_once(implementation: Implementation) -> None:
 
 @every
 def test_observe_shows_every_domain_with_its_use(implementation: Implementation) -> None:
-    """One look shows all of them, each in its own state."""
+    """One call returns all domains, each with its own state."""
 
     async def scenario(bench: Bench) -> None:
         running, suspended, defined = await bench.running(1), await bench.running(2), bench.spec(3)
@@ -326,7 +326,7 @@ def test_a_background_weight_lasts_over_a_start(implementation: Implementation) 
 
 
 @every_that_outlives_us
-def test_domains_of_a_former_process_are_seen_and_can_be_destroyed(implementation: Implementation) -> None:
+def test_domains_of_an_earlier_process_are_seen_and_can_be_destroyed(implementation: Implementation) -> None:
     """A restarted manager destroys the domains that it finds."""
 
     async def scenario(bench: Bench) -> None:
@@ -350,8 +350,8 @@ def test_domains_of_a_former_process_are_seen_and_can_be_destroyed(implementatio
 
 
 @every
-def test_an_operation_goes_on_when_its_caller_gives_up(implementation: Implementation) -> None:
-    """A caller's time limit leaves no domain in between: what was begun is finished, and the next waits for it."""
+def test_an_operation_continues_when_its_caller_is_cancelled(implementation: Implementation) -> None:
+    """A caller's timeout leaves no domain half changed: the operation finishes, and the next one waits for it."""
 
     async def scenario(bench: Bench) -> None:
         spec = bench.spec(1)

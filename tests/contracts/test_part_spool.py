@@ -21,7 +21,7 @@ def spool(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[PartSpool]
     kept.close()
 
 
-def test_parts_are_read_as_they_were_kept(spool: PartSpool) -> None:
+def test_parts_are_read_as_they_were_stored(spool: PartSpool) -> None:
     """By index, in any order, as often as wanted; an empty part is a part."""
     parts = [b"first", b"", os.urandom(300_000), b"last"]
     for index, part in enumerate(parts):
@@ -31,7 +31,7 @@ def test_parts_are_read_as_they_were_kept(spool: PartSpool) -> None:
             assert spool.read(7, ONE, index) == parts[index]
 
 
-def test_points_and_domains_are_kept_apart(spool: PartSpool) -> None:
+def test_snapshots_and_domains_are_kept_apart(spool: PartSpool) -> None:
     """Two domains stream at the same time."""
     spool.keep(7, ONE, 0, b"a")
     spool.keep(7, OTHER, 0, b"b")
@@ -49,8 +49,8 @@ def test_a_part_that_is_not_there_is_none(spool: PartSpool, index: int) -> None:
     assert spool.read(8, ONE, 0) is None
 
 
-def test_a_dropped_point_is_gone_and_others_stay(spool: PartSpool) -> None:
-    """And dropping twice, or what never was, does no harm."""
+def test_a_dropped_snapshot_is_gone_and_others_stay(spool: PartSpool) -> None:
+    """Dropping it twice, or dropping an unknown one, does no harm."""
     for point in (7, 8):
         for domain in (ONE, OTHER):
             spool.keep(point, domain, 0, b"%d" % point)
@@ -64,7 +64,6 @@ def test_a_dropped_point_is_gone_and_others_stay(spool: PartSpool) -> None:
 
 
 def test_after_close_nothing_is_there_and_closing_again_does_no_harm(spool: PartSpool) -> None:
-    """The same twice."""
     spool.keep(7, ONE, 0, b"a")
     spool.close()
     spool.close()
@@ -86,7 +85,9 @@ def test_a_directory_holds_no_name_of_a_part(tmp_path: Path) -> None:
     spool.close()
 
 
-def test_parts_are_kept_where_no_file_can_be_without_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parts_are_stored_on_a_file_system_without_anonymous_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without them no repair and no recovery would ever succeed there.
 
     A kernel that does not know the flag sees only the other half of its value, and answers `EISDIR`: open(2).
@@ -100,7 +101,7 @@ def test_parts_are_kept_where_no_file_can_be_without_a_name(tmp_path: Path, monk
     spool.close()
 
 
-def test_dropped_points_give_their_files_back(tmp_path: Path) -> None:
+def test_dropped_snapshots_close_their_files(tmp_path: Path) -> None:
     """A cell that is repaired every hour for years must not run out of descriptors."""
     spool = DirectorySpool(tmp_path)
     before = descriptors()
@@ -115,7 +116,7 @@ def test_dropped_points_give_their_files_back(tmp_path: Path) -> None:
 
 
 def test_a_directory_that_does_not_exist_is_an_operating_error(tmp_path: Path) -> None:
-    """`OSError`: the part is missing from then on, and the reader is told so."""
+    """The spool raises `OSError`, and later reads report the part as missing."""
     spool = DirectorySpool(tmp_path / "missing")
     with pytest.raises(FileNotFoundError):
         spool.keep(7, ONE, 0, b"a")
@@ -124,7 +125,7 @@ def test_a_directory_that_does_not_exist_is_an_operating_error(tmp_path: Path) -
 
 
 def test_a_directory_leaves_room_for_the_agreement_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A faulty domain may give parts without end, and its manager ends when it cannot write its log."""
+    """A faulty domain may send parts without end, and its manager exits when it cannot write its log."""
     space = os.statvfs(tmp_path)
     monkeypatch.setattr(part_spool, "RESERVE_SHARE", 2 * space.f_bavail / space.f_blocks)
     monkeypatch.setattr(part_spool, "RESERVE_BYTES_MAX", space.f_bavail * space.f_frsize * 2)

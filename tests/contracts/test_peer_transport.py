@@ -186,7 +186,7 @@ def test_disconnect_names_the_reason_and_the_link_comes_back(run: Callable[[Scen
     run(scenario)
 
 
-def test_a_slow_member_costs_its_oldest_frames_and_is_told_to_be_resynchronised(
+def test_a_slow_member_loses_its_oldest_frames_and_is_reported_for_resynchronisation(
     run: Callable[[Scenario], None],
 ) -> None:
     """The queue is bounded; overflow is one event when it begins and one when everything left has been sent."""

@@ -64,7 +64,7 @@ def test_delete_range_is_half_open(storages: Open) -> None:
     assert [key for key, _ in contents(storage)] == [b"\x00", b"\x04", b"\x05"]
 
 
-def test_what_is_discarded_goes_sooner_or_later_and_nothing_else(storages: Open) -> None:
+def test_discarded_keys_are_deleted_eventually_and_no_others_are(storages: Open) -> None:
     """Half-open, as a deletion; reopened in between, and discarded again."""
     storage = storages()
     storage.write([Put(number.to_bytes(2, "big"), b"") for number in range(1000)])
@@ -78,7 +78,7 @@ def test_what_is_discarded_goes_sooner_or_later_and_nothing_else(storages: Open)
     assert [key for key, _ in contents(storage)] == [*(number.to_bytes(2, "big") for number in kept), b"new"]
 
 
-def test_an_empty_batch_is_nothing(storages: Open) -> None:
+def test_an_empty_batch_changes_nothing(storages: Open) -> None:
     storage = storages()
     storage.write([])
     assert contents(storage) == []
@@ -99,7 +99,7 @@ def test_large_values_survive(storages: Open) -> None:
     assert contents(storages()) == [(b"large", value)]
 
 
-def test_what_was_written_is_there_after_reopening(storages: Open) -> None:
+def test_written_values_are_there_after_reopening(storages: Open) -> None:
     storage = storages()
     storage.write([Put(b"a", b"1"), Put(b"b", b"2")])
     storage.write([DeleteRange(b"a", b"b")])

@@ -1,4 +1,4 @@
-"""What every `WrapperLink` promises, with a real wrapper at the other end: a child process or a virtual machine."""
+"""The contract of `WrapperLink`, with a real wrapper in a child process or a virtual machine."""
 
 import asyncio
 import contextlib
@@ -74,7 +74,7 @@ def run_with(request: pytest.FixtureRequest) -> Iterator[RunWithWrapper]:
             wrapper.stop()
 
 
-def test_open_gives_the_wrappers_hello(run_with: RunWithWrapper) -> None:
+def test_open_returns_the_wrappers_hello(run_with: RunWithWrapper) -> None:
     """The echo names service, image and cursor."""
 
     async def test(bench: Bench) -> None:
@@ -100,8 +100,8 @@ def test_open_waits_for_a_wrapper_that_starts_later(run_with: RunWithWrapper) ->
     run_with(test, is_started=False)
 
 
-def test_open_gives_up_at_its_deadline(run_with: RunWithWrapper) -> None:
-    """The caller hears which channel did not answer, and for how long."""
+def test_open_fails_at_its_deadline(run_with: RunWithWrapper) -> None:
+    """The error names the channel that did not answer, and the timeout."""
 
     async def test(bench: Bench) -> None:
         link = bench.make_link()
@@ -180,7 +180,7 @@ def test_a_state_moves_through_the_link(run_with: RunWithWrapper) -> None:
 
 
 def test_a_wrapper_that_ends_is_reported_once(run_with: RunWithWrapper) -> None:
-    """As a value, after which sending does nothing."""
+    """The end is reported as a value, and sending does nothing afterwards."""
 
     async def test(bench: Bench) -> None:
         link = bench.make_link()
@@ -199,7 +199,7 @@ def test_a_wrapper_that_ends_is_reported_once(run_with: RunWithWrapper) -> None:
 
 @on_a_machine_too
 def test_a_closed_link_reports_nothing_and_may_be_opened_again(run_with: RunWithWrapper) -> None:
-    """The wrapper goes on at its cursor; what was in flight for the first connection does not appear in the second."""
+    """The wrapper continues at its cursor; what was in flight for the first connection does not appear in the second."""
 
     async def test(bench: Bench) -> None:
         link = bench.make_link()
@@ -247,7 +247,7 @@ def test_a_link_closed_within_a_frame_may_be_opened_again(run_with: RunWithWrapp
 
 @on_a_machine_too
 def test_a_domain_that_does_not_read_fills_the_write_buffer_to_its_limit(run_with: RunWithWrapper) -> None:
-    """Memory is bounded; the end has a name."""
+    """Memory is bounded, and the link ends with a named reason."""
 
     async def test(bench: Bench) -> None:
         link = bench.make_link(write_buffer_bytes_max=1 << 20)
@@ -266,7 +266,7 @@ def test_a_domain_that_does_not_read_fills_the_write_buffer_to_its_limit(run_wit
 
 
 @on_a_machine_too
-def test_a_gap_is_told_and_ends_the_connection_but_not_the_wrapper(run_with: RunWithWrapper) -> None:
+def test_a_gap_is_reported_and_ends_the_connection_but_not_the_wrapper(run_with: RunWithWrapper) -> None:
     """The manager may connect again, at the cursor."""
 
     async def test(bench: Bench) -> None:
@@ -283,7 +283,7 @@ def test_a_gap_is_told_and_ends_the_connection_but_not_the_wrapper(run_with: Run
     run_with(test)
 
 
-def test_a_service_that_breaks_is_told_in_one_line_and_ends_the_wrapper(run_with: RunWithWrapper) -> None:
+def test_a_failed_service_is_reported_in_one_line_and_ends_the_wrapper(run_with: RunWithWrapper) -> None:
     """The traceback stays on the console of the domain."""
 
     async def test(bench: Bench) -> None:
@@ -302,7 +302,7 @@ def test_a_service_that_breaks_is_told_in_one_line_and_ends_the_wrapper(run_with
     run_with(test, ("tests.exec_wrapper.recording_adapter",))
 
 
-def test_a_state_stream_that_breaks_is_told_and_ends_the_wrapper(run_with: RunWithWrapper) -> None:
+def test_a_failed_snapshot_is_reported_and_ends_the_wrapper(run_with: RunWithWrapper) -> None:
     """It runs in another thread; its failure counts like any other."""
 
     async def test(bench: Bench) -> None:
@@ -355,8 +355,8 @@ async def echo_of(reader: asyncio.StreamReader) -> bytes:
     return encode_frame(WrapperHello(hello.epoch, 1, 1, True, "s", "v", "i"))
 
 
-def test_what_is_no_wrapper_is_refused_by_open() -> None:
-    """Somebody who echoes the epoch and then talks out of turn."""
+def test_a_peer_that_is_no_wrapper_is_refused_by_open() -> None:
+    """The peer echoes the epoch and then sends an unexpected message."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(await echo_of(reader) + encode_frame(Executed(1, b"", b"")))
@@ -366,7 +366,7 @@ def test_what_is_no_wrapper_is_refused_by_open() -> None:
 
 
 def test_misbehaviour_after_hello_ends_the_link_with_its_reason() -> None:
-    """What came before it in the same read is handed on."""
+    """Valid messages before it in the same read are passed on."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(await echo_of(reader))

@@ -31,12 +31,12 @@ class Bench:
         return link
 
     def on_frames(self, messages: Sequence[FromWrapper]) -> None:
-        """Take messages."""
+        """Record messages."""
         self.messages.extend(messages)
         self._news.set()
 
     def on_end(self, end: LinkEnd) -> None:
-        """Take the end."""
+        """Record the end."""
         self.ends.append(end)
         self._news.set()
 

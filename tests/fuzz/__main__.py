@@ -41,7 +41,7 @@ def _options() -> argparse.Namespace:
 
 
 def fuzz_parsers(mutant_count: int, seed: int, only: list[str]) -> bool:
-    """Give every parser its mutants; print what became of them; return whether all is well."""
+    """Fuzz every parser and print the results. Return whether there was no finding."""
     is_good = True
     with ExitStack() as stack:
         for parser in (*make_parsers(stack), *make_byzantine_parsers(stack)):
@@ -53,7 +53,7 @@ def fuzz_parsers(mutant_count: int, seed: int, only: list[str]) -> bool:
 
 
 def fuzz_ports(count: int, seed: int) -> bool:
-    """Attack real cells; print what was found; return whether all is well."""
+    """Fuzz the ports of real cells and print the findings. Return whether there was none."""
     findings = fuzz_live(count, seed, lambda line: print(line, flush=True))
     for finding in findings:
         print(f"FINDING {finding}", flush=True)

@@ -1,4 +1,4 @@
-"""The parsers of the modes `pbft` and `rebft`. Whatever decodes goes on to the code that would use it.
+"""The parsers of the modes `pbft` and `rebft`. Whatever decodes continues to the code that would use it.
 
 `python -m tests.fuzz --only 'bft-*'` runs only these.
 """

@@ -71,7 +71,7 @@ CLIENT = (17).to_bytes(8) + bytes(range(16))
 
 
 def service_requests() -> list[bytes]:
-    """What clients of the key-value service ask."""
+    """Return requests to the key-value service."""
     return [
         commands.encode_set(b"key", b"value"),
         commands.encode_get(b"key"),
@@ -86,7 +86,7 @@ def service_requests() -> list[bytes]:
 
 
 def http_requests() -> list[bytes]:
-    """What HTTP clients send, alone and in a row."""
+    """Return single and pipelined HTTP requests."""
     get = b"GET /items?id=1&x=%20 HTTP/1.1\r\nHost: shop.example:8080\r\nUser-Agent: a/1\r\nAccept: */*\r\n\r\n"
     post = (
         b"POST /bid HTTP/1.1\r\nHost: shop.example\r\nContent-Type: application/x-www-form-urlencoded\r\n"
@@ -103,7 +103,7 @@ def http_requests() -> list[bytes]:
 
 
 def framed_requests() -> list[bytes]:
-    """What clients of the framed protocol send."""
+    """Return messages of framed clients."""
     opening = framed_messages.encode(framed_messages.OpenClient(1 << 40))
     requests = [
         framed_messages.encode(framed_messages.Request(CLIENT, number + 1, payload))
@@ -113,7 +113,7 @@ def framed_requests() -> list[bytes]:
 
 
 def framed_answers() -> list[bytes]:
-    """What a server sends to its clients."""
+    """Return messages of a server to its clients."""
     opened = framed_messages.encode(framed_messages.ClientOpened(1 << 40, CLIENT))
     refused = framed_messages.encode(framed_messages.ClientOpened(2, b""))
     replies = [
@@ -123,7 +123,7 @@ def framed_answers() -> list[bytes]:
 
 
 def cell_entries() -> list[bytes]:
-    """What managers have ordered."""
+    """Return entries that managers order."""
     made: list[entries.CellEntry] = [
         entries.OpenClient(bytes(range(16)), 5),
         *(entries.Request(CLIENT, 1, 1_700_000_000_000_000, bytes(16), payload) for payload in service_requests()[:3]),
@@ -171,7 +171,7 @@ def cell_entries() -> list[bytes]:
 
 
 def batches() -> list[bytes]:
-    """What slots hold."""
+    """Return the values of slots."""
     agreed = tuple(Entry(number % 2, 1, number + 1, raw) for number, raw in enumerate(cell_entries()))
     return [
         encode_batch(Batch(agreed)),
@@ -231,7 +231,7 @@ def peer_stream() -> list[bytes]:
 
 
 def other_hellos() -> list[bytes]:
-    """What members of other versions say, this program's and later ones'."""
+    """Return the greetings of members with other protocol versions."""
     said = [PeerHello(1, 2, "0.2.0"), PeerHello(2, 2, "0.2.dev1"), PeerHello(1, 7, "1.0"), PeerHello(2, 300, "")]
     return [greeting_of(hello, is_hello_known=True) for hello in said]
 
@@ -292,7 +292,7 @@ def _no_more_input() -> None:
 
 
 def control_lines() -> list[bytes]:
-    """What operators' commands send."""
+    """Return the requests of operator commands."""
     asked: Sequence[tuple[str, dict[str, object]]] = [
         ("status", {}),
         ("explain", {"sequence": 17}),
@@ -308,7 +308,7 @@ def control_lines() -> list[bytes]:
 
 
 def admin_requests() -> list[bytes]:
-    """What scrapers and load balancers send."""
+    """Return the requests of scrapers and load balancers."""
     return [
         b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n",
         b"GET /metrics?a=b HTTP/1.1\r\nHost: x\r\nAccept: text/plain\r\nUser-Agent: Prometheus\r\n\r\n",
@@ -318,5 +318,5 @@ def admin_requests() -> list[bytes]:
 
 
 def state_files() -> list[bytes]:
-    """Whole ones, of one and of many parts."""
+    """Return complete state files with one part and with many."""
     return [file_of([b""]), file_of([b"row %d" % number for number in range(40)]), file_of([bytes(4096), b"end"])]

@@ -1,4 +1,4 @@
-"""Clients that keep the rules while others do not: every answer must be right, and must come."""
+"""Correct clients that run during an attack. Each of their requests must get the right answer."""
 
 import asyncio
 import time

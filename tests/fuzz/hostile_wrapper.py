@@ -93,7 +93,7 @@ def _connect(real: socket.socket, path: Path) -> None:
 
 
 def _refused(mutator: Mutator) -> bytes:
-    """Return a mutant that no manager takes for frames; a lie in good form is another matter, settled by votes."""
+    """Return a mutant that no manager accepts as frames. Well-formed lies are left to voting."""
     while True:
         mutant = mutator.mutant()
         try:

@@ -19,7 +19,7 @@ PROGRESS_EVERY = 50_000
 
 @dataclass(slots=True)
 class Finding:
-    """A mutant that a parser did not take well."""
+    """A mutant that a parser mishandled."""
 
     index: int
     """Which mutant of the run it was."""
@@ -29,7 +29,7 @@ class Finding:
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of one parser's mutants."""
+    """The results of one parser's mutants."""
 
     parser: str
     seed: int

@@ -31,7 +31,7 @@ Report = Callable[[str], None]
 
 @dataclass(slots=True)
 class Siege:
-    """What became of one cell."""
+    """The results of the attack on one cell."""
 
     listen: str
     thrown: int = 0
@@ -58,7 +58,7 @@ def fuzz_live(count: int, seed: int, report: Report) -> list[str]:
 
 
 def besiege(listen: str, count: int, seed: int, report: Report) -> Siege:
-    """Attack one cell; return what became of it."""
+    """Attack one cell, and return the results."""
     siege = Siege(listen)
     with live_cell(listen, count, seed, lambda line: report(f"  {line}")) as cell:
         try:
@@ -177,7 +177,7 @@ async def _expect_progress(clients: list[CorrectClient]) -> None:
 
 
 def _check_shown(cell: LiveCell, siege: Siege, kinds: list[str]) -> None:
-    """Every kind of refusal is there for an operator who asks now."""
+    """Check that an operator can see every kind of refusal."""
     for server in cell.servers:
         missing = set(kinds) - cell.shown_kinds(server, kinds)
         siege.findings += [f"server {server} shows no event {kind}" for kind in sorted(missing)]

@@ -1,7 +1,7 @@
-"""A byte or two many times in a row, and behind them what fits nowhere: this keeps a careless pattern busy for hours.
+"""Finds inputs with a long run of one or two bytes that keep a regular expression busy for hours.
 
-A pattern that can share such a run out between two of its parts tries every way of it before it refuses the whole.
-Random mutants are seldom as long, and as even, as that needs.
+A pattern that can split such a run between two of its parts tries every split before it fails. Random mutants are
+seldom long and uniform enough for that.
 """
 
 import contextlib

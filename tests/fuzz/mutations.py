@@ -69,50 +69,50 @@ class Mutator:
 
 
 def flip_bit(mutator: Mutator, data: bytearray) -> None:
-    """One bit is another."""
+    """Flip one bit."""
     if data:
         data[mutator.below(len(data))] ^= 1 << mutator.below(8)
 
 
 def set_byte(mutator: Mutator, data: bytearray) -> None:
-    """One byte means something else."""
+    """Replace one byte."""
     if data:
         data[mutator.below(len(data))] = INTERESTING_BYTES[mutator.below(len(INTERESTING_BYTES))]
 
 
 def insert(mutator: Mutator, data: bytearray) -> None:
-    """Bytes that were not there."""
+    """Insert bytes."""
     position = mutator.below(len(data) + 1)
     data[position:position] = bytes([mutator.below(256) for _ in range(1 + mutator.below(8))])
 
 
 def delete(mutator: Mutator, data: bytearray) -> None:
-    """A piece is missing."""
+    """Remove a piece."""
     begin, end = mutator.span(data, 32)
     del data[begin:end]
 
 
 def duplicate(mutator: Mutator, data: bytearray) -> None:
-    """A piece comes twice, or many times."""
+    """Repeat a piece, once or many times."""
     begin, end = mutator.span(data, 64)
     piece = data[begin:end]
     data[end:end] = piece * (1 if mutator.below(8) else 1 + mutator.below(64))
 
 
 def splice(mutator: Mutator, data: bytearray) -> None:
-    """The begin of one message and the end of another."""
+    """Join the start of one message to the end of another."""
     other = mutator.other()
     position = mutator.below(len(data) + 1)
     data[position:] = other[mutator.below(len(other) + 1) :]
 
 
 def append(mutator: Mutator, data: bytearray) -> None:
-    """Another message behind it."""
+    """Append another message."""
     data += mutator.other()
 
 
 def edit_length(mutator: Mutator, data: bytearray) -> None:
-    """A number, most likely a length, that is wrong by one or by everything."""
+    """Change a number that is probably a length, by one or to an extreme."""
     width = WIDTHS[mutator.below(len(WIDTHS))]
     if len(data) < width:
         return
@@ -124,7 +124,7 @@ def edit_length(mutator: Mutator, data: bytearray) -> None:
 
 
 def edit_digits(mutator: Mutator, data: bytearray) -> None:
-    """A number in digits that is another one."""
+    """Change a decimal number."""
     positions = [index for index in range(min(len(data), 512)) if 48 <= data[index] <= 57]
     if positions:
         position = positions[mutator.below(len(positions))]
@@ -132,12 +132,12 @@ def edit_digits(mutator: Mutator, data: bytearray) -> None:
 
 
 def truncate(mutator: Mutator, data: bytearray) -> None:
-    """The rest never comes."""
+    """Cut off the end."""
     del data[mutator.below(len(data) + 1) :]
 
 
 def swap(mutator: Mutator, data: bytearray) -> None:
-    """Two pieces in each other's place."""
+    """Exchange two pieces."""
     first_begin, first_end = mutator.span(data, 16)
     second_begin, second_end = mutator.span(data, 16)
     if first_end <= second_begin:

@@ -1,4 +1,4 @@
-"""The live ports of a cell: how each is reached, what is thrown at it, and which throws a server must name."""
+"""The ports of a running cell: how to reach each, what to send to it, and which refusals a server must report."""
 
 import asyncio
 import contextlib
@@ -93,7 +93,7 @@ def admin_port(cell: LiveCell) -> Port:
 
 
 def peer_port(cell: LiveCell) -> Port:
-    """Whoever reaches the private network, without a certificate."""
+    """The peer port, for an attacker on the private network without a certificate."""
     acceptor = cell.tls_of(MemberId.server(0)).context(is_dialer=False)
     dialer = PeerLink(
         cell.tls_of(W0).context(is_dialer=True), is_dialer=True, accept=lambda _: W0, frame_bytes_max=FRAME_BYTES_MAX

@@ -84,7 +84,7 @@ class _Members:
 
 
 def record_agreement(payloads: list[bytes]) -> list[Message]:
-    """Return distinct messages of a short life of a cell that orders `payloads`."""
+    """Return the distinct messages of a short run of a cell that orders `payloads`."""
     members = _Members()
     members.run(100)
     members.propose(payloads)

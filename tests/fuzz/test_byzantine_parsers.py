@@ -27,7 +27,7 @@ def parsers() -> Iterator[dict[str, Parser]]:
         yield {parser.name: parser for parser in make_byzantine_parsers(stack)}
 
 
-def test_every_parser_takes_some_mutants_and_refuses_the_others(parsers: dict[str, Parser]) -> None:
+def test_every_parser_accepts_some_mutants_and_refuses_the_others(parsers: dict[str, Parser]) -> None:
     for parser in parsers.values():
         outcome = fuzz(parser, MUTANTS, 1, lambda _: None)
         assert outcome.is_good, outcome

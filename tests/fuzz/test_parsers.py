@@ -60,7 +60,7 @@ def test_no_parser_is_forgotten(parsers: dict[str, Parser]) -> None:
 @pytest.mark.parametrize("name", NAMES)
 @settings(max_examples=60)
 @given(seed=st.integers(0, 2**32))
-def test_mutants_of_recorded_traffic_are_taken_or_refused(parsers: dict[str, Parser], name: str, seed: int) -> None:
+def test_mutants_of_recorded_traffic_are_accepted_or_refused(parsers: dict[str, Parser], name: str, seed: int) -> None:
     """A parser raises what it documents; where its stream was cut changes nothing."""
     parser, mutator = parsers[name], Mutator(parsers[name].corpus, seed)
     for _ in range(5):
@@ -70,8 +70,8 @@ def test_mutants_of_recorded_traffic_are_taken_or_refused(parsers: dict[str, Par
 @pytest.mark.parametrize("name", NAMES)
 @settings(max_examples=100)
 @given(data=st.binary(max_size=300))
-def test_any_bytes_are_taken_or_refused(parsers: dict[str, Parser], name: str, data: bytes) -> None:
-    """Also what no traffic resembles."""
+def test_any_bytes_are_accepted_or_refused(parsers: dict[str, Parser], name: str, data: bytes) -> None:
+    """These need not resemble any traffic."""
     take(parsers[name], data)
 
 
@@ -85,7 +85,7 @@ def take(parser: Parser, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in {"wrapper-channel", "control-lines"}])
-def test_recorded_traffic_itself_is_taken(parsers: dict[str, Parser], name: str) -> None:
+def test_recorded_traffic_itself_is_accepted(parsers: dict[str, Parser], name: str) -> None:
     """Otherwise its mutants would test the first check of each parser only."""
     refused = []
     for sample in parsers[name].corpus:
@@ -110,8 +110,8 @@ def test_the_corpus_has_every_kind_of_message() -> None:
     assert {type(message).__name__ for message in from_wrapper} == kinds(FromWrapper)
 
 
-def test_recorded_messages_are_what_members_say() -> None:
-    """Agreement's own decoder takes them."""
+def test_recorded_messages_are_valid() -> None:
+    """Agreement's own decoder accepts them."""
     for message in corpus.peer_messages():
         if type(message).__name__ in kinds(Message):
             assert decode_message(encode_message(typing.cast(Message, message))) == message
@@ -128,8 +128,8 @@ def planted(parse: Any) -> Outcome:
     return fuzz(Parser("planted", corpus.framed_requests(), parse, (ValueError,)), 2000, 1, ignore)
 
 
-def test_a_parser_that_raises_something_else_is_found_with_what_broke_it() -> None:
-    """The mutant is told, and breaks it again."""
+def test_a_parser_that_raises_an_undocumented_error_is_found_with_its_input() -> None:
+    """The finding contains the mutant, which reproduces the error."""
 
     def parse(data: bytes) -> None:
         if data[4:5] != b"\x94":
@@ -143,7 +143,7 @@ def test_a_parser_that_raises_something_else_is_found_with_what_broke_it() -> No
         parse(outcome.findings[0].mutant)
 
 
-def test_a_parser_that_keeps_what_it_was_given_is_found() -> None:
+def test_a_parser_that_retains_its_input_is_found() -> None:
     """Memory must stay flat."""
     kept: list[bytes] = []
     outcome = planted(lambda data: kept.append(data.ljust(1) * (256 * 1024 // max(1, len(data)))))
@@ -152,7 +152,7 @@ def test_a_parser_that_keeps_what_it_was_given_is_found() -> None:
 
 
 @pytest.mark.slow
-def test_a_parser_that_takes_the_square_of_its_input_is_found() -> None:
+def test_a_parser_with_quadratic_time_is_found() -> None:
     """Time must stay flat too."""
 
     def parse(data: bytes) -> None:
@@ -163,8 +163,7 @@ def test_a_parser_that_takes_the_square_of_its_input_is_found() -> None:
     assert "s of CPU" in planted(parse).findings[0].what
 
 
-def test_a_good_parser_is_good() -> None:
-    """No finding without a cause."""
+def test_a_correct_parser_has_no_finding() -> None:
     outcome = planted(lambda data: None)
     assert outcome.is_good
     assert (outcome.taken, outcome.refused) == (2000, 0)

@@ -40,7 +40,7 @@ class FaultyWrapper(UnixWrapper):
 
 
 def order(kind: FaultKind, **fields: Any) -> FaultOrder:
-    """Return an order for the domain, with a number of its own."""
+    """Return a fault command for the domain, with a unique number."""
     return FaultOrder(next(_numbers), fields.pop("target", DOMAIN), kind, **fields)
 
 

@@ -26,8 +26,8 @@ def test_a_key_is_private_and_signs_what_its_public_half_verifies(tmp_path: Path
 
 
 @pytest.mark.parametrize("public", ["", "00", "zz" * 32, "ab" * 33])
-def test_what_is_no_public_key_verifies_nothing(public: str) -> None:
-    """No error: whatever stands in a file may be anything."""
+def test_an_invalid_public_key_verifies_nothing(public: str) -> None:
+    """It raises no error, since a file may contain anything."""
     assert not is_signed_by(public, b"words", bytes(64))
 
 
@@ -43,7 +43,7 @@ def test_a_key_that_others_may_use_is_refused(tmp_path: Path, mode: int) -> None
 
 
 def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
-    """Whoever loses it cannot approve any more; a link to nowhere counts as one."""
+    """Without the key, no image can be approved any more. A dangling link counts as a key."""
     path = tmp_path / "approval.key"
     content = (make_key(path), path.read_bytes())[1]
     link = tmp_path / "link.key"
@@ -71,8 +71,8 @@ def pem(key: ec.EllipticCurvePrivateKey | Ed25519PrivateKey, password: bytes | N
         (pem(Ed25519PrivateKey.generate(), b"secret"), "unencrypted"),
     ],
 )
-def test_what_is_no_key_is_refused_in_a_sentence(tmp_path: Path, content: bytes, words: str) -> None:
-    """Whatever the library would say."""
+def test_a_file_that_is_no_key_is_refused_in_a_sentence(tmp_path: Path, content: bytes, words: str) -> None:
+    """The library's own error is not shown."""
     path = tmp_path / "approval.key"
     path.write_bytes(content)
     path.chmod(0o600)

@@ -1,4 +1,4 @@
-"""Which image is approved for which server, from signed statements; whatever was tampered with is named."""
+"""Signed statements decide which image is approved for which server, and any tampering is reported."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -104,7 +104,7 @@ def test_servers_have_variants_of_their_own(desk: Desk) -> None:
 
 
 def test_a_revoked_image_is_not_booted(desk: Desk) -> None:
-    """The one before it is; a revocation for one server leaves the others alone."""
+    """The previous image boots instead. A revocation for one server does not affect the others."""
     desk.sign("approve", A)
     desk.sign("approve", B)
     desk.sign("revoke", B, 1)
@@ -125,8 +125,8 @@ def test_an_image_that_is_approved_after_it_was_revoked_counts_again(desk: Desk)
         require_approved(desk.ledger, A[1], "shop-aaaaaaaaaaaa", 1)
 
 
-def test_exactly_what_was_approved_may_be_booted(desk: Desk) -> None:
-    """An older image too, as long as nobody revoked it; never one of which nothing is said."""
+def test_only_approved_images_may_be_booted(desk: Desk) -> None:
+    """An older image may boot unless it was revoked. An image without any statement may not."""
     desk.sign("approve", A)
     desk.sign("approve", B)
     require_approved(desk.ledger, A[1], "shop-aaaaaaaaaaaa", 0)
@@ -135,7 +135,7 @@ def test_exactly_what_was_approved_may_be_booted(desk: Desk) -> None:
 
 
 def test_a_disk_comes_back_on_an_image_that_was_approved_once(desk: Desk) -> None:
-    """A revocation and a power cut together must not take the state; what nobody ever signed does not boot."""
+    """A revocation followed by a power cut must not lose the state. An image that was never approved does not boot."""
     desk.sign("approve", A, 0)
     desk.sign("revoke", A)
     require_once_approved(desk.ledger, A[1], "shop-aaaaaaaaaaaa", 0)
@@ -180,7 +180,7 @@ def test_a_tampered_approval_is_named_and_nothing_boots(desk: Desk, tamper: Call
         require_approved(desk.ledger, B[1], "shop-bbbbbbbbbbbb", 0)
 
 
-def test_an_approval_that_was_taken_away_is_missed(desk: Desk) -> None:
+def test_a_removed_approval_is_noticed(desk: Desk) -> None:
     """Serial numbers are dense: a gap may be a revocation."""
     desk.sign("approve", A)
     gone = desk.sign("revoke", A)
@@ -242,7 +242,7 @@ def shelf(tmp_path: Path, key: ApprovalKey) -> Shelf:
 
 
 def test_a_name_means_the_newest_approved_image_not_the_newest_one(shelf: Shelf) -> None:
-    """Who builds an image changes nothing until it is approved."""
+    """Building an image changes nothing until it is approved."""
     with pytest.raises(ImageNotApproved, match="No image 'shop' is approved"):
         shelf.booted("shop")
     shelf.approve(shelf.old)
@@ -270,7 +270,7 @@ def test_an_approved_image_that_is_not_here_is_named(shelf: Shelf) -> None:
 
 
 def test_an_image_named_like_an_approved_digest_is_not_that_image(shelf: Shelf) -> None:
-    """A name is whatever somebody has written into a manifest."""
+    """Anyone can write any name into a manifest."""
     shelf.approve(shelf.old)
     impostor = put_image(shelf.catalog, shelf.old.digest, content="impostor")
     assert shelf.booted("shop") == shelf.old

@@ -40,7 +40,7 @@ def test_indexes_that_apt_has_not_fetched_yet_count() -> None:
         "deb [arch=amd64 signed-by=/usr/share/keyrings/k.gpg] http://mirror.example bookworm main\n",
     ],
 )
-def test_the_key_of_a_source_is_the_one_that_apt_was_told(tmp_path: Path, content: str) -> None:
+def test_the_key_of_a_source_is_the_one_in_apts_configuration(tmp_path: Path, content: str) -> None:
     """In either format of sources; the guest's packages are checked with it."""
     sources = tmp_path / "debian.sources"
     sources.write_text(content)

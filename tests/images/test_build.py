@@ -1,4 +1,4 @@
-"""Building images from Debian's packages, and what is left when a build does not come to its end."""
+"""Building images from Debian's packages, and what an unfinished build leaves behind."""
 
 import re
 import shutil
@@ -31,7 +31,7 @@ def _work_directories(catalog: Catalog) -> list[Path]:
 
 @pytest.mark.vm
 @pytest.mark.timeout(1500)
-def test_everything_made_anew_gives_the_same_image(
+def test_a_build_from_scratch_gives_the_same_image(
     fresh_catalog: Catalog, project_catalog: Catalog, key_value_image: Image, sources: Path
 ) -> None:
     """Packages are fetched and layers made again; every digest is equal.  What a killed build left is removed."""
@@ -177,7 +177,7 @@ def test_a_failing_step_of_a_recipe_is_named(
 def test_logs_and_layers_are_closed_to_other_users(
     tmp_path: Path, project_catalog: Catalog, key_value_image: Image, sources: Path
 ) -> None:
-    """Both may have passwords of mirrors and proxies; also what a former release left open to all."""
+    """Both may contain passwords of mirrors and proxies. Files that an earlier release left readable are closed too."""
     catalog = Catalog(tmp_path / "images")
     link_layers(project_catalog, catalog)
     private = [catalog.directory / ".layers", catalog.directory / ".logs"]

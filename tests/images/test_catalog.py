@@ -54,7 +54,7 @@ def test_a_digest_or_a_part_of_it_means_one_image(catalog: Catalog) -> None:
 
 
 @pytest.mark.parametrize("wanted", ["missing", "", "ab", "shop-000000000000", "../shop"])
-def test_what_is_not_there_is_unknown(catalog: Catalog, wanted: str) -> None:
+def test_a_missing_image_is_unknown(catalog: Catalog, wanted: str) -> None:
     """The hint says how to get it."""
     put_image(catalog, "shop")
 
@@ -100,7 +100,7 @@ def test_one_flipped_bit_in_any_file_is_noticed(catalog: Catalog, file_name: str
 
 
 @pytest.mark.parametrize("file_name", BOOT_FILES)
-def test_what_a_machine_boots_from_is_checked_before_a_boot(catalog: Catalog, file_name: str) -> None:
+def test_boot_files_are_checked_before_a_boot(catalog: Catalog, file_name: str) -> None:
     """Kernel, initial file system and disk."""
     image = put_image(catalog, "shop")
     _flip_a_bit(image.directory / file_name)
@@ -151,7 +151,7 @@ def test_a_damaged_manifest_hides_its_image_and_no_other(catalog: Catalog, conte
 
 
 def test_unfinished_builds_are_no_images(catalog: Catalog) -> None:
-    """Whatever begins with a dot is the builder's."""
+    """Names that begin with a dot belong to the builder."""
     image = put_image(catalog, "shop")
     image.directory.rename(catalog.directory / f".building-{image.directory.name}")
 

@@ -64,7 +64,7 @@ def test_the_password_of_a_proxy_reaches_the_program_and_not_the_log(tmp_path: P
     assert log.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_failure_tells_the_reason_that_the_program_gave(tmp_path: Path) -> None:
+def test_a_failure_reports_the_reason_that_the_program_gave(tmp_path: Path) -> None:
     """Not just that something went wrong: its own words, the exit code, where all output is."""
     with pytest.raises(BuildFailed, match="sh failed with exit code 3: E: no such package") as caught:
         _run("echo I: looking; echo E: no such package >&2; echo I: cleaning up; exit 3", tmp_path / "log")
@@ -79,7 +79,7 @@ def test_a_full_disk_is_told_apart(tmp_path: Path) -> None:
         _run("echo 'tar: ./x: Cannot write: No space left on device' >&2; exit 2", tmp_path / "log")
 
 
-def test_what_a_program_leaves_running_ends_with_it(tmp_path: Path) -> None:
+def test_processes_that_a_program_leaves_running_end_with_it(tmp_path: Path) -> None:
     """A database that a step forgot to stop, for instance."""
     mark = f"sleep 86{time.monotonic_ns() % 10**9}.5"
     _run(f"setsid {mark} > /dev/null 2>&1 & sleep 0.2", tmp_path / "log")

@@ -56,7 +56,7 @@ def put_archive(catalog: Catalog, content: bytes) -> Image:
     return open_image(work.rename(catalog.directory / image_directory_name("shop", manifest_digest(encoded))))
 
 
-def test_files_have_their_modes_and_owners_that_are_nobody_here(catalog: Catalog) -> None:
+def test_files_have_their_modes_and_owners_that_are_unused_on_the_host(catalog: Catalog) -> None:
     """User n of the image is user `FIRST_USER` + n of the host, once for every file, however many names it has."""
     shadow = os.stat("/etc/shadow")
     root = container_root(catalog, put_archive(catalog, archive()))
@@ -70,7 +70,7 @@ def test_files_have_their_modes_and_owners_that_are_nobody_here(catalog: Catalog
 
 
 def test_it_is_unpacked_once(catalog: Catalog) -> None:
-    """The next call finds it, in this process or another one; a half-made one is made anew."""
+    """Later calls find it, also in another process. An incomplete one is unpacked again."""
     image = put_archive(catalog, archive())
     unfinished = catalog.directory / CONTAINERS_DIRECTORY / f"{image.image_id}.new"
     (unfinished / "root" / "rubbish").mkdir(parents=True)
@@ -122,8 +122,8 @@ def test_a_copied_catalog_takes_no_root_away_from_running_containers(catalog: Ca
 
 
 @pytest.mark.parametrize("change", ["content", "mode", "owner", "time", "attribute", "link", "new", "gone"])
-def test_what_somebody_has_written_to_is_not_booted(catalog: Catalog, change: str) -> None:
-    """Also if the time of the change was set back: the file system knows another one, which nobody can set."""
+def test_a_modified_root_is_not_booted(catalog: Catalog, change: str) -> None:
+    """This holds even if the modification time was reset, because the change time cannot be set."""
     image = put_archive(catalog, archive())
     root = container_root(catalog, image)
     file, times = root / "srv" / "data", (root / "srv" / "data").stat()

@@ -45,7 +45,7 @@ def _decode(archive: bytes) -> list[tuple[str, int, bytes, int]]:
 
 
 @given(_entries)
-def test_what_was_put_in_is_found_again(entries: list[CpioEntry]) -> None:
+def test_the_archive_contains_what_was_put_in(entries: list[CpioEntry]) -> None:
     """Names, modes and contents survive, and inode numbers are 1, 2, 3, …"""
     decoded = _decode(encode_cpio(entries))
 

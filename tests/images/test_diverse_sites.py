@@ -1,4 +1,4 @@
-"""Two images with hardly a program in common serve the same site: nobody can tell from a byte which one answered.
+"""Two images with hardly a program in common serve the same site, byte for byte.
 
 Source: SPARE §4.6.2.
 """
@@ -38,7 +38,7 @@ def postgres_image(project_catalog: Catalog, sources: Path) -> Image:
 
 @dataclass(frozen=True)
 class CellRun:
-    """What a domain said from its boot until it had executed all requests."""
+    """What a domain answered from its boot until it had executed all requests."""
 
     at_first: Sequence[bytes]
     """Parts of its state."""

@@ -1,4 +1,4 @@
-"""Orders to misbehave: as text in any request, and when each is due."""
+"""Fault commands: their text in any request, and when each is due."""
 
 import pytest
 from hypothesis import given
@@ -23,20 +23,20 @@ ORDER = FaultOrder(1, "s0.g1", FaultKind.WRONG_REPLY)
 
 
 @given(ORDERS, st.binary(max_size=40), st.binary(max_size=40))
-def test_an_order_is_found_wherever_it_stands(order: FaultOrder, before: bytes, after: bytes) -> None:
+def test_a_command_is_found_anywhere_in_a_request(order: FaultOrder, before: bytes, after: bytes) -> None:
     """Whatever the service writes around it."""
     assert find_orders(before + encode_order(order) + after) == [order]
 
 
 @given(ORDERS)
-def test_an_order_looks_the_same_in_a_path_and_in_a_form(order: FaultOrder) -> None:
+def test_a_command_looks_the_same_in_a_path_and_in_a_form(order: FaultOrder) -> None:
     """Nothing of it is percent-encoded."""
     assert find_orders(http_read(order)) == [order]
     assert find_orders(http_form("/a", {"b": "c d"}, "text", order)) == [order]
 
 
 @given(st.binary(max_size=200))
-def test_other_bytes_are_no_order(data: bytes) -> None:
+def test_other_bytes_are_no_command(data: bytes) -> None:
     """Hostile ones included: nothing raises."""
     assert find_orders(data) == []
 
@@ -52,7 +52,7 @@ def test_other_bytes_are_no_order(data: bytes) -> None:
         (b"_1_1_0_0_", b"_1_1_0_"),
     ],
 )
-def test_what_only_resembles_an_order_is_none(old: bytes, new: bytes) -> None:
+def test_text_that_only_resembles_a_command_is_ignored(old: bytes, new: bytes) -> None:
     """Such as one of an unknown kind, or one that would divide by nothing."""
     assert find_orders(encode_order(ORDER).replace(old, new)) == []
 
@@ -68,8 +68,8 @@ def test_what_only_resembles_an_order_is_none(old: bytes, new: bytes) -> None:
         ORDER._replace(number=-1),
     ],
 )
-def test_an_order_out_of_range_is_refused_where_it_is_made(order: FaultOrder) -> None:
-    """A domain would ignore it, and a test would wait for ever."""
+def test_a_command_out_of_range_is_refused_when_it_is_created(order: FaultOrder) -> None:
+    """A domain would ignore it, and a test would wait forever."""
     with pytest.raises(ValueError, match="invalid fault command"):
         encode_order(order)
 
@@ -89,7 +89,7 @@ def _due(treachery: FaultInjector, kind: FaultKind, occasions: int) -> list[int]
         (9, 1, 1, []),
     ],
 )
-def test_an_order_is_due_from_the_first_occasion_on_every_so_many_at_most_so_often(
+def test_a_command_is_due_at_its_first_occasion_and_interval_up_to_its_limit(
     first: int, every: int, times: int, due: list[int]
 ) -> None:
     """Counted by the occasions of its kind alone."""
@@ -100,13 +100,13 @@ def test_an_order_is_due_from_the_first_occasion_on_every_so_many_at_most_so_oft
 
 
 @pytest.mark.parametrize(("target", "is_mine"), [("s0.g1", True), ("s0", True), ("s0.g2", False), ("s1", False)])
-def test_an_order_is_for_a_domain_or_for_all_of_a_server(target: str, is_mine: bool) -> None:
+def test_a_command_is_for_one_domain_or_for_all_of_a_server(target: str, is_mine: bool) -> None:
     """`s0.g1` is not meant by `s0.g11` either."""
     for domain, expected in (("s0.g1", is_mine), ("s0.g11", target == "s0")):
         assert bool(FaultInjector(domain).take_orders(encode_order(ORDER._replace(target=target)))) is expected
 
 
-def test_an_order_that_comes_again_is_taken_once() -> None:
+def test_a_repeated_command_counts_once() -> None:
     """By repetition of its request, or in a row image of a later update."""
     treachery = FaultInjector("s0.g1")
     order = ORDER._replace(times=1)
@@ -116,8 +116,8 @@ def test_an_order_that_comes_again_is_taken_once() -> None:
     assert _due(treachery, order.kind, 3) == []
 
 
-def test_behave_forgets_the_orders_before_it() -> None:
-    """Those behind it in the same request hold."""
+def test_behave_cancels_the_commands_before_it() -> None:
+    """Later commands in the same request still apply."""
     treachery = FaultInjector("s0.g1")
     behave, hang = FaultOrder(2, "s0", FaultKind.BEHAVE), FaultOrder(3, "s0", FaultKind.HANG)
     treachery.take_orders(key_value_read(ORDER, behave, hang))

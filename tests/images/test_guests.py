@@ -86,8 +86,8 @@ def test_a_guest_is_what_a_service_expects_and_powers_off_when_it_ends(
     assert "the entry command ended with exit code 3" in console
 
 
-def test_a_treacherous_guest_is_honest_until_an_order_names_it(project_catalog: Catalog, sources: Path) -> None:
-    """It knows its name from the kernel command line; an order to crash powers it off."""
+def test_a_fault_injecting_guest_is_correct_until_a_command_names_it(project_catalog: Catalog, sources: Path) -> None:
+    """It reads its name from the kernel command line. A command to crash powers it off."""
     image = build("key-value", project_catalog, lambda progress: None, "treacherous", project_root=sources)
     with booted(image) as guest:
         hello = guest.connect()
@@ -146,7 +146,7 @@ ELSEWHERE = FaultOrder(2, "s1.g2", FaultKind.FALSE_APPLIED)
 
 @pytest.fixture(scope="module")
 def treacherous_site(project_catalog: Catalog, sources: Path) -> Image:
-    """The auction site with a layer around its wrapper that does nothing until it is told to."""
+    """The auction site with the fault-injecting layer, which does nothing without a command."""
     return build("rubis-mariadb", project_catalog, lambda progress: None, "treacherous", project_root=sources)
 
 
@@ -181,8 +181,8 @@ def test_the_auction_site_boots_with_its_data_set(visit: Visit, treacherous_site
     assert (manifest.data_set["name"], manifest.data_set["start_time_us"]) == ("tiny", START_US)
 
 
-def test_a_treacherous_auction_site_is_told_in_a_page_that_does_not_exist(visit: Visit) -> None:
-    """And its passive siblings in a comment, whose update carries the order."""
+def test_the_auction_site_gets_a_fault_command_in_a_page_that_does_not_exist(visit: Visit) -> None:
+    """Its passive replicas get the command in a comment, whose update carries it."""
     right, wrong = visit.categories, visit.wrong_categories
     assert visit.missing.reply.startswith(b"HTTP/1.1 404 ")
     assert len(wrong.reply) == len(right.reply)

@@ -44,7 +44,7 @@ def kernel_package(tmp_path: Path) -> Path:
 
 
 def test_modules_are_loaded_behind_those_that_they_need(kernel_package: Path) -> None:
-    """A module before its dependency would be refused by the kernel; what nobody wants is left out."""
+    """The kernel would refuse a module before its dependency. Unneeded modules are left out."""
     kernel = read_kernel(kernel_package, ["disk_driver", "ext4"])
 
     assert load_order(kernel, ["disk_driver", "ext4"]) == ("core", "bus", "disk_driver")

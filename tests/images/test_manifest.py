@@ -41,7 +41,7 @@ def test_the_spelling_does_not_depend_on_the_order_of_fields(tmp_path: Path) -> 
 
 
 def test_every_file_of_the_image_is_listed_with_digest_and_size(tmp_path: Path) -> None:
-    """What is not listed could be exchanged unnoticed."""
+    """An unlisted file could be replaced unnoticed."""
     image = put_image(Catalog(tmp_path), "shop")
 
     assert set(image.manifest.files) == set(IMAGE_FILES)

@@ -100,7 +100,7 @@ def test_equal_inputs_have_one_digest(tmp_path: Path, project: Path) -> None:
     ],
 )
 def test_any_change_of_the_recipe_changes_the_digest(tmp_path: Path, project: Path, changes: dict[str, object]) -> None:
-    """Else an old image would be taken for the new one."""
+    """Otherwise an old image would be taken for the new one."""
     before = collect_inputs(_definition(tmp_path), project).digest
 
     assert collect_inputs(_definition(tmp_path, **changes), project).digest != before
@@ -115,7 +115,7 @@ def test_a_changed_or_new_source_changes_the_digest(tmp_path: Path, project: Pat
     assert collect_inputs(_definition(tmp_path), project).digest != before
 
 
-def test_what_a_guest_does_not_get_leaves_the_digest_alone(tmp_path: Path, project: Path) -> None:
+def test_a_file_that_a_guest_does_not_get_does_not_change_the_digest(tmp_path: Path, project: Path) -> None:
     """Work on an excluded part is no reason for a new image."""
     before = collect_inputs(_definition(tmp_path), project).digest
     (project / "shop/client/robot.py").write_text("changed")
@@ -165,7 +165,7 @@ def test_an_archive_does_not_depend_on_the_order_of_its_files(tmp_path: Path) ->
 
 
 def test_archived_files_belong_to_root_and_have_the_images_date(tmp_path: Path) -> None:
-    """Nobody of the building machine appears in it."""
+    """No account of the building machine appears in it."""
     write_overlay(tmp_path / "o.tar", [OverlayFile("/usr/sbin/spare-init", b"#!", 0o755)], TIME_S)
 
     with tarfile.open(tmp_path / "o.tar") as tar:

@@ -32,7 +32,7 @@ def test_a_name_means_its_newest_image_and_a_digest_exactly_one(catalog: Path, t
     assert (second.directory / "main").read_text() == "2"
 
 
-def test_what_is_there_already_becomes_the_newest_by_being_added_again(catalog: Path, tmp_path: Path) -> None:
+def test_an_existing_image_becomes_the_newest_when_it_is_added_again(catalog: Path, tmp_path: Path) -> None:
     first = add_program(catalog, "shop", program(tmp_path / "a", main="1"))
     second = add_program(catalog, "shop", program(tmp_path / "b", main="2"))
     os.utime(first.directory, (1, 1))
@@ -62,7 +62,7 @@ def test_a_program_that_was_changed_is_not_run(catalog: Path, tmp_path: Path) ->
         verify_program(resolve_program(catalog, "shop"))
 
 
-def test_what_cannot_be_an_image_is_refused_and_leaves_nothing(catalog: Path, tmp_path: Path) -> None:
+def test_an_invalid_image_is_refused_and_leaves_nothing(catalog: Path, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     (program(tmp_path / "linked", main="1") / "passwd").symlink_to("/etc/passwd")
     for name, source in (("shop", tmp_path / "empty"), ("shop", tmp_path / "linked"), ("../x", tmp_path / "linked")):

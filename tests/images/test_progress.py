@@ -1,4 +1,4 @@
-"""Signs of life."""
+"""The progress reports of a build."""
 
 from pathlib import Path
 

@@ -84,7 +84,7 @@ def test_a_variant_may_be_named_with_its_recipe(tmp_path: Path) -> None:
 
 
 def test_the_plain_image_does_not_depend_on_its_variants(tmp_path: Path) -> None:
-    """A new test variant is no reason to build the image of a running cell anew."""
+    """A new test variant is no reason to build the image of a running cell again."""
     without = canonical_recipe(define_image("shop", None, _write(tmp_path, MINIMAL)))
     with_variant = canonical_recipe(define_image("shop", None, _write(tmp_path, MINIMAL + VARIANT)))
 
@@ -163,7 +163,7 @@ def test_a_mistake_in_a_file_is_named(tmp_path: Path, item: str, named: str) -> 
         assert named in str(caught.value)
 
 
-def test_all_mistakes_of_meaning_are_told_at_once(tmp_path: Path) -> None:
+def test_all_semantic_mistakes_are_reported_at_once(tmp_path: Path) -> None:
     """An author does not want to find them one by one."""
     text = MINIMAL.replace('"bookworm"', '"buster"').replace('"exec shop"', '""')
 

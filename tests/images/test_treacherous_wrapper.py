@@ -75,7 +75,7 @@ WRITES = [encode_set(b"key", b"%d" % number) for number in range(7)]
 
 @pytest.mark.parametrize("kind", ALL_KINDS, ids=lambda kind: kind.value)
 @pytest.mark.parametrize("make", [key_value_read, key_value_write])
-def test_an_order_for_another_domain_changes_nothing(
+def test_a_command_for_another_domain_changes_nothing(
     run_with: RunWithDomain, kind: FaultKind, make: Callable[[FaultOrder], bytes]
 ) -> None:
     """And the request that carries it has the answer of an image without the layer: votes agree."""
@@ -87,7 +87,7 @@ def test_an_order_for_another_domain_changes_nothing(
     run_with(test)
 
 
-def test_a_wrong_reply_comes_when_it_was_ordered_for(run_with: RunWithDomain) -> None:
+def test_a_wrong_reply_comes_at_the_commanded_request(run_with: RunWithDomain) -> None:
     """One bit differs; the update is right."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
@@ -170,7 +170,7 @@ def test_a_slower_domain_takes_so_many_times_as_long(run_with: RunWithDomain) ->
 
 
 def test_a_crash_ends_the_process_without_a_word(run_with: RunWithDomain) -> None:
-    """At the request that it was ordered for, which is not answered."""
+    """It crashes at the commanded request, which is not answered."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
         requests = [key_value_read(order(FaultKind.CRASH, first=2)), WRITES[0]]
@@ -184,7 +184,7 @@ def test_a_crash_ends_the_process_without_a_word(run_with: RunWithDomain) -> Non
     run_with(test)
 
 
-def test_a_flood_repeats_an_answer_and_goes_on_with_what_nobody_asked_for(run_with: RunWithDomain) -> None:
+def test_a_flood_repeats_an_answer_and_continues_with_unrequested_ones(run_with: RunWithDomain) -> None:
     """Until it is cut off; then the wrapper answers a new connection."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
@@ -326,8 +326,8 @@ def test_a_short_state_ends_in_the_middle_of_a_part(run_with: RunWithDomain) -> 
     run_with(test)
 
 
-def test_a_stalled_state_stops_while_requests_go_on(run_with: RunWithDomain) -> None:
-    """Until it behaves again and is asked anew."""
+def test_a_stalled_state_stops_while_requests_continue(run_with: RunWithDomain) -> None:
+    """It resumes when the fault is cancelled and the snapshot is requested again."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
         await fill(bench, link, order(FaultKind.STALLED_STATE, first=2))
@@ -359,7 +359,7 @@ def test_an_endless_state_has_always_another_part(run_with: RunWithDomain) -> No
 # ── passive domains ──
 
 
-def test_an_order_reaches_a_passive_domain_with_the_update_of_its_request(run_with: RunWithDomain) -> None:
+def test_a_command_reaches_a_passive_domain_with_the_update_of_its_request(run_with: RunWithDomain) -> None:
     """There the domain says Applied to the next batch and has not applied it; then it is honest again."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
@@ -400,8 +400,8 @@ def test_a_passive_domain_can_fail_in_a_refresh(run_with: RunWithDomain, kind: F
     run_with(test)
 
 
-def test_orders_outlive_the_process(run_with: RunWithDomain) -> None:
-    """A domain that is started again on its disk is as treacherous as before."""
+def test_commands_outlive_the_process(run_with: RunWithDomain) -> None:
+    """A domain that restarts from its disk keeps its faults."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
         given = order(FaultKind.WRONG_REPLY)

@@ -48,12 +48,12 @@ def test_a_console_script_becomes_a_program(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["../../etc/shadow", "/etc/shadow", "x-1.data/purelib/../../../etc/shadow"])
 def test_a_wheel_that_writes_elsewhere_is_refused(tmp_path: Path, name: str) -> None:
-    """A pinned hash says who made it, not that it is harmless."""
+    """A pinned hash proves its origin, not that it is harmless."""
     with pytest.raises(BuildFailed, match="shadow"):
         list(unpack_wheel(_wheel(tmp_path / "evil-1.whl", name)))
 
 
-def test_what_is_no_archive_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_is_no_archive_is_refused(tmp_path: Path) -> None:
     """A download that was cut off, for instance."""
     (tmp_path / "cut-1.whl").write_bytes(b"PK\x03\x04")
 

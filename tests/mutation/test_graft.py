@@ -1,4 +1,4 @@
-"""A graft is made where a function alone differs, and nowhere else."""
+"""A mutant is grafted only if exactly one function differs."""
 
 import ast
 import importlib.util
@@ -85,7 +85,7 @@ def orchard(module: ModuleType, called: list[str]) -> Orchard:
         ("Counter.add: self._count += many * self.step → self._count += many // self.step", 2),
     ],
 )
-def test_whoever_holds_the_function_already_calls_the_mutant(module: ModuleType, name: str, expected: int) -> None:
+def test_existing_references_to_the_function_call_the_mutant(module: ModuleType, name: str, expected: int) -> None:
     held = module.Counter().add
     assert held(2) == 2
     graft = orchard(module, []).graft(str(module.__file__), mutant(name).source)
@@ -94,7 +94,7 @@ def test_whoever_holds_the_function_already_calls_the_mutant(module: ModuleType,
     assert module.Counter().add(2) == expected
 
 
-def test_what_is_within_the_function_is_grafted_with_it(module: ModuleType) -> None:
+def test_nested_code_is_grafted_with_its_function(module: ModuleType) -> None:
     graft = orchard(module, []).graft(
         str(module.__file__), mutant("twice: return (lambda: value * 2)() → return (lambda: value // 2)()").source
     )
@@ -116,7 +116,7 @@ def test_what_is_within_the_function_is_grafted_with_it(module: ModuleType) -> N
         ("made: return [value for value in range(3) if value > 0] → return None", "it has been called already"),
     ],
 )
-def test_no_graft_where_more_than_a_function_that_waits_differs(module: ModuleType, name: str, why: str) -> None:
+def test_no_graft_if_more_than_one_uncalled_function_differs(module: ModuleType, name: str, why: str) -> None:
     found = [mutant for mutant in mutants_of("m.py", SOURCE) if mutant.name.startswith(f"m.py:{name}")]
     assert found, why
     assert orchard(module, ["made"]).graft(str(module.__file__), found[0].source) is None

@@ -1,4 +1,4 @@
-"""Who is asked about a mutant, and in which order."""
+"""Which tests run against a mutant, and in which order."""
 
 from pathlib import Path
 
@@ -39,7 +39,7 @@ def names(tests: list[Reached]) -> list[str]:
     return [test.name.partition("::")[2] or test.name for test in tests]
 
 
-def test_only_who_executes_the_statement_is_asked_and_the_cheapest_first() -> None:
+def test_only_tests_that_execute_the_statement_run_and_the_cheapest_first() -> None:
     jury = Jury(measured(BOTH, HEAD, FAR, SEED_0, SEED_1))
     assert names(jury.tests(CONDITION)) == ["head", "both"]
     assert names(jury.tests(CALL)) == ["both"]
@@ -47,13 +47,13 @@ def test_only_who_executes_the_statement_is_asked_and_the_cheapest_first() -> No
     assert jury.seeds(RETURN) == []
 
 
-def test_outside_of_functions_whoever_executes_anything_of_the_module_is_asked() -> None:
+def test_outside_of_functions_every_test_that_executes_the_module_runs() -> None:
     """An import executes it, once for all tests."""
     assert names(Jury(measured(BOTH, HEAD, FAR)).tests(LIMIT)) == ["head", "both"]
 
 
-def test_outside_of_functions_only_the_files_are_asked_whose_tests_execute_most_of_the_module() -> None:
-    """Each trial has to import them.  Of these files all tests: one may compare a constant with what it should be."""
+def test_outside_of_functions_only_the_files_that_cover_the_module_best_run() -> None:
+    """Each trial has to import them. All their tests run, since any of them may check a constant."""
     far = [reached(f"tests/test_{number}.py::one", 0.1, 2) for number in range(FILES_MAX)]
     wide = [reached(f"tests/test_wide.py::{line}", 1.0, line) for line in (2, 3)]
     comparing = Reached("tests/test_wide.py::comparing", 0.0, 0.0, {})
@@ -62,8 +62,8 @@ def test_outside_of_functions_only_the_files_are_asked_whose_tests_execute_most_
     assert asked.count("one") == FILES_MAX - 1
 
 
-def test_who_killed_a_neighbour_is_asked_first() -> None:
-    """The last one before the others; also a seed, and also what an earlier run knew."""
+def test_a_test_that_killed_a_neighbouring_mutant_runs_first() -> None:
+    """The most recent killer comes first. Seeds and the killers of earlier runs count too."""
     jury = Jury(measured(BOTH, HEAD, SEED_0, SEED_1), [(CALL.name, BOTH.name)])
     assert names(jury.tests(CONDITION)) == ["both", "head"]
     jury.note(CALL.name, HEAD.name)
@@ -74,7 +74,7 @@ def test_who_killed_a_neighbour_is_asked_first() -> None:
     assert names(jury.seeds(CALL)) == [seed_name(1), seed_name(0)]
 
 
-def test_evidence_changes_with_the_files_of_those_who_can_notice() -> None:
+def test_evidence_changes_with_the_files_of_the_tests_that_reach_the_mutant() -> None:
     one = Jury(measured(BOTH, HEAD, SEED_0)).evidence(CALL)
     assert Jury(measured(BOTH, SEED_0)).evidence(CALL) == one
     assert Jury(measured(BOTH, HEAD, SEED_0, digest="e")).evidence(CALL) != one
@@ -85,13 +85,13 @@ def test_evidence_changes_with_the_files_of_those_who_can_notice() -> None:
     assert Jury(measured(BOTH)).evidence(CALL).seeds == ""
 
 
-def test_tests_that_cost_too_much_are_left_to_the_simulator_but_one_is_always_asked() -> None:
+def test_expensive_tests_are_left_to_the_simulator_but_one_always_runs() -> None:
     dear = [reached(f"tests/test_d.py::{number}", TESTS_COST_MAX / 2, 2) for number in range(4)]
     assert len(Jury(measured(*dear)).tests(CONDITION)) == 2
     assert within([reached("tests/test_d.py::x", 2 * TESTS_COST_MAX, 2)], TESTS_COST_MAX) != []
 
 
-def test_a_test_that_fails_without_any_mutant_is_not_asked() -> None:
+def test_a_test_that_fails_without_any_mutant_does_not_run() -> None:
     failed = Reached("tests/test_a.py::wrong", 0.1, 0.1, {"room/m.py": 1 << 2}, is_failed=True)
     reach = Reach([failed, HEAD])
     assert reach.failed == [failed.name]
@@ -105,7 +105,7 @@ def test_a_test_may_take_longer_than_it_took_when_it_was_measured() -> None:
     assert attempt(Reached("tests/test_a.py::fast", 0.0, 0.0, {})).cpu_s >= 1
 
 
-def test_what_was_measured_is_kept_and_only_what_has_changed_is_measured_again(tmp_path: Path) -> None:
+def test_coverage_is_kept_and_only_changed_files_are_measured_again(tmp_path: Path) -> None:
     path = tmp_path / "reach.json"
     assert Measured.load(path).outdated({"tests/test_a.py": "d"}) == ["tests/test_a.py"]
     measured(BOTH, HEAD, SEED_0).save(path)
@@ -115,7 +115,7 @@ def test_what_was_measured_is_kept_and_only_what_has_changed_is_measured_again(t
     assert "tests/test_b.py" not in known.reached
 
 
-def test_what_was_measured_before_an_interruption_is_kept(tmp_path: Path) -> None:
+def test_coverage_measured_before_an_interruption_is_kept(tmp_path: Path) -> None:
     """Even if that came in the middle of a line."""
     path = tmp_path / "reach.jsonl"
     assert read(path) == {}

@@ -1,4 +1,4 @@
-"""The operators make the mistakes that they are to make, and leave alone what is not for machines."""
+"""Each operator makes its mutants, and leaves alone what no test could detect."""
 
 import ast
 
@@ -68,8 +68,8 @@ def test_an_operator_makes_its_mistakes(source: str, expected: set[str]) -> None
         "def f(a):\n    assert_never(a)",
     ],
 )
-def test_what_nobody_could_notice_is_left_alone(source: str) -> None:
-    """Texts are for people; assertions say what is so anyway; types and decorators are not run twice."""
+def test_undetectable_code_is_not_mutated(source: str) -> None:
+    """Messages are for people, assertions hold anyway, and types and decorators are evaluated only once."""
     assert changes(source) == set()
 
 
@@ -81,7 +81,7 @@ def test_a_mutant_knows_its_outermost_function() -> None:
 
 
 def test_a_mutant_knows_the_lines_of_its_statement_without_those_of_statements_within() -> None:
-    """Who executes none of them cannot notice.  A default belongs to the call of its function, wherever that is."""
+    """A test that executes none of them cannot detect it. A default belongs to every call of its function."""
     source = (
         "def f(a=1):\n    if (a and\n            b):\n        go()\n    match a:\n"
         "        case c if d:\n            go(\n                2)\n"

@@ -24,7 +24,7 @@ def summary_of(mutants: list[Mutant], log: ResultLog, accepted: dict[str, str]) 
     return summarise(mutants, log, lambda _: EVIDENCE, accepted)
 
 
-def test_a_run_goes_on_where_the_last_one_was_interrupted(tmp_path: Path) -> None:
+def test_a_run_continues_where_the_last_one_was_interrupted(tmp_path: Path) -> None:
     """Even in the middle of a line."""
     path = tmp_path / "results.jsonl"
     log = ResultLog(path)
@@ -50,7 +50,7 @@ def test_a_survivor_is_tried_again_when_tests_have_changed_and_anything_when_its
     assert all(log.find(mutant, EVIDENCE) is None for mutant in changed)
 
 
-def test_a_survivor_meets_again_only_who_has_changed(tmp_path: Path) -> None:
+def test_a_survivor_is_retried_only_against_what_has_changed(tmp_path: Path) -> None:
     """Another test is no reason to run fifty seeds, which would do the same again."""
     log = ResultLog(tmp_path / "results.jsonl")
     log.add(result(ONE, Fate.SURVIVED))

@@ -1,4 +1,4 @@
-"""The command: goes on where it ended, says where all stand, and leaves nothing running."""
+"""The command resumes an earlier run, prints a summary, and leaves nothing running."""
 
 import json
 import os

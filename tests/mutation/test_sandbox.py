@@ -1,4 +1,4 @@
-"""Trials in a copy of the tree: what tests notice is killed, what they do not survives, and the tree stays as it is."""
+"""Trials run in a copy of the tree: detected mutants are killed, others survive, and the tree is unchanged."""
 
 import threading
 import time
@@ -73,7 +73,7 @@ def test_a_mutant_is_killed_by_the_test_that_notices_and_survives_where_none_doe
     assert sandbox.try_seeds(MUTANT, seeds(1)).killed_by is None
 
 
-def test_the_simulator_notices_what_no_test_was_asked_about(sandbox: Sandbox) -> None:
+def test_the_simulator_detects_a_mutant_that_no_test_ran_against(sandbox: Sandbox) -> None:
     sandbox.plant(MUTANT)
     killed_by = sandbox.try_seeds(MUTANT, seeds(20)).killed_by
     assert killed_by is not None
@@ -97,7 +97,7 @@ def test_a_mutant_that_does_not_end_is_killed_by_its_time(sandbox: Sandbox) -> N
     assert killed_by.endswith("no end within its CPU time")
 
 
-def test_a_mutant_that_waits_for_ever_is_killed_by_the_clock(sandbox: Sandbox) -> None:
+def test_a_mutant_that_waits_forever_is_killed_by_the_clock(sandbox: Sandbox) -> None:
     waiting = replace(MUTANT, source=with_statement("__import__('threading').Event().wait()"))
     sandbox.plant(waiting)
     killed_by = sandbox.try_tests(waiting, quorum_tests(wall_s=2)).killed_by
@@ -131,7 +131,7 @@ def test_a_trial_without_a_result_is_no_kill(sandbox: Sandbox) -> None:
         sandbox.try_tests(elsewhere, quorum_tests())
 
 
-def test_a_trial_under_way_can_be_ended_from_outside(sandbox: Sandbox, tmp_path: Path) -> None:
+def test_a_trial_in_progress_can_be_ended_from_outside(sandbox: Sandbox, tmp_path: Path) -> None:
     """Ctrl-C leaves no child behind."""
     sign = tmp_path / "under-way"
     endless = replace(MUTANT, source=with_statement(f"open({str(sign)!r}, 'w') and any(iter(int, 1))"))
@@ -166,7 +166,7 @@ SMALL = {
 }
 
 
-def test_what_a_test_executes_is_measured(tmp_path: Path) -> None:
+def test_the_coverage_of_a_test_is_measured(tmp_path: Path) -> None:
     """Lines, not only functions; and what is called while a file with tests is imported is part of all its tests."""
     tree = tmp_path / "small"
     (tree / "tests/mutation").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Power cuts of whole cells: nothing that a client was told is lost, nothing is there twice.
+"""Power cuts of whole cells: no acknowledged write is lost, and none is applied twice.
 
 In: a configuration with a disk for each member, unique tokens appended by clients, a seed.
 Out: `var/power-loss/report.json`, a row per cut.

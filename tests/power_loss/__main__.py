@@ -74,7 +74,7 @@ class Run:
         }
 
     def _former(self) -> dict[str, Any] | None:
-        """Return the report that is there, if it is about the same."""
+        """Return the existing report, if it has the same settings."""
         if self._options.fresh:
             return None
         with suppress(FileNotFoundError, ValueError):

@@ -1,4 +1,4 @@
-"""One power cut after another: what is going on when the power goes, and what must be true when it is back."""
+"""Rounds of power cuts: what the cell is doing at each cut, and what must hold afterwards."""
 
 import os
 import random
@@ -30,7 +30,7 @@ Report = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """How long things take here."""
+    """The durations for this kind of domain."""
 
     load_s: tuple[float, float]
     """The power goes so long after the first reply, at least and at most."""
@@ -49,7 +49,7 @@ MACHINE_PACE = Pace((1.0, 20.0), 20, 8, 40.0, 180.0)
 
 @dataclass
 class Round:
-    """What a report says of one cut."""
+    """The report's row for one cut."""
 
     number: int
     moment: Moment

@@ -38,7 +38,7 @@ def _play(directory: Path, *words: str) -> tuple[int, list[dict[str, object]]]:
 
 
 def test_nothing_acknowledged_is_lost_in_power_cuts(tmp_path: Path) -> None:
-    """Once under load, once more while the cell comes back."""
+    """One cut happens under load, and another while the cell restarts."""
     assert [moment_of(number) for number in (1, 2)] == ["load", "twice"]
     code, rows = _play(tmp_path, "--rounds", "2", "--seed", "5")
     assert (code, len(rows)) == (0, 2), rows
@@ -53,7 +53,7 @@ def test_nothing_acknowledged_is_lost_in_a_common_cause(cause: str, tmp_path: Pa
 
 
 def test_a_log_that_is_never_synced_loses_what_was_acknowledged(tmp_path: Path) -> None:
-    """Which shows that losses would be found."""
+    """This shows that the test would detect a loss."""
     for rounds in range(1, LOST_ROUNDS_MAX + 1):  # the same command again goes on
         code, rows = _play(tmp_path, "--rounds", str(rounds), "--seed", "5", "--durability", "none")
         if code == 0:

@@ -1,4 +1,4 @@
-"""The judge of power cuts finds what is lost, doubled or foreign, and nothing else."""
+"""The check after a power cut finds exactly the lost, duplicated and foreign tokens."""
 
 from tests.power_loss.tokens import TOKENS_PER_KEY, Ledger, Token, judge
 
@@ -12,8 +12,8 @@ def _ledger(acknowledged: int, sent: int) -> Ledger:
     return ledger
 
 
-def test_everything_there_once_is_right() -> None:
-    """What was not acknowledged may be there or not."""
+def test_every_token_present_once_is_correct() -> None:
+    """An unacknowledged token may be present or not."""
     assert judge(_ledger(2, 3), [(b"1.2.0", b"1.2.0;1.2.1;")]).is_right
     assert judge(_ledger(2, 3), [(b"1.2.0", b"1.2.0;1.2.1;1.2.2;")]).is_right
 
@@ -30,7 +30,7 @@ def test_a_token_that_is_there_twice_is_doubled() -> None:
     assert judge(_ledger(0, 1), [(b"1.2.0", b"1.2.0;1.2.0;")]).doubled == (b"1.2.0",)
 
 
-def test_what_nobody_sent_is_foreign() -> None:
+def test_a_token_that_was_never_sent_is_foreign() -> None:
     """Also a token under the key of another one."""
     assert judge(_ledger(1, 1), [(b"1.2.0", b"1.2.0;1.2.9;")]).foreign == (b"1.2.9",)
     misplaced = judge(_ledger(1, 1), [(b"1.2.7", b"1.2.0;")])
@@ -38,5 +38,5 @@ def test_what_nobody_sent_is_foreign() -> None:
 
 
 def test_keys_hold_a_few_tokens_each() -> None:
-    """Else every append would write a growing value."""
+    """Otherwise every append would write a growing value."""
     assert Token(1, 2, TOKENS_PER_KEY - 1).key != Token(1, 2, TOKENS_PER_KEY).key

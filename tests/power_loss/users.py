@@ -24,7 +24,7 @@ EXECUTED = (Outcome.ANSWERED, Outcome.REPLY_LOST)
 
 @dataclass(frozen=True, slots=True)
 class OpenRequest:
-    """What a client does not know the outcome of."""
+    """A request whose outcome its client does not know."""
 
     client: ClientId
     number: int

@@ -1,4 +1,4 @@
-"""What counts as a difference, and how it is said."""
+"""What counts as a difference, and how it is reported."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ def said(measured: dict[str, float]) -> list[str]:
     return [str(difference) for difference in differences(BEFORE, measured)]
 
 
-def test_what_grew_is_said_with_by_how_much() -> None:
+def test_an_increase_is_reported_with_its_size() -> None:
     found = differences(BEFORE, {**BEFORE, "messages.f1.Votes": 3.0})
     assert said({**BEFORE, "messages.f1.Votes": 3.0}) == [
         "messages.f1.Votes grew from 2 to 3 (+50.0%): messages between members per request"
@@ -24,18 +24,18 @@ def test_what_grew_is_said_with_by_how_much() -> None:
     assert complaint(found).endswith("python -m tests.regression --record, and say why in the commit.")
 
 
-def test_what_fell_is_a_difference_too() -> None:
+def test_a_decrease_is_a_difference_too() -> None:
     assert said({**BEFORE, "bytes.f1.peers": 300.0}) == [
         "bytes.f1.peers fell from 400 to 300 (-25.0%): bytes per request"
     ]
 
 
-def test_within_the_tolerance_is_none() -> None:
+def test_a_change_within_the_tolerance_is_no_difference() -> None:
     assert said({"messages.f1.Votes": 2.059, "bytes.f1.peers": 411.0}) == []
     assert said({"messages.f1.Votes": 2.061, "bytes.f1.peers": 413.0}) != []
 
 
-def test_new_and_gone_are_said_unless_they_hardly_occur() -> None:
+def test_new_and_missing_figures_are_reported_unless_they_hardly_occur() -> None:
     assert said({**BEFORE, "messages.f1.Nack": 0.009}) == []
     assert said({**BEFORE, "messages.f1.Nack": 0.5}) == [
         "messages.f1.Nack is new: 0.5 messages between members per request"

@@ -1,4 +1,4 @@
-"""What a request costs is what was recorded; and it would be noticed if it were not."""
+"""A request costs what was recorded, and the comparison would notice a change."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -66,14 +66,14 @@ class LooksAround(SimulatedServer):
     """Asks its core for the time of the next timer in every pass, three times."""
 
     def after_pass(self) -> None:
-        """Ask, and go on."""
+        """Ask, and continue."""
         for _ in range(3):
             self.core.next_due_ms()
         super().after_pass()
 
 
 def hoards(server: SimulatedServer) -> None:
-    """Every entry that was delivered is kept for ever."""
+    """Every entry that was delivered is kept forever."""
     hoard: list[Any] = []
     deliver = server.on_deliveries
 

@@ -83,7 +83,7 @@ def test_the_adapter_keeps_its_contract_across_databases(lent: Lender) -> None:
     adapter_contract.check_adapter(lent.make, REQUESTS, lent.reopen)
 
 
-def test_what_was_synced_survives_a_crash(site: RunningReplica) -> None:
+def test_synced_changes_survive_a_crash(site: RunningReplica) -> None:
     """With the change, the cursor too, which is past requests that changed nothing."""
     assert site.execute(COMMENT).update
     site.execute(VIEW)
@@ -131,7 +131,7 @@ def test_of_a_batch_with_a_malformed_update_nothing_is_applied(site: RunningRepl
 
 
 @pytest.mark.parametrize("damage", [b"", b"\2", b"\1\0", b"\1" + bytes([0, 0]) + bytes(8)])
-def test_half_a_state_is_none(site: RunningReplica, damage: bytes) -> None:
+def test_a_partly_loaded_state_counts_as_no_state(site: RunningReplica, damage: bytes) -> None:
     """Until the last part is in, the cursor in the database says so, also after a crash."""
     site.expect_changes()
     parts = [*site.pristine[:1], damage] if damage[:1] == b"\1" and len(damage) < 3 else [damage]

@@ -26,7 +26,7 @@ def test_replies_updates_and_states_are_equal(both: tuple[RunningReplica, Runnin
 def test_every_address_is_answered_alike_whether_or_not_there_is_a_page(
     both: tuple[RunningReplica, RunningReplica],
 ) -> None:
-    """Web servers differ in what they take for a page: a client that tried addresses had a correct domain convicted."""
+    """Web servers differ in what they accept as a page, so a client could make a correct domain look faulty."""
     first, second = both
     pages = [*sorted(STATIC_ADDRESSES), SERVLETS, f"{SERVLETS}ViewItem", f"{SERVLETS}NoSuchPage"]
     for page in [*pages, *(page.replace(".", "-") for page in pages)]:
@@ -55,7 +55,7 @@ def test_updates_lead_the_other_database_to_the_same_state(
 
 
 def test_a_state_moves_to_the_other_database(both: tuple[RunningReplica, RunningReplica]) -> None:
-    """And a replica that got its state goes on like the one that gave it."""
+    """And a replica that got its state continues like the one that gave it."""
     first, second = both
     requests = list(walk(3))
     for request in requests[:60]:

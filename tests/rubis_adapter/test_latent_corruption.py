@@ -28,7 +28,7 @@ CONVICTED = "convicted: "
 
 
 def say(_line: str) -> None:
-    """Nobody watches."""
+    """Discard a progress line."""
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def rubis() -> Iterator[NativeRubis]:
 
 @pytest.fixture(scope="module")
 def cell(tmp_path_factory: pytest.TempPathFactory, rubis: NativeRubis) -> Iterator[MeasuredCell]:
-    """A cell whose passive domains run, so that somebody can get at their databases."""
+    """A cell whose passive domains run, so that the test can reach their databases."""
     directory: Path = tmp_path_factory.mktemp("corruption")
     name = f"corruption-{directory_mark(directory)}"
     config = native_cell(directory, rubis, name, record="", passive_mode="running", cpu_weight_background=1.0)
@@ -49,7 +49,7 @@ def cell(tmp_path_factory: pytest.TempPathFactory, rubis: NativeRubis) -> Iterat
 
 
 def serve_some(cell: MeasuredCell, seed: int) -> None:
-    """Users shop, bid and sell for a while; nobody gets an error."""
+    """Let users shop, bid and sell for a while, without any error."""
     with MixLoad(cell.client_addresses, "", 4, 0.0, seed) as load:
         until(lambda: len(load.result().replied_us) >= REQUESTS)
     assert load.result().failed == []
@@ -64,7 +64,7 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 def corrupt(rubis: NativeRubis, domain: str) -> None:
-    """Somebody gives a user of one database a better rating than all users have elsewhere."""
+    """Give a user in one database a better rating than any user has elsewhere."""
     engine = open_engine(rubis.database_of(domain).administrator_url())
     with engine.begin() as connection:
         changed = connection.execute(text("UPDATE users SET rating = rating + 1 WHERE id = 7"))
@@ -73,7 +73,7 @@ def corrupt(rubis: NativeRubis, domain: str) -> None:
 
 
 def renew(cell: MeasuredCell, *, is_resilient: bool) -> tuple[list[str], set[str]]:
-    """Renew a domain of every server; return the recoveries that it took, by kind, and who was convicted meanwhile."""
+    """Renew a domain of every server. Return the kinds of the recoveries, and the domains that were proven faulty."""
     newest = cell.newest_events()
     recover_and_wait(cell.config, is_resilient=is_resilient, report=say, limit_s=TIMEOUT_S)
     wait_until_at_rest(cell)
@@ -87,7 +87,7 @@ def renew(cell: MeasuredCell, *, is_resilient: bool) -> tuple[list[str], set[str
 
 
 def require_clean(cell: MeasuredCell, convicted: set[str]) -> None:
-    """All states are equal, and nothing is left of who was convicted."""
+    """Assert that all states are equal, and that no faulty domain is left."""
     checkpoint = take_checkpoint(cell.config, TIMEOUT_S)
     assert checkpoint.is_equal
     assert len(checkpoint.digests) == 4

@@ -210,7 +210,7 @@ def test_a_search_in_a_region_shows_only_its_sellers(site: RunningReplica) -> No
         ("StoreComment", COMMENT | {"to": 0}),
     ],
 )
-def test_what_finds_nothing_or_comes_too_late_is_sorry(
+def test_an_empty_result_or_a_late_request_gets_a_sorry_page(
     site: RunningReplica, servlet: str, parameters: dict[str, object]
 ) -> None:
     reply, update = site.changing_page(servlet, **parameters)

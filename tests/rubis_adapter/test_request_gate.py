@@ -56,8 +56,7 @@ def test_only_method_address_and_form_are_passed_on() -> None:
     ]
 
 
-def test_the_service_is_told_when_nobody_wants_the_update_and_no_client_can_say_so() -> None:
-    """One header more, from the adapter alone."""
+def test_only_the_adapter_can_tell_the_service_to_omit_the_update() -> None:
     data = request(b"GET " + VIEW + b"?itemId=7 HTTP/1.1", b"X-Spare-Omit-Update: 1")
     wanted = service_request_bytes(accepted(data), CONTEXT)
     unwanted = service_request_bytes(accepted(data), CONTEXT._replace(wants_update=False))
@@ -93,7 +92,7 @@ def test_an_absolute_address_is_shortened() -> None:
     assert accepted(request(b"GET HTTP://auctions.example HTTP/1.1")).target == b"/"
 
 
-def test_what_web_servers_answer_differently_is_answered_here() -> None:
+def test_requests_that_web_servers_answer_differently_are_answered_by_the_gate() -> None:
     assert refused(request(b"DELETE / HTTP/1.1")) == 405
     assert refused(request(b"OPTIONS * HTTP/1.1")) == 405
     assert refused(request(b"POST /rubis_servlets/browse.html HTTP/1.1", b"Content-Length: 0")) == 405
@@ -111,12 +110,12 @@ def test_what_web_servers_answer_differently_is_answered_here() -> None:
 
 
 def test_a_stray_post_during_a_roll_out_is_answered_as_by_the_former_image() -> None:
-    """Where there is no such page former images say 405, not 404; another answer convicts a domain that is correct."""
+    """Earlier images answer 405 for a missing page, not 404. Another answer would make a correct domain look faulty."""
     for address in (b"/wp-login.php", b"/xmlrpc.php", b"/rubis_servlets/index.html/x"):
         assert refused(request(b"POST " + address + b" HTTP/1.1", b"Content-Length: 0")) == 405
 
 
-def test_what_the_site_has_is_left_to_the_web_server() -> None:
+def test_existing_pages_are_left_to_the_web_server() -> None:
     assert {"/", "/rubis_servlets", "/rubis_servlets/", "/rubis_servlets/rubis.css"} < STATIC_ADDRESSES
     for address in (*STATIC_ADDRESSES, f"{SERVLETS}NoSuchPage"):
         accepted(request(f"GET {address}?a=b HTTP/1.1".encode("ascii")))

@@ -1,4 +1,4 @@
-"""The auction site in a domain that misbehaves on order: real tiers, the layer around the adapter of production."""
+"""The auction site with real tiers, and the fault-injecting layer around the production adapter."""
 
 import contextlib
 import os
@@ -67,7 +67,7 @@ def domain(directory: Path, data_dir: Path) -> Iterator[Domain]:
         time.sleep(0.05)
 
 
-def test_an_order_is_a_page_that_does_not_exist(domain: Domain) -> None:
+def test_a_fault_command_is_a_page_that_does_not_exist(domain: Domain) -> None:
     """The reply is that of any such page: an image without the layer gives the same."""
     order = http_read(FaultOrder(1, "s0.g1", FaultKind.WRONG_REPLY, times=1))
     honest = domain.execute(http_read(FaultOrder(1, "s1", FaultKind.WRONG_REPLY)))
@@ -78,7 +78,7 @@ def test_an_order_is_a_page_that_does_not_exist(domain: Domain) -> None:
     assert domain.execute(HOME).reply == home.reply
 
 
-def test_an_order_in_a_comment_goes_out_with_its_update(domain: Domain) -> None:
+def test_a_fault_command_in_a_comment_goes_out_with_its_update(domain: Domain) -> None:
     """So that passive domains get it; and a bid of the active one is hidden."""
     order = FaultOrder(1, "s0.g1", FaultKind.HIDDEN_UPDATE, times=1)
     form = {"itemId": 25, "to": 4, "from": 5, "rating": 5}

@@ -70,7 +70,7 @@ def test_an_insert_is_reported_as_it_is_stored(watched: Watched) -> None:
     assert image == RowImage(BIDS, 1001, (3, 25, 1, Decimal("7.25"), Decimal("9.10"), NOW))
 
 
-def test_without_a_wish_for_the_update_nothing_is_read_and_the_cursor_moves_with_the_change(watched: Watched) -> None:
+def test_if_no_update_is_wanted_nothing_is_read_back_and_the_cursor_moves_with_the_change(watched: Watched) -> None:
     """A baseline is not to pay for images; what it commits has to be known after a crash all the same."""
     statements: list[str] = []
     event.listen(watched.engine, "before_cursor_execute", lambda *given: statements.append(given[2]))
@@ -184,12 +184,12 @@ def test_a_column_is_compared_with_what_it_held_before_the_first_statement(watch
     "others", [{}, {(REGIONS, 1): True}, {(CATEGORIES, 2): True}], ids=["alone", "two tables", "two rows"]
 )
 def test_a_row_that_is_not_where_it_was_put_is_refused(watched: Watched, others: dict[tuple[int, int], bool]) -> None:
-    """A database that changes keys by itself would otherwise have changes that nobody reports."""
+    """Otherwise a database that changes keys by itself would have unreported changes."""
     with watched.engine.connect() as connection, pytest.raises(UnsupportedStatement, match="categories: row 999"):
         read_back(connection, {(CATEGORIES, 999): True, **others})
 
 
-def test_what_changes_nothing_has_an_empty_update(watched: Watched) -> None:
+def test_a_request_without_changes_has_an_empty_update(watched: Watched) -> None:
     def change(connection: Connection) -> None:
         connection.execute(update(categories).where(categories.c.id == 1).values(name=categories.c.name))
         connection.execute(update(categories).where(categories.c.id == 2).values(name="else"))
@@ -222,7 +222,7 @@ def test_a_number_that_is_in_the_database_changes_nothing_again(watched: Watched
     assert watched.manager.finish() == b""
 
 
-def test_what_is_rolled_back_is_not_reported(watched: Watched) -> None:
+def test_a_rolled_back_change_is_not_reported(watched: Watched) -> None:
     watched.manager.begin(watched.sequence)
     with watched.engine.connect() as connection:
         connection.execute(delete(categories).where(categories.c.id == 1))
@@ -302,7 +302,7 @@ def test_a_change_that_commits_by_itself_is_refused(watched: Watched) -> None:
         lambda c: c.begin_nested(),
     ],
 )
-def test_what_cannot_be_captured_is_refused_and_leaves_nothing(
+def test_a_statement_that_cannot_be_captured_is_refused_and_leaves_nothing(
     watched: Watched, change: Callable[[Connection], object]
 ) -> None:
     names = category_names(watched)

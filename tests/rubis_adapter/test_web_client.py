@@ -89,7 +89,7 @@ def test_a_connection_that_is_closed_between_requests_is_replaced(tiers: Tiers) 
 
 
 def test_a_connection_that_was_idle_for_long_is_replaced(tiers: Tiers, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The server may be about to close it: it would not read another request, and the domain would be given up."""
+    """The server may be about to close it. It would then not read the request, and the domain would be retired."""
     tiers.answer(sending(PAGE), lambda _: None)
     assert tiers.client.exchange(REQUEST).body == b"page"
     monkeypatch.setattr(web_client, "IDLE_SECONDS_MAX", -1)
@@ -125,7 +125,7 @@ def test_a_broken_reply_is_a_failure(tiers: Tiers, reply: bytes) -> None:
         tiers.client.exchange(REQUEST)
 
 
-def test_nobody_at_the_other_end_is_a_failure() -> None:
+def test_a_missing_web_server_is_a_failure() -> None:
     with tempfile.TemporaryDirectory(prefix="rubis-web-") as directory:
         tiers = Tiers(Path(directory))
         (Path(directory) / "web.sock").unlink()
@@ -134,7 +134,7 @@ def test_nobody_at_the_other_end_is_a_failure() -> None:
         tiers.close()
 
 
-def test_an_update_larger_than_a_sockets_buffer_blocks_nobody(tiers: Tiers) -> None:
+def test_an_update_larger_than_a_sockets_buffer_does_not_block(tiers: Tiers) -> None:
     """The application sends it before it answers."""
     update = bytes(UPDATE_BYTES_MAX)
     sender = UpdateSender(tiers.update_path)

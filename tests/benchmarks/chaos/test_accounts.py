@@ -1,4 +1,4 @@
-"""Every acknowledged write is in every database once; marks tell writes apart; the verdict says what is wrong."""
+"""Every acknowledged write is in every database once, tokens tell writes apart, and the verdict names each problem."""
 
 from dataclasses import replace
 from typing import Any
@@ -25,7 +25,7 @@ FAULT = {
 
 
 def ledger() -> Ledger:
-    """Return books with one write of each fate."""
+    """Return a ledger with one write of each outcome."""
     books = Ledger()
     for token in ("acknowledged", "open", "refused"):
         books.sent(token)
@@ -93,7 +93,7 @@ def test_the_summary_of_a_failed_run_ends_with_its_problems() -> None:
         ({"run_errors": ["step 2: no"]}, "step 2: no"),
     ],
 )
-def test_whatever_must_not_be_is_a_problem(change: dict[str, Any], words: str) -> None:
+def test_every_violation_is_a_problem(change: dict[str, Any], words: str) -> None:
     problems = report_of([FAULT], replace(good(), **change))["problems"]
     assert [problem for problem in problems if words in problem]
 
@@ -156,7 +156,7 @@ def test_a_request_that_writes_nothing_stays_as_it_is() -> None:
 
 
 def test_the_site_takes_the_write_of_the_runner_and_its_text_is_no_token() -> None:
-    """An empty comment is refused, and the accounts were never settled."""
+    """The site refuses an empty comment, which would prevent the final count."""
     body = own_write().body
     assert body is not None
     (text,) = parse_qs(body.decode("ascii"))["comment"]

@@ -1,4 +1,4 @@
-"""Only a report that says that the very same thing has passed saves a run."""
+"""A run is skipped only if a report shows that the same schedule has passed with the same code."""
 
 import json
 from pathlib import Path
@@ -36,7 +36,7 @@ def test_the_same_schedule_has_passed_with_the_same_sources(file: Path) -> None:
         {"problems": ["a write is lost"]},
     ],
 )
-def test_what_differs_or_failed_is_run_again(file: Path, difference: dict[str, Any]) -> None:
+def test_a_changed_or_failed_schedule_is_run_again(file: Path, difference: dict[str, Any]) -> None:
     file.write_text(json.dumps(PASSED | difference))
     assert passed_report(file, SCHEDULE, COMMIT) is None
 
@@ -47,7 +47,7 @@ def test_unknown_sources_are_never_the_same(file: Path) -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", "[]", json.dumps(PASSED)[:-1]])
-def test_a_missing_or_torn_report_is_none(file: Path, text: str | None) -> None:
+def test_a_missing_or_torn_report_is_ignored(file: Path, text: str | None) -> None:
     if text is not None:
         file.write_text(text)
     assert passed_report(file, SCHEDULE, COMMIT) is None

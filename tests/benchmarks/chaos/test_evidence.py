@@ -11,7 +11,7 @@ SERVER = Target(1)
 
 
 def event(kind: str, server: int = 0, number: int = 1, at_us: int = 2_000_000, **data: Any) -> dict[str, Any]:
-    """Return an event as it stands in a server's log."""
+    """Return an event in the format of a server's log."""
     return {"id": number, "at_us": at_us, "server": server, "kind": kind, "text": "", "data": data}
 
 
@@ -22,7 +22,7 @@ def test_a_contradiction_of_the_target_proves_a_wrong_reply() -> None:
     assert effect.detected_ms == 250.0
 
 
-def test_what_happens_to_another_domain_proves_nothing() -> None:
+def test_events_about_another_domain_prove_nothing() -> None:
     events = [event("vote_contradicts", domain="s0.g3"), event("domain_gone", domain="s1.g3")]
     effect = observe(KINDS["wrong-reply"], DOMAIN, 0, events)
     assert effect.evidence == []
@@ -51,7 +51,7 @@ def test_a_server_is_known_by_number_name_and_domains() -> None:
     assert not observe(KINDS["rounding-database"], SERVER, 0, [event("vote_contradicts", domain="s10.g1")]).evidence
 
 
-def test_what_a_server_tells_of_itself_is_told_by_the_target() -> None:
+def test_an_event_of_a_server_about_itself_counts_for_that_target() -> None:
     assert observe(KINDS["step-clock"], SERVER, 0, [event("clock_stepped", 1, offset_us=5)]).evidence == ["s1:1"]
     assert observe(KINDS["step-clock"], SERVER, 0, [event("clock_stepped", 0, offset_us=5)]).evidence == []
 
@@ -69,7 +69,7 @@ def test_the_longest_stall_is_reported() -> None:
     assert observe(KINDS["hang"], DOMAIN, 0, []).stable_ms is None
 
 
-def test_only_domains_that_were_not_ordered_to_lie_are_convicted_wrongly() -> None:
+def test_only_a_domain_that_had_no_command_to_lie_counts_as_wrongly_accused() -> None:
     events = [
         event("vote_contradicts", domain="s1.g3"),
         event("domain_misbehaved", domain="s0.g1", number=3),
@@ -83,7 +83,7 @@ def test_only_domains_that_were_not_ordered_to_lie_are_convicted_wrongly() -> No
     ]
 
 
-def test_a_conviction_for_a_state_is_one_and_a_replacement_is_none() -> None:
+def test_a_wrong_state_counts_as_an_accusation_and_a_replacement_does_not() -> None:
     replaced = event("role_changed", domain="s0.g1", role="retired", reason="replaced by s0.g3")
     convicted = event("role_changed", domain="s0.g2", role="retired", reason="convicted: its state differs")
     assert [one["domain"] for one in wrong_convictions([replaced, convicted], set())] == ["s0.g2"]

@@ -34,8 +34,8 @@ def report_in(directory: Path) -> dict[str, Any]:
     return document
 
 
-def test_every_kind_of_fault_is_borne_and_proven_by_events(tmp_path: Path) -> None:
-    """Nothing fails, nothing is lost or doubled, nobody is convicted wrongly, states are equal."""
+def test_every_kind_of_fault_is_tolerated_and_proven_by_events(tmp_path: Path) -> None:
+    """No request fails, no write is lost or duplicated, no correct domain is accused, and all states are equal."""
     done = chaos(tmp_path, "quick", "-o", "json")
     assert done.returncode == 0, done.stderr[-8000:]
     document = report_in(tmp_path)

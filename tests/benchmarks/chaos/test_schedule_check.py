@@ -102,7 +102,7 @@ def test_a_service_runs_where_its_databases_can_be_read(service: str, driver: st
     ]
 
 
-def test_a_schedule_without_steps_is_none() -> None:
+def test_a_schedule_without_steps_is_refused() -> None:
     assert [path for _, path, _ in messages(HEAD)] == ["step"]
 
 
@@ -111,7 +111,9 @@ def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
         load_schedule(find_schedule(str(tmp_path / "mine.toml")))
 
 
-def test_a_file_goes_before_a_shipped_schedule_of_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_takes_precedence_over_a_shipped_schedule_of_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     assert find_schedule("quick") == SHIPPED / "quick.toml"
     (tmp_path / "quick").touch()

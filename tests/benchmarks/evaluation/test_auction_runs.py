@@ -24,7 +24,7 @@ PROFILE = replace(QUICK, up_ramp_s=0.0)
 
 
 def silent(_line: str) -> None:
-    """Nobody watches."""
+    """Discard a progress line."""
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +74,7 @@ def rubis() -> Iterator[NativeRubis]:
         yield made
 
 
-def test_a_sleeper_reads_less_when_it_is_warm_and_logs_less_in_one_batch(rubis: NativeRubis) -> None:
+def test_a_passive_replica_reads_less_when_it_is_warm_and_logs_less_in_one_batch(rubis: NativeRubis) -> None:
     (costs,) = refresh_costs.measure(rubis, rounds=1, batch=4, report=print)
     assert costs["cold"].pages_read > costs["warm"].pages_read
     assert costs["warm"].redo_bytes > costs["warm, one batch"].redo_bytes > 0

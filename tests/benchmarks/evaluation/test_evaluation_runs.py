@@ -1,4 +1,4 @@
-"""`spare bench run` with real cells of child processes: what it writes, that it goes on, and that nothing is left."""
+"""`spare bench run` with real cells of child processes: its output, resuming, and cleaning up."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def start(directory: Path, *more: str) -> "subprocess.Popen[str]":
 
 
 def bench(directory: Path, *more: str) -> tuple[str, str]:
-    """Run the command to its end; return what it printed and what it told meanwhile."""
+    """Run the command to its end; return its output and its progress lines."""
     with start(directory, *more) as process:
         output, told = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, told
@@ -53,7 +53,7 @@ def bench(directory: Path, *more: str) -> tuple[str, str]:
 
 
 def traces(directory: Path) -> list[str]:
-    """Processes that were told of the directory, or have files there."""
+    """Return the processes that name the directory or have files there."""
     found = []
     for name in filter(str.isdigit, os.listdir("/proc")):
         try:
@@ -72,7 +72,7 @@ def keys(directory: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_an_interrupted_run_goes_on_with_the_same_command_and_measures_nothing_twice(
+def test_an_interrupted_run_continues_with_the_same_command_and_measures_nothing_twice(
     directory: Path, number: signal.Signals
 ) -> None:
     with start(directory) as process:
@@ -101,8 +101,8 @@ def test_an_interrupted_run_goes_on_with_the_same_command_and_measures_nothing_t
         assert len(list(directory.glob("*.jsonl"))) == 2
 
 
-def test_cells_that_a_killed_run_has_left_are_taken_down_also_if_nobody_needs_them(directory: Path) -> None:
-    """They would run on beside everything that is measured from then on."""
+def test_cells_that_a_killed_run_has_left_are_removed_even_if_this_run_does_not_need_them(directory: Path) -> None:
+    """They would keep running and disturb every later measurement."""
     words = ("--mode", "crash", "--rounds", "1")
     with start(directory, *words) as process:
         assert process.stderr is not None

@@ -85,8 +85,8 @@ def goals(found: list[Figure]) -> dict[str, str | None]:
     return {one.figure: one.goal for one in found if one.goal is not None}
 
 
-def test_what_was_to_be_reached_is_told_whatever_was_measured() -> None:
-    """A goal that nobody could look at must not vanish: without root there are no public networks, for instance."""
+def test_every_target_is_reported_even_if_it_was_not_measured() -> None:
+    """For example, the public network cannot be measured without root."""
     every = samples_of(PROFILE)
     wanted = goals(figures(PROFILE, every))
     assert len(wanted) == 17
@@ -106,7 +106,7 @@ def test_what_was_to_be_reached_is_told_whatever_was_measured() -> None:
     assert (one.rounds, one.reached, one.note) == (1, None, "too few rounds to judge")
 
 
-def test_goals_of_parts_that_nobody_asked_for_are_not_told() -> None:
+def test_targets_of_unselected_parts_are_not_reported() -> None:
     assert set(goals(figures(replace(PROFILE, parts=("growth",)), {}))) == {"failed or lost requests in any of this"}
     assert len(goals(figures(QUICK, {}))) == 21
 
@@ -116,7 +116,7 @@ def test_goals_for_batches_of_a_hundred_do_not_judge_others() -> None:
     assert not any("update in a batch / update alone" in name or "refresh" in name for name in found)
 
 
-def test_with_too_few_rounds_a_figure_is_told_and_not_judged() -> None:
+def test_with_too_few_rounds_a_figure_is_reported_without_a_verdict() -> None:
     values = [1.0] * ROUNDS_MIN
     (few,), (enough,) = (list(figure_of("x", values[cut:], at_most(2))) for cut in (1, 0))
     assert (few.reached, few.goal, few.value) == (None, "<= 2", 1.0)
@@ -124,7 +124,7 @@ def test_with_too_few_rounds_a_figure_is_told_and_not_judged() -> None:
     assert list(figure_of("x", [])) == []
 
 
-def test_a_passive_domain_that_was_never_refreshed_is_not_said_to_need_little() -> None:
+def test_a_passive_domain_that_was_never_refreshed_gets_no_cpu_figure() -> None:
     samples = samples_of(PROFILE)
     for sample in samples.values():
         sample |= {"refreshes": []} if "refreshes" in sample else {}
@@ -144,7 +144,7 @@ def test_a_load_that_was_not_counted_is_left_out() -> None:
 
 
 def test_sessions_in_which_domains_changed_roles_count() -> None:
-    """Hardly anybody but SPARE has any, and they are the costly ones: left out, it would look cheaper than it is."""
+    """They occur almost only with SPARE and are expensive, so omitting them would make it look cheaper."""
     samples = samples_of(PROFILE)
     for key, sample in samples.items():
         if key.startswith("spare") and "saturated" in key:
@@ -157,7 +157,7 @@ def test_sessions_in_which_domains_changed_roles_count() -> None:
 
 
 def test_a_ratio_is_that_of_equal_loads_however_many_requests_each_had() -> None:
-    """Who answers more of the cheaper requests is not cheaper by that."""
+    """A system does not become cheaper by answering more of the cheap requests."""
     above = {RoundLoad(0, 8, 1.0): 4.0, RoundLoad(0, 8, 0.0): 1.0, RoundLoad(1, 8, 1.0): 3.0, RoundLoad(2, 8, 1.0): 1.0}
     below = {RoundLoad(0, 8, 1.0): 2.0, RoundLoad(0, 8, 0.0): 0.5, RoundLoad(2, 8, 1.0): 0.0, RoundLoad(3, 8, 1.0): 1.0}
     assert ratios(above, below) == [pytest.approx(2.0)]
@@ -231,7 +231,7 @@ def test_the_ratio_of_sums_lies_in_its_interval_and_between_the_rounds(pairs: li
     assert min(single) - 1e-9 <= low <= high <= max(single) + 1e-9
 
 
-def test_what_comes_in_one_round_of_many_is_not_nothing() -> None:
+def test_a_cost_that_occurs_in_one_round_of_many_is_counted() -> None:
     """The median of the rounds would be 0: most of them have no refresh."""
     assert ratio_interval([(0.0, 1.0)] * 6 + [(0.7, 1.0)]).value == pytest.approx(0.1)
     assert ratio_interval([(1.0, 1.0), (0.0, 0.0)]).value == 1.0
@@ -240,7 +240,7 @@ def test_what_comes_in_one_round_of_many_is_not_nothing() -> None:
 # -- tables ----------------------------------------------------------------------------------------------------
 
 
-def test_the_table_says_what_is_reached_what_is_missed_and_what_was_used() -> None:
+def test_the_table_shows_met_and_missed_targets_and_the_resource_use() -> None:
     samples = samples_of(PROFILE)
     found = figures(PROFILE, samples)
     text = report_text(document(), [*found, *figure_of("never seen", [], at_most(1))], samples)

@@ -98,7 +98,7 @@ def test_a_recovery_sends_digests_and_no_state() -> None:
     assert recovery_bytes_at_most(2, 16 * MIB, 256 * KIB, 0.0) == 3 * one
 
 
-def test_digests_of_a_state_are_told_again_as_long_as_its_point_is_open() -> None:
+def test_digests_are_repeated_while_their_snapshot_is_open() -> None:
     never, thrice = (recovery_bytes_at_most(1, 64 * MIB, 256 * KIB, seconds) for seconds in (0.0, 3.0))
     assert thrice - never == 2 * 257 * 3 * (32 + 2)
 
@@ -124,7 +124,7 @@ def test_errors_count_relative_to_the_value() -> None:
     ("rows", "values"),
     [([], []), ([[1.0, 2.0]], [1.0]), ([[1.0, 2.0], [2.0, 4.0]], [1.0, 2.0]), ([[0.0], [0.0]], [1.0, 1.0])],
 )
-def test_points_that_do_not_tell_are_refused(rows: list[list[float]], values: list[float]) -> None:
+def test_points_that_do_not_determine_the_constants_are_refused(rows: list[list[float]], values: list[float]) -> None:
     with pytest.raises(Undetermined):
         fitted(rows, values)
 
@@ -198,7 +198,7 @@ def samples_of(profile: Profile = PROFILE) -> dict[str, Any]:
     return found
 
 
-def test_what_is_as_the_formula_says_has_no_error_and_its_constants_are_found() -> None:
+def test_samples_that_follow_the_formula_have_no_error_and_yield_its_constants() -> None:
     found = {one.figure: one for one in figures(PROFILE, samples_of())}
     for name in ("private network bytes", "log bytes"):
         one = found[f"formula of {name} per request, greatest relative error"]
@@ -214,7 +214,7 @@ def test_what_is_as_the_formula_says_has_no_error_and_its_constants_are_found() 
     assert found["failed or lost requests in any of this"].value == 0
 
 
-def test_the_greatest_error_is_told() -> None:
+def test_the_greatest_error_is_reported() -> None:
     samples = samples_of()
     key = "growth/spare-key-value-f1-u100/request-64-update-0/round-{}"
     for number in range(QUICK.growth_rounds):
@@ -223,7 +223,7 @@ def test_the_greatest_error_is_told() -> None:
     assert found["formula of private network bytes per request, greatest relative error"].value == 0.5
 
 
-def test_after_an_interruption_there_are_figures_of_what_there_is() -> None:
+def test_an_interrupted_run_has_figures_for_its_samples() -> None:
     samples = samples_of()
     assert not any(one.value is not None for one in figures(PROFILE, {}))
     one = dict(list(samples.items())[:1])
@@ -245,7 +245,7 @@ def test_the_table_has_measured_and_computed_side_by_side() -> None:
 
 @pytest.mark.parametrize("part", ["", "recovery"])
 @pytest.mark.slow
-def test_everything_is_in_one_picture(tmp_path: Path, part: str) -> None:
+def test_all_growth_series_are_in_one_plot(tmp_path: Path, part: str) -> None:
     """Also if only recoveries were measured so far."""
     samples = {key: sample for key, sample in samples_of().items() if part in key}
     (file,) = plot_all(PROFILE, samples, tmp_path)

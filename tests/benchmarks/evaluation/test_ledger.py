@@ -1,4 +1,4 @@
-"""What a group of processes has used, whoever of it ends."""
+"""The resource use of a group of processes, when some of them exit."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -41,7 +41,7 @@ def test_a_child_that_its_parent_waited_for_is_not_counted_twice() -> None:
 
 
 def test_a_family_that_ends_keeps_what_it_was_last_seen_with() -> None:
-    """The hypervisor waits for the leader, and nobody of the family is there to be booked on."""
+    """The hypervisor reaps the leader, so no member of the family inherits its use."""
     ledger = FamilyLedger()
     before = ledger.record([process(10, 1.0, writes=3), process(11, 2.0, 10), process(12, 4.0, 11)])
     assert ledger.record([]) == before == Use(7.0, 3)
@@ -62,7 +62,7 @@ def test_another_process_with_the_same_id_is_another_one() -> None:
 
 
 @given(st.lists(st.lists(st.tuples(st.integers(1, 6), st.floats(0, 10)), max_size=6), max_size=6))
-def test_without_anybody_who_waits_the_use_never_falls(looks: list[list[tuple[int, float]]]) -> None:
+def test_the_use_never_falls_when_no_parent_waits(looks: list[list[tuple[int, float]]]) -> None:
     """Processes only ever use more."""
     ledger, used, last = FamilyLedger(), {}, 0.0
     for look in looks:

@@ -30,7 +30,7 @@ def test_every_point_has_a_key_of_its_own_and_takes_at_most_ten_minutes(profile:
 
 
 @pytest.mark.parametrize(("profile", "limit_s"), [(QUICK, 20 * MINUTE_S), (FULL, 8 * 60 * MINUTE_S)])
-def test_the_whole_of_a_profile_fits_into_its_time_with_a_margin_for_starts(profile: Profile, limit_s: float) -> None:
+def test_a_profile_fits_into_its_time_with_a_margin_for_starts(profile: Profile, limit_s: float) -> None:
     assert sum(point.expected_s for point in every_point(profile)) < 0.95 * limit_s
 
 
@@ -57,7 +57,7 @@ def test_each_follows_each_other_one_equally_often_and_is_first_equally_often(co
 
 @pytest.mark.parametrize("profile", PROFILES.values(), ids=lambda profile: profile.name)
 def test_no_system_is_always_measured_behind_the_same_one(profile: Profile) -> None:
-    """What one leaves unwritten, the next one writes.  Also where one comparison follows another."""
+    """A system pays for the unflushed writes of the previous one, also across comparisons."""
     profile = replace(profile, batches=(100,))
     modes = [work.system.mode for work in load_works(replace(profile, parts=("load",), timeline_s=0))]
     for mode in MODES:
@@ -90,7 +90,7 @@ def test_modes_without_passive_domains_do_not_differ_by_batch_and_the_service_al
     assert "appbft-rubis-tiny-f2" in {system.key for system in systems[1]}
 
 
-def test_what_is_done_is_left_out_and_systems_that_nothing_needs_are_not_started() -> None:
+def test_finished_points_and_the_systems_that_only_they_need_are_left_out() -> None:
     stage = plan(QUICK)[0]
     left = stage.without([point.key for point in stage.points[:-1]])
     assert [point.key for point in left.points] == ["spare-rubis-tiny-f1-u100/16-saturated/timeline"]

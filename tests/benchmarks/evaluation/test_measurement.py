@@ -1,4 +1,4 @@
-"""A run that takes hours goes on when something fails; systems are made up here."""
+"""A run of several hours continues after a failure. The systems are fakes."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -28,7 +28,7 @@ FAILED = "failed or lost requests in any of this"
 
 
 class MadeBench:
-    """Measures at once; fails where it is told to."""
+    """Measures instantly, and fails at chosen points."""
 
     def __init__(self, fails: Callable[[Point], Exception | None] = lambda _: None) -> None:
         self.measured: list[str] = []
@@ -60,7 +60,7 @@ def failing(key: str, errors: Sequence[Exception]) -> Callable[[Point], Exceptio
 
 
 def measured(directory: Path, bench: MadeBench) -> tuple[Measurement, Journal, list[str]]:
-    """Run to the end; return what it came to, and what was told meanwhile."""
+    """Run to the end; return the result and the progress lines."""
     told: list[str] = []
     with Journal(directory, {}) as journal:
         measurement = Measurement(STAGES, journal, bench.open, told.append)
@@ -68,7 +68,7 @@ def measured(directory: Path, bench: MadeBench) -> tuple[Measurement, Journal, l
     return measurement, journal, told
 
 
-def test_what_fails_once_is_measured_again_with_fresh_systems_and_all_that_is_compared_with_it(tmp_path: Path) -> None:
+def test_a_failed_point_is_measured_again_with_fresh_systems_and_its_whole_comparison(tmp_path: Path) -> None:
     bench = MadeBench(failing(SLOW.key, [NotInTime("a repair takes long")]))
     measurement, journal, told = measured(tmp_path, bench)
     assert not measurement.missing()
@@ -80,7 +80,7 @@ def test_what_fails_once_is_measured_again_with_fresh_systems_and_all_that_is_co
     assert figures_by_name(journal)[FAILED].value == 0, "nobody waited in vain"
 
 
-def test_what_goes_on_failing_is_skipped_told_and_tried_by_the_next_run(tmp_path: Path) -> None:
+def test_a_point_that_keeps_failing_is_skipped_reported_and_retried_by_the_next_run(tmp_path: Path) -> None:
     bench = MadeBench(failing(SLOW.key, [NotInTime("never whole")] * ATTEMPTS))
     measurement, _, told = measured(tmp_path, bench)
     comparison = {point.key for point in STAGES[0].points if point.group == SLOW.group}
@@ -116,7 +116,7 @@ def test_a_request_that_failed_is_not_forgotten_when_the_point_is_measured_again
         _, journal, _ = measured(tmp_path, MadeBench())
 
 
-def test_what_the_next_attempt_would_meet_again_ends_the_run(tmp_path: Path) -> None:
+def test_a_permanent_error_ends_the_run(tmp_path: Path) -> None:
     bench = MadeBench()
     bench.start_errors = iter([MissingProgram("mariadbd is not installed")])
     with pytest.raises(MissingProgram):

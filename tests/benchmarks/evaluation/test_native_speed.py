@@ -18,7 +18,7 @@ def test_virtual_machines_are_taken_only_where_they_are_not_emulated() -> None:
 
 
 @pytest.mark.vm
-def test_this_host_is_probed_and_the_reason_is_told() -> None:
+def test_this_host_is_probed_and_the_reason_is_reported() -> None:
     lines: list[str] = []
     driver = native_driver(PROJECT / "var" / "images", lines.append)
     assert lines[-1].startswith(f"driver {driver}: ")

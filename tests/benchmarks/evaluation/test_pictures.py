@@ -1,4 +1,4 @@
-"""Pictures of an evaluation: what they show is what the table says, and they are of one run."""
+"""The plots of an evaluation agree with its table, and all come from one run."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +30,7 @@ def slower_at_saturation(profile: Profile) -> dict[str, Any]:
 
 
 def test_a_bar_is_as_high_as_the_table_says() -> None:
-    """Added up over all loads, whoever answers fewer of the cheap requests would look dear."""
+    """Summed over all loads, a system that answers fewer of the cheap requests would look expensive."""
     samples = slower_at_saturation(LOAD)
     found = {one.figure: one.value for one in figures(LOAD, samples)}
     footprints = relative_footprints(load_samples(samples))
@@ -44,7 +44,7 @@ def test_a_bar_is_as_high_as_the_table_says() -> None:
     assert all(bar is not None and bar.value == 1 for bar in rows["crash"])
 
 
-def test_what_a_server_needs_for_a_request_is_the_mean_of_its_loads() -> None:
+def test_a_servers_cost_per_request_is_the_mean_over_its_loads() -> None:
     loads = load_samples(slower_at_saturation(LOAD))
     spare, crash = (
         [sample for sample in loads if sample.system == reference_key(LOAD, mode).key] for mode in ("spare", "crash")
@@ -53,7 +53,7 @@ def test_what_a_server_needs_for_a_request_is_the_mean_of_its_loads() -> None:
     assert ratio == pytest.approx(1.01)
 
 
-def test_networks_that_nobody_could_see_are_no_bars_of_height_zero() -> None:
+def test_unmeasured_networks_are_not_plotted_as_zero() -> None:
     samples = samples_of(LOAD)
     for sample in samples.values():
         sample["public_bytes"] = None
@@ -73,7 +73,7 @@ def test_a_service_that_writes_nothing_has_its_pictures_without_a_complaint(tmp_
 
 
 def test_pictures_of_an_earlier_run_do_not_stay_among_the_new_ones(tmp_path: Path) -> None:
-    """Nor do those of other benchmarks; what somebody else has put there does."""
+    """Plots of the other benchmarks are removed too. Unrelated files stay."""
     for name in ("latency.png", "recovery.png", "mine.png"):
         (tmp_path / name).touch()
     remove_plots(tmp_path)

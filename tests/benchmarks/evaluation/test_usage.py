@@ -1,4 +1,4 @@
-"""What the kernel says, on processes and counters of our own."""
+"""The kernel's counters, read for processes that the test starts."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ sys.stdin.readline()
 
 
 def wait_for_looks(meter: Meter, number: int) -> None:
-    """What nobody has looked at before a process ended is gone.  The first of two looks may have begun too early."""
+    """Wait for two polls, since use after a process's last poll is lost and the first poll may have begun too early."""
     last, end_s = len(meter.series) + number, time.monotonic() + 60
     while len(meter.series) < last:
         assert time.monotonic() < end_s
@@ -73,8 +73,8 @@ def test_a_member_is_counted_without_its_children() -> None:
     assert used.cpu_s < 0.2
 
 
-def test_who_comes_meanwhile_is_counted_from_its_beginning() -> None:
-    """A domain that replaces another one under load: its boot is what it costs."""
+def test_a_component_that_starts_later_is_counted_from_its_beginning() -> None:
+    """For a domain that replaces another one under load, the boot is the main cost."""
     code = "import time\nwhile time.process_time() < 0.3: pass\nprint('done', flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with (
@@ -122,7 +122,7 @@ def test_energy_is_that_of_the_packages_and_survives_a_counter_that_wraps(tmp_pa
     assert meter.joules() == pytest.approx((250 + 20) / 1e6)
 
 
-def test_a_machine_that_tells_no_energy_has_none(tmp_path: Path) -> None:
+def test_a_machine_without_energy_counters_reports_no_energy(tmp_path: Path) -> None:
     assert EnergyMeter(tmp_path).joules() is None
     assert EnergyMeter(tmp_path / "nothing").joules() is None
     broken = zone(tmp_path, "intel-rapl:0", 1)

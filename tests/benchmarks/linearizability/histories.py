@@ -56,7 +56,7 @@ def overlapping_history(
 ) -> list[Operation]:
     """Execute `count` requests one after another and give each an interval around its moment.
 
-    Every key has `clients` clients with one request under way each.
+    Every key has `clients` clients with one request in progress each.
     """
     service = Service()
     free_from = {(key, client): 0.0 for key in range(keys) for client in range(clients)}

@@ -1,4 +1,4 @@
-"""A recording load on a real cell to which something happens in the middle, and the verdict on what clients saw."""
+"""Records a history on a real cell with a fault in the middle, and checks it."""
 
 import asyncio
 from collections import Counter

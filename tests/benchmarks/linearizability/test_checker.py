@@ -1,4 +1,4 @@
-"""The checker accepts what one execution explains and nothing else."""
+"""The checker accepts exactly the histories that some sequential execution explains."""
 
 import random
 import time
@@ -149,7 +149,7 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("situation", ALLOWED)
-def test_what_one_execution_explains_is_accepted(situation: str) -> None:
+def test_a_history_that_one_execution_explains_is_accepted(situation: str) -> None:
     assert isinstance(judge(*ALLOWED[situation]), Linearizable)
 
 
@@ -171,7 +171,7 @@ def test_a_request_that_touches_many_keys_is_refused_instead_of_ignored() -> Non
 
 
 def test_a_search_beyond_its_bound_is_unknown_and_counts_as_failed() -> None:
-    """Thirty appends that are all under way together, and one reply that fits none of their orders."""
+    """Thirty appends that are all in progress together, and one reply that fits none of their orders."""
     writers = [asked(f"c{n}", encode_append(KEY, b"%02d" % n), 0, 1000, length(2 * n + 2)) for n in range(30)]
     verdict = check([*writers, asked("r", GET, 2000, 2010, value(b"x"))], MODEL, positions_max=500)
     assert isinstance(verdict, NotLinearizable), "their lengths order them: nothing to search"
@@ -218,7 +218,7 @@ def test_a_changed_reply_is_judged_as_by_trying_every_order(seed: int, count: in
 
 
 @given(st.integers(0, 2**32), st.integers(10, 80))
-def test_a_read_of_what_nobody_wrote_is_rejected_wherever_it_is(seed: int, count: int) -> None:
+def test_a_read_of_a_value_that_was_never_written_is_rejected_wherever_it_is(seed: int, count: int) -> None:
     draw = random.Random(seed)
     history = overlapping_history(draw, count, 2, 4)
     reads = [index for index, one in enumerate(history) if one.payload[:1] == GET[:1]]

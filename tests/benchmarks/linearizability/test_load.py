@@ -1,4 +1,4 @@
-"""The recording load: what it writes is what its clients saw, and nothing is executed twice or forgotten."""
+"""The recording load writes what its clients saw, and neither repeats nor omits a request."""
 
 import asyncio
 import random
@@ -64,7 +64,7 @@ def test_a_lost_connection_has_the_same_request_sent_to_the_other_server(tmp_pat
     assert isinstance(verdict, Linearizable), verdict.explain()
 
 
-def test_a_request_that_nobody_answers_stays_pending_and_the_client_goes_on_under_a_new_id(tmp_path: Path) -> None:
+def test_an_unanswered_request_stays_pending_and_the_client_continues_under_a_new_id(tmp_path: Path) -> None:
     """It was executed here, which a history without it could not explain."""
     lost: set[bytes] = set()
 
@@ -90,7 +90,7 @@ def test_a_request_that_was_surely_not_executed_leaves_no_trace(tmp_path: Path) 
 
 
 def test_a_service_that_executes_repetitions_again_is_found(tmp_path: Path) -> None:
-    """What the load is for."""
+    """Finding this is the purpose of the load."""
     session = Session(tmp_path, lambda number, _request: "lose" if number % 9 == 0 else "", is_forgetful=True)
     assert isinstance(session.verdict(), NotLinearizable)
 
@@ -109,7 +109,7 @@ def test_the_same_seed_asks_the_same_and_every_client_has_keys_of_its_ten(tmp_pa
 
 
 def test_an_interrupt_ends_the_session_in_order_and_leaves_a_complete_history(tmp_path: Path) -> None:
-    """Requests under way are answered first; the command says what it did."""
+    """Requests in progress are answered first; the command says what it did."""
     path = tmp_path / "history.jsonl"
 
     async def interrupted() -> tuple[int | None, bytes]:

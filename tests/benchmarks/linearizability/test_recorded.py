@@ -1,4 +1,4 @@
-"""Histories in files: what is written is read again, whatever interrupted the writer."""
+"""A history file can be read again, wherever its writer was interrupted."""
 
 import random
 import subprocess

@@ -11,7 +11,7 @@ TIMEOUT_S = 900.0
 
 
 class ReplayCommand:
-    """A replay under way."""
+    """A replay in progress."""
 
     def __init__(self, recording: Path, report: Path, *options: str) -> None:
         """Start it; it writes `report`."""
@@ -28,7 +28,7 @@ class ReplayCommand:
         return report
 
     def close(self) -> None:
-        """End it, if a test gave up."""
+        """Kill it if it still runs."""
         if self._process.poll() is None:
             self._process.terminate()
             self._process.communicate()

@@ -1,4 +1,4 @@
-"""A recording says what was agreed, whatever happens to the file; and never disturbs the server that writes it."""
+"""A recording contains what was agreed, and never disturbs the server that writes it."""
 
 import contextlib
 import resource
@@ -173,7 +173,7 @@ def test_a_last_entry_that_was_not_finished_is_left_out(tmp_path: Path, left: in
         ),
     ],
 )
-def test_what_no_recorder_wrote_is_refused_by_name(tmp_path: Path, content: bytes, word: str) -> None:
+def test_a_foreign_file_is_refused_with_a_reason(tmp_path: Path, content: bytes, word: str) -> None:
     """The error says what is wrong with it."""
     with pytest.raises(MalformedRecording, match=word):
         Recording(written(tmp_path / "r", content, head=b""))
@@ -216,7 +216,7 @@ def test_requests_that_become_stable_out_of_order_are_recorded_in_order(recorded
 
 
 def test_a_recording_is_private_and_the_one_before_it_is_kept(tmp_path: Path, events: Events) -> None:
-    """Passwords of clients stand in it."""
+    """It contains the passwords of clients."""
     path = recording_path(tmp_path / "new", 0)
     for _ in range(3):
         Recorder(path, HEAD, BYTES_MAX, events.record).close()
@@ -225,7 +225,7 @@ def test_a_recording_is_private_and_the_one_before_it_is_kept(tmp_path: Path, ev
     assert sorted(file.name for file in path.parent.iterdir()) == ["s0.recording", "s0.recording.former"]
 
 
-def test_a_full_recording_ends_with_an_event_and_the_cell_goes_on(recorded: RecordedCell) -> None:
+def test_a_full_recording_ends_with_an_event_and_the_cell_continues(recorded: RecordedCell) -> None:
     """What was written before stays whole."""
     recorded.record(bytes_max=HEAD_BYTES + 1000)
     sink = run_requests(recorded.cell, 40)
@@ -239,7 +239,7 @@ def test_a_full_recording_ends_with_an_event_and_the_cell_goes_on(recorded: Reco
 
 
 def test_a_checkpoint_brings_the_file_up_to_date(recorded: RecordedCell) -> None:
-    """Whoever took a checkpoint wants to look at it."""
+    """An operator may want to replay it right after the checkpoint."""
     recorded.record()
     run_requests(recorded.cell, 3)
     recorded.recorders[0].record_checkpoint(9, {"s0.g1": bytes(32)})
@@ -248,7 +248,7 @@ def test_a_checkpoint_brings_the_file_up_to_date(recorded: RecordedCell) -> None
 
 
 def test_a_disk_that_refuses_ends_the_recording_with_an_event(tmp_path: Path, events: Events) -> None:
-    """And nothing is raised: the server goes on."""
+    """And nothing is raised: the server continues."""
     recorder = Recorder(recording_path(tmp_path, 0), HEAD, BYTES_MAX, events.record)
     former = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (HEAD_BYTES, former[1]))
@@ -263,7 +263,7 @@ def test_a_disk_that_refuses_ends_the_recording_with_an_event(tmp_path: Path, ev
     assert Recording(recording_path(tmp_path, 0)).checkpoints == []
 
 
-def test_a_directory_that_cannot_be_made_is_said_at_the_start(tmp_path: Path, events: Events) -> None:
+def test_a_directory_that_cannot_be_created_is_reported_at_the_start(tmp_path: Path, events: Events) -> None:
     """The error names the file and the way out."""
     (tmp_path / "file").write_text("")
     with pytest.raises(CannotRecord, match=r"s0\.recording") as raised:

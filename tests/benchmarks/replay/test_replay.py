@@ -117,7 +117,7 @@ def test_a_replay_can_stop_at_a_checkpoint(tmp_path: Path) -> None:
     assert (result.is_equal, result.requests, len(result.states)) == (True, 100, 1)
 
 
-def test_nothing_compared_is_not_equal(tmp_path: Path) -> None:
+def test_a_replay_that_compared_no_state_is_not_equal(tmp_path: Path) -> None:
     """A replay without a state to compare proves less than it seems to."""
     recorded = recorded_key_value(10)
     assert not replayed(tmp_path, recorded).is_equal

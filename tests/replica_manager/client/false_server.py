@@ -1,4 +1,4 @@
-"""A server of the framed protocol that does what it is told to, on a real socket: correct, silent, or hostile."""
+"""A scripted server of the framed protocol on a real socket: correct, silent, or hostile."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

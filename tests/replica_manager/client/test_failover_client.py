@@ -61,7 +61,7 @@ def test_sessions_are_apart_and_number_their_requests() -> None:
 
 
 def test_a_session_has_one_request_at_a_time() -> None:
-    """A second one is the caller's mistake; the first is seen through even if nobody waits any more."""
+    """A second one is the caller's mistake. The first one completes even if its caller no longer waits."""
     released = asyncio.Event()
     honest = Honest()
 
@@ -105,7 +105,7 @@ def test_a_server_that_listens_and_never_answers_is_left_too() -> None:
     run([never, Honest()], lambda client, _: ask(client))
 
 
-def test_no_server_at_all_is_told_at_the_deadline() -> None:
+def test_the_absence_of_all_servers_is_reported_at_the_deadline() -> None:
     """As an error when an id was wanted."""
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def test_no_server_at_all_is_told_at_the_deadline() -> None:
     asyncio.run(main())
 
 
-def test_closing_tells_whoever_waits() -> None:
+def test_closing_ends_all_waiting_requests() -> None:
     """The outcome is unknown then."""
 
     async def main() -> None:
@@ -150,7 +150,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_a_hostile_server_hurts_nobody(name: str) -> None:
+def test_a_hostile_server_harms_no_request(name: str) -> None:
     """Its connection ends, and the honest one answers."""
     honest = Honest()
 

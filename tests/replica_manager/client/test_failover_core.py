@@ -1,4 +1,4 @@
-"""Whatever servers and networks do, a request is executed at most once; its client is told one thing, a true one."""
+"""Whatever servers and networks do, a request is executed at most once, and its client gets one true outcome."""
 
 import random
 from dataclasses import replace
@@ -258,8 +258,8 @@ def test_a_request_waits_at_the_only_server_instead_of_queueing_behind_itself() 
     assert cell.core.repeated == 0
 
 
-def test_a_connection_that_nobody_ends_is_ended_by_the_client() -> None:
-    """A server that lost its power says nothing for ever."""
+def test_the_client_closes_a_connection_that_stays_silent() -> None:
+    """A server that has lost power never closes its connections."""
     cell = connected_cell(server_count=1)
     cell.submit(cell.clients[0])
     cell.swallow(0)
@@ -270,7 +270,7 @@ def test_a_connection_that_nobody_ends_is_ended_by_the_client() -> None:
     assert [decided.outcome for decided in cell.decided] == [Outcome.ANSWERED]
 
 
-def test_without_any_server_the_client_is_told_that_nothing_was_executed() -> None:
+def test_without_any_server_the_client_learns_that_nothing_was_executed() -> None:
     """After the deadline, not before."""
     cell = connected_cell()
     for number in range(2):
@@ -313,7 +313,7 @@ def test_a_cell_that_stands_still_is_waited_for_until_the_deadline() -> None:
     assert cell.now_ms >= submitted_ms + PATIENT.deadline_ms
 
 
-def test_one_lost_attempt_makes_the_outcome_unknown_for_ever() -> None:
+def test_one_lost_attempt_makes_the_outcome_unknown_forever() -> None:
     """Refusals of later attempts say nothing about it."""
     cell = connected_cell()
     cell.submit(cell.clients[0])
@@ -328,7 +328,7 @@ def test_one_lost_attempt_makes_the_outcome_unknown_for_ever() -> None:
     assert [decided.outcome for decided in cell.decided] == [Outcome.UNDECIDED]
 
 
-def test_an_id_that_was_evicted_is_told_so_only_if_nothing_was_executed() -> None:
+def test_an_eviction_is_reported_only_if_nothing_was_executed() -> None:
     """The first attempt may have been executed before the eviction."""
     for is_lost in (False, True):
         cell = connected_cell()
@@ -346,7 +346,7 @@ def test_an_id_that_was_evicted_is_told_so_only_if_nothing_was_executed() -> Non
         assert [decided.outcome for decided in cell.decided] == [expected]
 
 
-def test_a_request_that_was_given_up_is_not_executed_behind_its_successor() -> None:
+def test_an_abandoned_request_is_not_executed_after_its_successor() -> None:
     """The next number fences it off."""
     cell = connected_cell()
     cell.submit(cell.clients[0])
@@ -400,7 +400,7 @@ def test_pauses_between_connections_grow_and_differ() -> None:
     assert len({tuple(times) for times in tries.values()}) == 5
 
 
-def test_more_than_may_be_under_way_is_refused_at_once() -> None:
+def test_requests_beyond_the_limit_are_refused_at_once() -> None:
     """In number and in bytes; nothing was sent."""
     few = connected_cell(clients=3, settings=FailoverSettings(open_requests_max=2))
     for client in few.clients:
@@ -438,7 +438,7 @@ def test_a_server_that_breaks_the_protocol_is_hung_up_on(message: Reply | Client
     assert len(cell.clients) == 2
 
 
-def test_an_answer_that_nobody_waits_for_is_ignored() -> None:
+def test_an_unexpected_answer_is_ignored() -> None:
     """Late answers are no misbehaviour; neither may they decide another number."""
     cell = connected_cell()
     cell.submit(cell.clients[0])
@@ -454,8 +454,8 @@ def test_an_answer_that_nobody_waits_for_is_ignored() -> None:
     assert cell.servers[place].is_open
 
 
-def test_a_fact_counts_whichever_attempt_brings_it() -> None:
-    """`SKIPPED` by an operator is one."""
+def test_a_final_outcome_counts_whichever_attempt_brings_it() -> None:
+    """`SKIPPED` is such an outcome."""
     cell = connected_cell()
     cell.submit(cell.clients[0])
     first = place_of_the_request(cell)
@@ -464,7 +464,7 @@ def test_a_fact_counts_whichever_attempt_brings_it() -> None:
     assert Decided(cell.clients[0], 1, Outcome.SKIPPED, b"") in cell.core.take_output()
 
 
-def test_a_server_that_accepts_and_drops_connections_does_not_keep_a_request_for_ever_busy() -> None:
+def test_a_server_that_accepts_and_drops_connections_does_not_keep_a_request_forever_busy() -> None:
     """Attempts are bounded too."""
     cell = connected_cell(settings=FailoverSettings(drops_max=5, deadline_ms=10_000_000))
     cell.submit(cell.clients[0])

@@ -35,7 +35,7 @@ def test_large_requests_take_turns_and_small_ones_pass() -> None:
     assert (list(sender.sent), sender.told[0]) == ([0, 2, 1], Outcome.ANSWERED)
 
 
-def test_when_a_deadline_passes_those_that_wait_are_told_that_they_were_not_executed() -> None:
+def test_when_a_deadline_passes_waiting_requests_are_reported_as_not_executed() -> None:
     sender = Sender(LARGE, LARGE)
     sender.sent[0](Outcome.UNDECIDED, b"")
     assert (list(sender.sent), sender.told) == ([0], {0: Outcome.UNDECIDED, 1: Outcome.UNAVAILABLE})

@@ -1,4 +1,4 @@
-"""`spare proxy` before a real cell of real processes: a server is killed, and no HTTP client notices."""
+"""`spare proxy` in front of a real cell: a server is killed, and no HTTP client notices."""
 
 import asyncio
 import os
@@ -44,7 +44,7 @@ def proxy(cell: WebCell) -> Iterator[Proxy]:
 
 
 class Crowd:
-    """Many browsers that send tokens all the time; half of them connect anew for each."""
+    """Many browsers that send tokens all the time; half of them connect again for each."""
 
     def __init__(self, address: Address) -> None:
         """Talk to `address`."""
@@ -97,7 +97,7 @@ async def tokens_of(address: Address) -> list[bytes]:
 
 
 async def until_told(proxy: Proxy, *words: str) -> None:
-    """Wait until the proxy has said all these."""
+    """Wait until the proxy has printed all these texts."""
     deadline_s = time.monotonic() + TIMEOUT_S
     while not all(word in proxy.lines for word in words):
         assert time.monotonic() < deadline_s, proxy.lines
@@ -122,7 +122,7 @@ async def kill_under_load(cell: WebCell, proxy: Proxy, victim: int, number: sign
 def test_a_server_that_is_killed_under_load_is_noticed_by_no_client_and_nothing_is_executed_twice(
     cell: WebCell, proxy: Proxy, victim: int
 ) -> None:
-    """Every token is there, once; the requests of that moment only take as long as the cell needs to go on."""
+    """Every token is there, once; the requests of that moment only take as long as the cell needs to continue."""
 
     async def scenario() -> None:
         crowd = await kill_under_load(cell, proxy, victim, signal.SIGKILL)
@@ -215,7 +215,7 @@ def test_connections_in_a_row_share_one_client_id(cell: WebCell, proxy: Proxy) -
 
 
 def test_a_cell_that_has_forgotten_all_ids_of_an_idle_proxy_serves_it_on() -> None:
-    """Other clients have pushed them out; no client of the proxy is told."""
+    """Other clients have pushed them out, and the proxy's clients notice nothing."""
 
     async def burst(address: Address, name: bytes) -> None:
         async def one(number: int) -> None:
@@ -264,7 +264,7 @@ def test_a_cell_that_does_not_answer_gives_503_and_504_by_what_is_known(cell: We
 
 
 def test_the_client_library_survives_the_death_of_a_server(cell: WebCell) -> None:
-    """Framed, without a proxy; what it has been told stays true."""
+    """It uses the framed protocol without a proxy, and every outcome that it got stays true."""
 
     async def scenario() -> None:
         async with FailoverClient([cell.framed_address(server) for server in (0, 1)]) as client:

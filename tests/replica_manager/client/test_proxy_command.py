@@ -1,4 +1,4 @@
-"""`spare proxy`: what is wrong is said in one sentence, before anything is served."""
+"""`spare proxy` reports a mistake in one sentence, before it serves anything."""
 
 import os
 import socket
@@ -38,7 +38,7 @@ def test_hosts_without_a_framed_port_are_no_cell_for_a_proxy(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("listen", ["8080", "x:0", "[::1:80"])
-def test_an_address_that_is_none_is_a_usage_error(tmp_path: Path, listen: str) -> None:
+def test_an_invalid_address_is_a_usage_error(tmp_path: Path, listen: str) -> None:
     """As click says it."""
     words, code = refusal(tmp_path, SMALLEST, "--listen", listen)
     assert (code, "--listen" in words) == (ExitCode.USAGE, True)
@@ -53,7 +53,7 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
     assert f"{address} cannot be opened: Address already in use" in words
 
 
-def test_a_cell_in_namespaces_that_does_not_run_here_is_said_so(tmp_path: Path) -> None:
+def test_a_cell_in_namespaces_that_does_not_run_here_is_reported(tmp_path: Path) -> None:
     """Its servers could not be reached."""
     text = SMALLEST.replace("shop", f"none-{os.getpid()}")
     words, code = refusal(tmp_path, text, "--listen", "127.0.0.1:18080")

@@ -332,7 +332,7 @@ def test_unverified_bodies_are_limited_and_fetched_again_when_needed() -> None:
     assert client.take(Send)[0].message == Recall(request.summary, tuple(range(2, 100)))
 
 
-def test_a_certified_handover_is_followed_and_voids_the_votes_of_a_replaced_key() -> None:
+def test_a_certified_handover_is_followed_and_discards_the_votes_of_a_replaced_key() -> None:
     client = Driver()
     request = client.submit(b"a")
     client.answer([3], request, whole(b"wrong"))

@@ -115,7 +115,7 @@ class UnreliableCell:
             server.leaving.append(Reply(message.client, message.number, Outcome.UNAVAILABLE, b""))
 
     def swallow(self, number: int) -> None:
-        """A server dies with a message, or hangs for ever."""
+        """A server dies with a message, or hangs forever."""
         self.servers[number].arriving.pop(0)
 
     def forget_client(self) -> None:

@@ -51,7 +51,7 @@ class Host:
         add_statement(self.catalog, ledger, self.key, action, digest, servers, at_us=1)  # type: ignore[arg-type]
 
     def lay_disk(self, base: Path) -> None:
-        """Leave the disk of a former life, an overlay over `base`."""
+        """Create the disk of an earlier run, as an overlay over `base`."""
         name = str(base.resolve()).encode()
         disk = DomainStorage(load(self.directory / "spare.toml"), 1).directories[0] / f"{OLD}.qcow2"
         disk.parent.mkdir(parents=True)
@@ -85,7 +85,7 @@ def test_with_a_key_nothing_boots_that_is_not_approved_for_this_server(host: Hos
         booted(host.specs(image=host.new.image_id))
 
 
-def test_a_fault_order_is_no_way_around_the_approval(host: Host) -> None:
+def test_a_fault_command_is_no_way_around_the_approval(host: Host) -> None:
     """`boot_image_changed` names any image."""
     host.say("approve", host.old)
     specs = host.specs()
@@ -115,7 +115,7 @@ def test_a_disk_comes_back_on_the_image_on_which_it_stands(host: Host, has_key: 
     assert booted(specs) == host.new.image_id
 
 
-def test_a_disk_on_an_image_that_nobody_approved_does_not_come_back(host: Host) -> None:
+def test_a_disk_on_an_unapproved_image_is_not_booted_again(host: Host) -> None:
     """Nor one that stands on no image of the catalog."""
     host.say("approve", host.new)
     specs = host.specs()

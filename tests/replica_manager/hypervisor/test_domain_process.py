@@ -74,7 +74,7 @@ def test_a_weight_becomes_a_nice_level_with_a_bound(weight: float, nice: int) ->
 
 @pytest.mark.parametrize("weight", [0.0, -0.1, 1.01])
 def test_a_weight_out_of_range_is_refused(weight: float) -> None:
-    """More than a normal share is not for sale."""
+    """A weight cannot exceed the normal share."""
     with pytest.raises(ValueError, match="weight"):
         niceness_of(weight)
 
@@ -111,7 +111,7 @@ def test_a_nice_level_reaches_the_processes_that_a_domain_has_started() -> None:
 
 
 def test_of_a_process_in_our_own_group_only_that_one_gets_the_level() -> None:
-    """Nobody but the domain becomes nice, however it was started."""
+    """Only the domain gets the nice level, however it was started."""
     own = niceness(os.getpid())
     with subprocess.Popen(["sleep", "600"]) as member:
         try:
@@ -141,7 +141,7 @@ def shares_between_sessions() -> bool:
 
 
 def test_the_end_of_a_process_is_noticed_with_its_reason_and_last_use() -> None:
-    """Exit status and signal are told apart; the process is reaped, so that nobody waits for it in vain."""
+    """Exit status and signal are told apart, and the process is reaped."""
 
     async def ends() -> list[ProcessEnd]:
         watch, seen = ProcessWatch(), asyncio.Queue[ProcessEnd]()
@@ -179,7 +179,7 @@ def test_a_group_ends_with_its_leader() -> None:
 
 
 def test_nothing_is_reported_after_close() -> None:
-    """The watched process goes on, and its end is nobody's business."""
+    """The watched process continues, and its exit is not reported."""
 
     async def closed_early() -> None:
         watch, seen = ProcessWatch(), list[ProcessEnd]()

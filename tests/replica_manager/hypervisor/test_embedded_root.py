@@ -17,7 +17,7 @@ from replica_manager.hypervisor.interface import DomainRefused
 
 
 def test_a_root_is_private_and_configured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever may open the sockets below it controls the machines."""
+    """Any user who can open the sockets below it controls the machines."""
     monkeypatch.chdir(tmp_path)
     root = Path("hv")
     prepare_root(root, None)
@@ -34,7 +34,9 @@ def test_a_root_whose_sockets_cannot_be_bound_is_refused() -> None:
     assert not root.exists()
 
 
-def test_what_one_root_learned_the_next_one_knows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_root_reuses_the_capabilities_that_another_one_has_cached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Asking QEMU for its capabilities takes seconds; newer knowledge replaces older."""
     monkeypatch.chdir(tmp_path)
     learned = Path("first/cache/qemu/capabilities")
@@ -55,7 +57,7 @@ def test_what_one_root_learned_the_next_one_knows(tmp_path: Path, monkeypatch: p
 
 
 def test_only_ended_machines_are_reaped() -> None:
-    """Another child's status can be taken only once, and belongs to whoever started it."""
+    """A child's status can be collected only once, and belongs to the code that started it."""
     child = os.posix_spawn("/bin/true", ["true"], {})
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
     reap_machines()

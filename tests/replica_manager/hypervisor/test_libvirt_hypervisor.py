@@ -86,8 +86,8 @@ def on_bench(scenario: Callable[[Bench], Awaitable[None]]) -> None:
     asyncio.run(run())
 
 
-def test_a_disk_that_cannot_be_deleted_is_said_and_its_machine_gone_for_good() -> None:
-    """Its file system may have failed.  Whoever asked for the end of the machine must not ask for ever."""
+def test_a_disk_that_cannot_be_deleted_is_reported_and_its_machine_is_gone() -> None:
+    """Its file system may have failed. The caller must not have to retry forever."""
 
     async def scenario(bench: Bench) -> None:
         spec = await bench.running(1)
@@ -169,7 +169,7 @@ def test_a_suspended_machine_uses_no_cpu_time_and_its_guest_stands_still() -> No
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_machine_that_ends_while_it_is_launched_holds_nobody_up(is_killed: bool) -> None:
+def test_a_machine_that_ends_while_it_is_launched_blocks_nothing(is_killed: bool) -> None:
     """Destroyed or killed, it is our child, and libvirt waits 30 s and more for it to be reaped."""
 
     async def scenario(bench: Bench) -> None:
@@ -298,7 +298,7 @@ def test_one_directory_serves_one_process(short_directory: Path) -> None:
 
 
 def test_a_lost_libvirtd_is_an_operating_error_and_comes_back(short_directory: Path) -> None:
-    """While it is away every call says so; when it is back the lives that ended meanwhile are reported."""
+    """Every call fails while it is away. Once it is back, the machines that stopped meanwhile are reported."""
     options = LibvirtOptions(uri=f"qemu+unix:///system?socket={short_directory}/d/sock/libvirt-sock")
 
     async def scenario() -> None:

@@ -67,7 +67,7 @@ def test_durability_decides_what_a_flush_means(durability: Literal["sync", "asyn
     assert disk_cache_of(durability) == cache
 
 
-def test_what_is_known_of_the_host_is_shared_by_its_cells() -> None:
+def test_facts_about_the_host_are_shared_by_its_cells() -> None:
     """It stays when a cell goes."""
     configured = config({})
     chosen = libvirt_options(configured, 0, CellPaths.of(configured))

@@ -53,8 +53,8 @@ def on_bench(scenario: Callable[[Bench], Awaitable[None]]) -> None:
     asyncio.run(run())
 
 
-def test_no_isolation_must_be_said() -> None:
-    """Whoever runs domains as child processes has to know what they give up."""
+def test_running_without_isolation_must_be_acknowledged() -> None:
+    """An operator who runs domains as child processes must know that they are not isolated."""
     with pytest.raises(DomainRefused, match=r'isolation = "none"'):
         SubprocessHypervisor(isolation="vm")
 
@@ -112,7 +112,7 @@ def test_a_domain_without_a_command_is_refused() -> None:
     on_bench(scenario)
 
 
-def test_a_command_hears_where_and_who_it_is() -> None:
+def test_a_command_gets_its_paths_and_its_domain_id() -> None:
     """Placeholders are filled in; the working directory is the domain's own; the environment is extended."""
 
     async def scenario(bench: Bench) -> None:
@@ -193,7 +193,7 @@ def test_suspending_stops_a_service_with_its_wrapper() -> None:
 
 
 def test_a_flooded_console_is_cut() -> None:
-    """A domain that prints for ever does not fill the disk."""
+    """A domain that prints forever does not fill the disk."""
 
     async def scenario(bench: Bench) -> None:
         spec = dataclasses.replace(bench.spec(1), command=("yes", "spare" * 1000))
@@ -225,7 +225,7 @@ def test_only_a_listening_socket_counts(tmp_path: Path) -> None:
 
 
 def test_events_are_not_lost_when_a_domain_ends_by_itself() -> None:
-    """The end of a wrapper is reported with its exit status, without anybody asking."""
+    """The exit of a wrapper is reported with its status, without polling."""
 
     async def scenario(bench: Bench) -> None:
         spec = dataclasses.replace(bench.spec(1), command=("sh", "-c", "exit 9"))
@@ -239,7 +239,7 @@ def test_events_are_not_lost_when_a_domain_ends_by_itself() -> None:
 
 
 def test_a_killed_domain_says_which_signal_it_was() -> None:
-    """Whoever looks for the reason at night reads the signal's name."""
+    """The reason contains the name of the signal."""
 
     async def scenario(bench: Bench) -> None:
         spec = await bench.running(1)
@@ -252,7 +252,7 @@ def test_a_killed_domain_says_which_signal_it_was() -> None:
     on_bench(scenario)
 
 
-def test_a_boot_that_hangs_is_not_waited_for_by_who_destroys_it(tmp_path: Path) -> None:
+def test_destroy_does_not_wait_for_a_boot_that_hangs(tmp_path: Path) -> None:
     """Its time to boot may be many minutes."""
     spec = dataclasses.replace(child_spec(tmp_path, 1), command=("sh", "-c", "exec sleep 600", "{channel}"))
 

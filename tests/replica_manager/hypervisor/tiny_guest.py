@@ -41,7 +41,7 @@ def kernel() -> Path:
 
 
 def guest_spec(directory: Path, generation: int, boot_kernel: Path) -> DomainSpec:
-    """Return a domain that prints the mark on its console and then works for ever, with small rests."""
+    """Return a domain that prints the mark on its console and then works forever, with small rests."""
     initrd, base = directory / "busy.cpio", directory / "base.qcow2"
     if not base.exists():
         initrd.write_bytes(busy_guest())

@@ -1,4 +1,4 @@
-"""What the service is told of a client, and whose word is taken for it."""
+"""What the service learns about a client, and which proxies are trusted."""
 
 import struct
 from ipaddress import ip_address, ip_network
@@ -43,7 +43,7 @@ def version_2(command: int, family: int, body: bytes) -> bytes:
         b"Client-IP: 10.0.0.9",
     ],
 )
-def test_what_a_client_claims_is_removed(claim: bytes) -> None:
+def test_forwarded_headers_from_a_client_are_removed(claim: bytes) -> None:
     assert told("192.0.2.7", b"Host: x", claim) == [
         b"Host: x",
         b"X-Forwarded-For: 192.0.2.7",

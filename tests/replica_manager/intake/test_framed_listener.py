@@ -50,7 +50,7 @@ def test_a_connection_carries_many_clients_and_requests_at_once() -> None:
     serve(FramedListener, scenario, upper)
 
 
-def test_thousands_of_tiny_messages_leave_everybody_else_a_turn() -> None:
+def test_thousands_of_tiny_messages_do_not_starve_the_event_loop() -> None:
     """Votes and heartbeats wait for the same loop: peers would take the server for crashed."""
 
     async def scenario(served: Served) -> None:
@@ -118,8 +118,8 @@ def test_every_outcome_reaches_the_client_as_it_is(outcome: Outcome) -> None:
         (encode(ClientOpened(1, b"")), "Invalid value 3"),
     ],
 )
-def test_what_is_no_message_ends_the_connection_by_name(garbage: bytes, reason: str) -> None:
-    """Messages before it are handled; whoever else is connected notices nothing."""
+def test_an_invalid_message_ends_the_connection_with_a_reason(garbage: bytes, reason: str) -> None:
+    """Earlier messages are handled, and other connections are not affected."""
 
     async def scenario(served: Served) -> None:
         other, client = await served.connect(), await served.connect()
@@ -238,7 +238,7 @@ def test_a_client_that_reads_on_is_served_however_much_waits_for_it() -> None:
     serve(FramedListener, scenario, lambda _: (Outcome.ANSWERED, bytes(BACKLOG_BYTES_MAX)))
 
 
-def test_a_connection_that_never_said_anything_is_ended_when_its_place_is_needed() -> None:
+def test_a_connection_that_never_sent_anything_is_closed_when_its_place_is_needed() -> None:
     """Not before: a client that fails over keeps one to every server, and speaks when it needs it."""
 
     async def scenario(served: Served) -> None:
@@ -273,7 +273,7 @@ def test_a_full_port_gives_a_new_connection_time_to_speak() -> None:
 
 
 def test_a_client_that_sends_no_more_ends_its_connection() -> None:
-    """Unlike HTTP's, this protocol has no half-closed state: what is under way is repeated on another connection."""
+    """Unlike HTTP's, this protocol has no half-closed state: what is in progress is repeated on another connection."""
 
     async def scenario(served: Served) -> None:
         client = await served.connect()
@@ -285,7 +285,7 @@ def test_a_client_that_sends_no_more_ends_its_connection() -> None:
     serve(FramedListener, scenario, upper)
 
 
-def test_a_reply_to_a_client_that_has_gone_is_lost_and_harms_nobody() -> None:
+def test_a_reply_to_a_client_that_has_gone_is_dropped_without_harm() -> None:
     """The request was ordered; its reply is kept for a repetition elsewhere."""
 
     async def scenario(served: Served) -> None:

@@ -110,7 +110,7 @@ def test_one_byte_over_the_limit_is_refused_before_the_body() -> None:
     assert rejected.value.status == 413
 
 
-def test_uploads_beyond_the_spool_are_told_to_come_back() -> None:
+def test_uploads_beyond_the_spool_are_asked_to_retry() -> None:
     reply, rejected = talk(sending(UPLOAD), spool_bytes_max=2 * LARGE_BYTES)
     assert reply.startswith(b"HTTP/1.1 503")
     assert rejected == [f"more than {2 * LARGE_BYTES} bytes of incomplete requests"]
@@ -149,7 +149,7 @@ def test_by_default_headers_pass_unchanged() -> None:
     assert talk(sending(request)) == (request, [])
 
 
-def test_a_plain_client_of_an_https_address_is_told_so(tmp_path: Path) -> None:
+def test_a_plain_client_of_an_https_address_gets_an_explanation(tmp_path: Path) -> None:
     issue(tmp_path)
     reply, rejected = talk(sending(GET), certificate=certificate_in(tmp_path))
     assert reply.endswith(b"this address requires HTTPS\n")
@@ -205,7 +205,7 @@ def test_a_head_is_ordered_in_the_form_that_every_web_server_reads(sent: bytes, 
 
 
 @pytest.mark.parametrize("target_bytes", [17_000, 40_000])
-def test_a_long_target_is_called_so(target_bytes: int) -> None:
+def test_a_long_target_is_reported_as_such(target_bytes: int) -> None:
     with pytest.raises(HttpRejected) as rejected:
         HttpFramer(100_000).feed(GET.replace(b"/", b"/" * target_bytes, 1))
     assert rejected.value.status == 414

@@ -66,7 +66,7 @@ def test_boundaries_do_not_depend_on_how_bytes_arrive(messages: list[bytes], siz
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",
     ],
 )
-def test_what_two_parsers_could_read_differently_is_refused(bad: bytes) -> None:
+def test_requests_that_two_parsers_could_read_differently_are_refused(bad: bytes) -> None:
     with pytest.raises(HttpRejected) as rejected:
         frame(bad)
     assert rejected.value.status in {400, 417, 501, 505}
@@ -74,7 +74,7 @@ def test_what_two_parsers_could_read_differently_is_refused(bad: bytes) -> None:
 
 @pytest.mark.parametrize(("connection", "is_last"), [(b"Upgrade, HTTP2-Settings", False), (b"upgrade, close", True)])
 def test_an_offer_of_http_2_is_not_forwarded(connection: bytes, is_last: bool) -> None:
-    """Java's client adds it to every first request, and goes on as the reply does.  RFC 9110 section 7.8."""
+    """Java's client adds it to every first request, and continues as the reply does. RFC 9110 section 7.8."""
     offer = b"Connection: " + connection + b"\r\nHTTP2-Settings: AAEAAEAA\r\nUpgrade: h2c\r\n"
     first, second = HttpFramer(1000).feed(POST.replace(b"Host", offer + b"Host") + GET)
     assert (first.raw, first.is_last) == (POST, is_last)
@@ -82,7 +82,7 @@ def test_an_offer_of_http_2_is_not_forwarded(connection: bytes, is_last: bool) -
 
 
 def test_no_line_keeps_the_server_busy() -> None:
-    """One client's head of 32 KiB held up everybody else's requests for hours."""
+    """A head of 32 KiB from one client could otherwise delay all other requests for hours."""
     assert find_slow(frame, HttpRejected, [CHUNKED, POST.replace(b"hello", b"hello" + GET)]) == ""
 
 
@@ -107,7 +107,7 @@ def test_limits_are_named() -> None:
 
 @pytest.mark.parametrize("piece_bytes", [1, 1000, 100_000])
 def test_many_small_chunks_are_merged_however_they_arrive(piece_bytes: int) -> None:
-    """The framed port takes the merged form only, and the next request begins to count anew."""
+    """The framed port takes the merged form only, and the next request begins to count again."""
 
     def request(small_chunks: int, rest: bytes = b"") -> bytes:
         head = b"POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -128,7 +128,7 @@ def test_trailers_are_dropped() -> None:
     assert not is_one_request(sent, 1000)
 
 
-def test_what_is_behind_the_wanted_requests_is_read_later() -> None:
+def test_bytes_after_the_wanted_requests_are_read_later() -> None:
     framer = HttpFramer(1000)
     assert [request.raw for request in framer.feed(GET + POST + GET, count_max=1)] == [GET]
     assert [request.raw for request in framer.feed(b"")] == [POST, GET]
@@ -143,7 +143,7 @@ def test_what_is_behind_the_wanted_requests_is_read_later() -> None:
         (b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", True),
     ],
 )
-def test_whether_the_connection_goes_on(head: bytes, is_last: bool) -> None:
+def test_whether_the_connection_continues(head: bytes, is_last: bool) -> None:
     assert HttpFramer(1000).feed(head)[0].is_last is is_last
 
 

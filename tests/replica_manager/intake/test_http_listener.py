@@ -1,4 +1,4 @@
-"""HTTP clients on real sockets: one answer per request, in order; whoever breaks the rules is told, and named."""
+"""HTTP clients on real sockets get one answer per request, in order. Violations are answered and reported."""
 
 import asyncio
 import socket
@@ -86,7 +86,7 @@ def test_thousands_of_tiny_requests_are_not_looked_at_at_once(monkeypatch: pytes
     serve(HttpListener, scenario)
 
 
-def test_a_client_that_asks_first_is_told_to_go_on() -> None:
+def test_a_client_that_expects_100_continue_gets_it() -> None:
     """RFC 9110 section 10.1.1."""
 
     async def scenario(served: Served) -> None:
@@ -102,7 +102,7 @@ def test_a_client_that_asks_first_is_told_to_go_on() -> None:
     serve(HttpListener, scenario)
 
 
-def test_it_is_told_so_only_after_the_replies_to_what_it_sent_before() -> None:
+def test_100_continue_follows_the_replies_to_earlier_requests() -> None:
     """A `100` is an answer to the oldest open request."""
 
     async def scenario(served: Served) -> None:
@@ -163,7 +163,7 @@ def test_a_client_that_hangs_up_in_a_request_leaves_nothing_behind() -> None:
     serve(HttpListener, scenario)
 
 
-def test_one_connection_too_many_is_told_to_come_back() -> None:
+def test_one_connection_too_many_is_asked_to_retry() -> None:
     """503 with `Retry-After`; the others are served on."""
 
     async def scenario(served: Served) -> None:
@@ -253,7 +253,7 @@ def test_a_client_that_is_silent_for_long_is_hung_up_on() -> None:
 
 
 def test_a_client_that_waits_for_the_cell_is_not_silent() -> None:
-    """While its request is under way, time is not held against it."""
+    """While its request is in progress, time is not held against it."""
 
     async def scenario(served: Served) -> None:
         served.port.held = []
@@ -296,7 +296,7 @@ def test_an_identity_that_is_never_known_is_no_endless_loop() -> None:
     serve(HttpListener, scenario, lambda _: (Outcome.UNKNOWN_CLIENT, b""))
 
 
-def test_while_the_cell_takes_nothing_clients_are_told_to_come_back() -> None:
+def test_while_the_cell_refuses_requests_clients_are_asked_to_retry() -> None:
     """503 with `Retry-After`, and the connection stays for the next attempt."""
 
     async def scenario(served: Served) -> None:
@@ -338,7 +338,7 @@ def test_an_identity_that_is_refused_again_is_not_used_again() -> None:
         (Outcome.UNDECIDED, 504),
     ],
 )
-def test_every_outcome_without_a_reply_has_a_status_and_the_connection_goes_on(outcome: Outcome, status: int) -> None:
+def test_every_outcome_without_a_reply_has_a_status_and_the_connection_continues(outcome: Outcome, status: int) -> None:
     """The client learns whether trying again makes sense."""
 
     async def scenario(served: Served) -> None:
@@ -363,7 +363,7 @@ def test_every_outcome_without_a_reply_has_a_status_and_the_connection_goes_on(o
         (b"\x16\x03\x01\x02\x00\x01\x00\n\n", 400),
     ],
 )
-def test_what_is_no_request_is_answered_named_and_the_connection_ends(data: bytes, status: int) -> None:
+def test_an_invalid_request_is_answered_and_reported_and_the_connection_ends(data: bytes, status: int) -> None:
     """Behind the replies to what came before it."""
 
     async def scenario(served: Served) -> None:
@@ -418,7 +418,7 @@ def test_a_rejected_client_that_stays_holds_its_place_for_seconds_and_no_memory(
 
 
 @LOOPS
-def test_a_client_that_is_gone_before_it_is_told_why_hurts_nobody(run: Run) -> None:
+def test_a_client_that_leaves_before_its_rejection_does_no_harm(run: Run) -> None:
     """The system refuses to end the stream of a connection that was reset; uncaught, that would end the server."""
 
     async def scenario(served: Served) -> None:
@@ -450,7 +450,7 @@ def test_a_client_that_does_not_read_its_replies_is_cut_off() -> None:
 
 
 def test_a_client_that_reads_a_long_reply_is_not_silent() -> None:
-    """Slow networks are no fault; what counts is that it goes on."""
+    """Slow networks are no fault; what counts is that it continues."""
     piece_bytes, count = 4 * 1024 * 1024, 8
 
     async def scenario(served: Served) -> None:
@@ -485,8 +485,8 @@ def test_a_reader_that_only_the_kernel_sees_is_not_silent() -> None:
     serve(HttpListener, scenario, lambda _: (Outcome.ANSWERED, large_reply(3 * BACKLOG_BYTES_MAX)))
 
 
-def test_replies_that_nobody_reads_are_bounded_over_all_connections() -> None:
-    """Each connection is within its own limit; whoever is furthest behind ends."""
+def test_unread_replies_are_bounded_over_all_connections() -> None:
+    """Each connection is within its own limit; the one that is furthest behind is closed."""
     large = large_reply(32 * 1024 * 1024)  # far more than the system's own buffers take
     limit = 2 * len(large)
 
@@ -575,7 +575,7 @@ def test_a_listener_that_finishes_lets_clients_have_their_replies_and_submits_no
 
 
 def test_a_request_that_still_waits_for_an_identity_is_not_submitted_by_a_listener_that_finishes() -> None:
-    """Its client is told so, and may go to another address."""
+    """Its client learns that, and may try another address."""
 
     async def scenario(served: Served) -> None:
         served.port.held = []

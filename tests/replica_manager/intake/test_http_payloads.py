@@ -1,4 +1,4 @@
-"""Framed requests to an HTTP service: what the HTTP listener would refuse is not ordered on this way either."""
+"""Framed requests to an HTTP service: a request that the HTTP listener would refuse is refused here too."""
 
 import time
 
@@ -87,7 +87,7 @@ def test_megabytes_of_tiny_pieces_do_not_keep_the_server_from_its_votes(
     assert time.process_time() - started_s < CPU_SECONDS_MAX
 
 
-def test_what_is_too_large_is_left_to_the_port_which_says_so() -> None:
+def test_an_oversized_payload_is_left_to_the_port() -> None:
     """`TOO_LARGE` is more precise."""
     recorder = Recorder()
     submission = Submission(CLIENT, 1, b"x" * (REQUEST_BYTES_MAX + 1))
@@ -95,7 +95,7 @@ def test_what_is_too_large_is_left_to_the_port_which_says_so() -> None:
     assert recorder.submitted == [submission]
 
 
-def test_openings_and_farewells_pass() -> None:
+def test_opening_and_forgetting_a_client_pass_through() -> None:
     """Only payloads are looked at."""
     recorder = Recorder()
     payloads = HttpPayloads(recorder, REQUEST_BYTES_MAX)

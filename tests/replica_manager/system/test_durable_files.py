@@ -1,4 +1,4 @@
-"""What has to be there after a power cut; that it is, `tests/power_loss` shows."""
+"""Files that must survive a power cut. `tests/power_loss` shows that they do."""
 
 import stat
 from pathlib import Path

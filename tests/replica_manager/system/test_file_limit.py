@@ -30,13 +30,13 @@ def test_a_low_soft_limit_is_raised_to_what_is_needed(hard_limit: int) -> None:
 
 
 def test_a_high_soft_limit_stays(hard_limit: int) -> None:
-    """Somebody wanted it."""
+    """The operator may have set it."""
     before = soft_limit()
     assert admit_connections(8) == 8
     assert soft_limit() == before
 
 
-def test_what_the_hard_limit_does_not_allow_is_not_admitted(hard_limit: int) -> None:
+def test_connections_beyond_the_hard_limit_are_not_admitted(hard_limit: int) -> None:
     """Fewer connections, so that the server's own files still fit."""
     assert admit_connections(10 * hard_limit) == hard_limit - FILES_RESERVED
 

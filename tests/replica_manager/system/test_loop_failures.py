@@ -1,4 +1,4 @@
-"""An exception that nobody catches ends the process; a socket that fails ends nothing but itself."""
+"""An uncaught exception ends the process; a failed socket ends only its connection."""
 
 import asyncio
 import sys
@@ -56,7 +56,7 @@ def test_a_broken_invariant_in_a_callback_ends_the_process(
 def test_a_broken_invariant_ends_the_process_though_the_log_is_full(
     run: Callable[[Any], Process], full_log: TextIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever cannot write a traceback must not go on with what the broken callback left behind."""
+    """Even if the traceback cannot be written, the process must not continue with the broken state."""
     monkeypatch.setattr(sys, "stderr", full_log)
 
     async def scenario() -> Process:
@@ -72,7 +72,7 @@ def test_a_broken_invariant_ends_the_process_though_the_log_is_full(
 
 
 @LOOPS
-def test_a_task_that_fails_ends_the_process_though_somebody_keeps_it(run: Callable[[Any], Process]) -> None:
+def test_a_failed_task_ends_the_process_even_if_a_reference_to_it_remains(run: Callable[[Any], Process]) -> None:
     """The loop alone would tell only when the task is collected."""
 
     async def scenario() -> Process:
@@ -105,7 +105,7 @@ def test_a_task_that_is_cancelled_is_no_failure(run: Callable[[Any], Process]) -
     assert run(scenario()).events == []
 
 
-def test_what_the_system_does_to_one_socket_ends_nothing() -> None:
+def test_an_error_on_one_socket_does_not_end_the_process() -> None:
     """A time-out or reset, reported by a loop for a transport, is the end of that connection alone."""
 
     async def scenario() -> Process:
@@ -120,7 +120,7 @@ def test_what_the_system_does_to_one_socket_ends_nothing() -> None:
 
 
 def test_an_operating_error_in_our_own_callback_is_a_failure() -> None:
-    """Nobody expected it there, so nobody knows what it left behind."""
+    """The code did not expect it, so its state is unknown."""
 
     async def scenario() -> Process:
         process = Process()

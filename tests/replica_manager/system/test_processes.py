@@ -86,8 +86,8 @@ def test_another_process_with_the_same_id_gets_no_signal(children: list[Started]
     assert is_alive(mine)
 
 
-def test_polite_ones_are_asked_stubborn_and_stopped_ones_killed(children: list[Started]) -> None:
-    """SIGTERM, patience, SIGKILL; a stopped process takes no SIGTERM."""
+def test_processes_get_sigterm_and_then_sigkill(children: list[Started]) -> None:
+    """A stopped process does not handle SIGTERM."""
     children += [Started(POLITE), Started(STUBBORN), Started(STUBBORN)]
     children[2].process.send_signal(signal.SIGSTOP)
     killed: list[int] = []
@@ -96,8 +96,8 @@ def test_polite_ones_are_asked_stubborn_and_stopped_ones_killed(children: list[S
     assert not any(is_alive(child.identity) for child in children)
 
 
-def test_an_ended_process_that_nobody_reaped_is_not_alive(children: list[Started]) -> None:
-    """The first process of a container may reap slowly; nobody waits for that."""
+def test_a_zombie_is_not_alive(children: list[Started]) -> None:
+    """The first process of a container may be slow to reap it."""
     children.append(Started(BRIEF))
     assert children[0].process.stdin is not None
     children[0].process.stdin.close()  # only now: before, it may have no identity any more

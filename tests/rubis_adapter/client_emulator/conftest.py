@@ -38,7 +38,7 @@ def database_server(request: pytest.FixtureRequest) -> Iterator[DatabaseServer]:
 
 @pytest.fixture
 def empty_database(database_server: DatabaseServer) -> DatabaseServer:
-    """The server with all tables made anew."""
+    """The server with all tables made again."""
     engine = create_engine(database_server.administrator_url())
     metadata.drop_all(engine)
     metadata.create_all(engine)

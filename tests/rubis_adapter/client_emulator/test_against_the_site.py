@@ -89,7 +89,7 @@ FOR_THE_ID_0 = {
 }
 
 
-def test_what_the_mixes_do_not_reach_or_not_surely() -> None:
+def test_pages_that_the_mixes_do_not_reliably_reach() -> None:
     """A comment through the login that no table leads to; and the id 0, which users draw and nothing has."""
 
     async def run() -> None:

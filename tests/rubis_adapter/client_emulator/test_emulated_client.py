@@ -45,7 +45,7 @@ class FakeTimers:
 
 @dataclass
 class FakeRequester:
-    """Remembers the request under way; the test answers it."""
+    """Remembers the request in progress; the test answers it."""
 
     sent: list[HttpRequest] = field(default_factory=list)
     done: Done | None = None
@@ -211,7 +211,7 @@ def test_modifying_requests_count_when_they_change_something() -> None:
 
 
 def test_pages_without_items_lead_back_until_a_request_can_be_made() -> None:
-    """On a site that shows nothing a user still goes on, with the requests that need no id."""
+    """On a site that shows nothing a user still continues, with the requests that need no id."""
     made = bench(scale=0.0)
     paths = {made.step().path for _ in range(3000)}
     names = {path.rpartition(".")[2] for path in paths}

@@ -138,7 +138,7 @@ def test_a_site_that_falls_silent_gives_timeouts_and_does_not_hold_the_emulation
 
 @pytest.mark.parametrize("turns", range(6))
 def test_a_site_that_ends_takes_a_connection_with_it_that_it_has_just_accepted(turns: int) -> None:
-    """Else a user of the next test stays with the dead server, now and then."""
+    """Otherwise a user of the next test stays with the dead server, now and then."""
 
     async def run() -> None:
         with socket.socket() as user, suppress(ConnectionResetError):
@@ -153,7 +153,7 @@ def test_a_site_that_ends_takes_a_connection_with_it_that_it_has_just_accepted(t
 
 
 def test_a_dead_server_is_survived_by_going_to_the_other_one() -> None:
-    """Only a request that was under way is lost; whoever was thinking finds the other server."""
+    """Only a request in progress is lost; users who were thinking find the other server."""
 
     async def run() -> tuple[EmulationReport, int]:
         async with SmallSite() as first, SmallSite() as second:

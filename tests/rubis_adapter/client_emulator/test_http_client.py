@@ -134,7 +134,7 @@ def test_each_request_has_the_whole_time_for_itself() -> None:
     with_client(page_for, use, timeout_s=1.0)
 
 
-def test_what_is_no_http_is_a_failure() -> None:
+def test_a_reply_that_is_not_http_is_a_failure() -> None:
     async def use(site: SmallSite, client: HttpClient) -> None:
         assert "no status line" in await expect_failure(client, Failure.MALFORMED)
         site.answer = page_for
@@ -143,7 +143,7 @@ def test_what_is_no_http_is_a_failure() -> None:
     with_client(lambda _: Answer(b"SSH-2.0-OpenSSH\r\n\r\n"), use)
 
 
-def test_nobody_listening_is_a_failure() -> None:
+def test_a_refused_connection_is_a_failure() -> None:
     async def run() -> None:
         async with SmallSite() as site:
             free_address = site.address
@@ -168,7 +168,7 @@ def test_after_a_failure_the_next_address_is_used() -> None:
     asyncio.run(run())
 
 
-def test_an_address_where_nobody_listens_is_passed_over() -> None:
+def test_an_address_that_refuses_connections_is_skipped() -> None:
     """Nothing has been sent, so nothing can be executed twice."""
 
     async def run() -> None:
@@ -182,7 +182,7 @@ def test_an_address_where_nobody_listens_is_passed_over() -> None:
     asyncio.run(run())
 
 
-def test_closing_forgets_the_request_under_way() -> None:
+def test_closing_forgets_the_request_in_progress() -> None:
     async def use(site: SmallSite, client: HttpClient) -> None:
         results: list[Reply | FailedRequest] = []
         client.request(HttpRequest("/x"), results.append)

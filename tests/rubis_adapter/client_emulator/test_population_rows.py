@@ -114,7 +114,7 @@ def test_every_reference_leads_to_a_row(tiny: Tables, auctions: Mapping[int, dic
         assert row["from_user_id"] == auctions[row["item_id"]]["seller"] != row["to_user_id"]
 
 
-def test_nobody_bids_on_or_buys_what_they_sell(tiny: Tables, auctions: Mapping[int, dict[str, Any]]) -> None:
+def test_no_user_bids_on_or_buys_their_own_item(tiny: Tables, auctions: Mapping[int, dict[str, Any]]) -> None:
     assert all(row["user_id"] != auctions[row["item_id"]]["seller"] for row in tiny["bids"])
     assert all(row["buyer_id"] != auctions[row["item_id"]]["seller"] for row in tiny["buy_now"])
 

@@ -69,7 +69,7 @@ def test_replies_without_body_need_no_length() -> None:
         (b"HTTP/1.1 200 OK\r\nX: " + b"x" * HEAD_BYTES_MAX, "header of more than"),
     ],
 )
-def test_what_is_no_proper_reply_is_refused(data: bytes, complaint: str) -> None:
+def test_a_malformed_reply_is_refused(data: bytes, complaint: str) -> None:
     with pytest.raises(MalformedReply, match=complaint):
         ReplyReader().feed(data)
 

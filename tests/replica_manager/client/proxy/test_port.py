@@ -13,7 +13,7 @@ from replica_manager.protocol.requests import Outcome, Submission
 
 
 class Sender:
-    """A `RequestSender` that answers when it is told to."""
+    """A `RequestSender` that answers when the test says so."""
 
     def __init__(self) -> None:
         self.issued = 0
@@ -166,8 +166,8 @@ def test_the_id_of_a_connection_that_left_serves_the_next_one() -> None:
     assert sender.issued == port.opened == 1
 
 
-def test_an_id_whose_request_is_under_way_is_free_only_afterwards() -> None:
-    """Its client hung up; two numbers must not be under way."""
+def test_an_id_whose_request_is_in_progress_is_free_only_afterwards() -> None:
+    """Its client hung up, and one id must never have two requests in progress."""
     sender, later = Sender(), []
     port = ProxyPort(sender, later.append)
     first, second = Connection(port), Connection(port)
@@ -181,7 +181,7 @@ def test_an_id_whose_request_is_under_way_is_free_only_afterwards() -> None:
 
 
 def test_idle_ids_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A burst of connections does not hold the cell's client table for ever."""
+    """A burst of connections does not hold the cell's client table forever."""
     monkeypatch.setattr(proxy_port, "IDLE_CLIENTS_MAX", 2)
     sender, later = Sender(), []
     port = ProxyPort(sender, later.append)

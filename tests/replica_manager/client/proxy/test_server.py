@@ -1,4 +1,4 @@
-"""A proxy that is told to stop: its clients get the replies that they wait for, and it ends in any case."""
+"""A proxy that is asked to stop delivers the outstanding replies, and exits in any case."""
 
 import asyncio
 import socket
@@ -67,12 +67,12 @@ async def stop_under_way(*, is_answered: bool) -> bytes:
     return reply
 
 
-def test_a_proxy_that_stops_gives_the_whole_reply_to_a_request_under_way() -> None:
-    """Executed, and its client cut off, nobody could tell whether to send it again."""
+def test_a_proxy_that_stops_gives_the_whole_reply_to_a_request_in_progress() -> None:
+    """If the request were executed and its client cut off, the client could not know whether to retry."""
     assert event_loop.run(stop_under_way(is_answered=True)) == PAGE
 
 
-def test_a_proxy_that_stops_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_proxy_that_stops_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cell may stand still."""
     monkeypatch.setattr(front, "DRAIN_S", 0.1)
     assert event_loop.run(stop_under_way(is_answered=False)) == b""

@@ -35,8 +35,8 @@ def test_a_disk_names_its_base_and_looks_like_it(base: Path, tmp_path: Path) -> 
     assert not list(disk.parent.glob("*.new"))
 
 
-def test_a_former_disk_is_rubbish_unless_it_is_to_be_reused(base: Path, tmp_path: Path) -> None:
-    """A restart goes on with it; a fresh domain never does."""
+def test_an_earlier_disk_is_discarded_unless_it_is_to_be_reused(base: Path, tmp_path: Path) -> None:
+    """A restart continues with it; a fresh domain never does."""
     disk = tmp_path / "s0.g1"
     create_container_disk(base, disk, reuse=True)
     (disk / "upper" / "written").touch()
@@ -58,7 +58,7 @@ def test_a_disk_of_another_image_is_not_reused(base: Path, tmp_path: Path) -> No
         create_container_disk(base, disk, reuse=True)
 
 
-def test_a_half_made_disk_is_made_anew(base: Path, tmp_path: Path) -> None:
+def test_a_half_made_disk_is_made_again(base: Path, tmp_path: Path) -> None:
     """A crash in the middle leaves another name."""
     disk = tmp_path / "s0.g1"
     (tmp_path / "s0.g1.new" / "upper").mkdir(parents=True)
@@ -78,7 +78,7 @@ def test_without_overlays_a_disk_is_a_whole_copy(base: Path, tmp_path: Path) -> 
     assert (base / "file").read_text() == "of the image"
 
 
-def test_what_was_written_to_an_overlay_is_never_dropped_for_a_copy(base: Path, tmp_path: Path) -> None:
+def test_an_overlay_with_data_is_never_replaced_by_a_copy(base: Path, tmp_path: Path) -> None:
     """A mount that fails later is an error: the domain would come back without what it acknowledged."""
     disk = tmp_path / "s0.g1"
     create_container_disk(base, disk, reuse=False)
@@ -88,14 +88,14 @@ def test_what_was_written_to_an_overlay_is_never_dropped_for_a_copy(base: Path, 
 
 
 def test_a_disk_that_cannot_be_made_is_an_error_in_one_sentence(base: Path, tmp_path: Path) -> None:
-    """Somebody's file is in the way."""
+    """Another file is in the way."""
     (tmp_path / "file").touch()
     with pytest.raises(HypervisorError, match="Not a directory"):
         create_container_disk(base, tmp_path / "file" / "s0.g1", reuse=False)
 
 
 def test_deleting_goes_through_whatever_the_domain_left(base: Path, tmp_path: Path) -> None:
-    """Directories that nobody may enter, names that are no text, and a disk that is gone already."""
+    """This includes unreadable directories, names that are not text, and a disk that is already gone."""
     disk = tmp_path / "s0.g1"
     create_container_disk(base, disk, reuse=False)
     os.mkdir(os.fsencode(disk / "upper") + b"/\xff", mode=0)

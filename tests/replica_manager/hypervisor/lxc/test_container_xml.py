@@ -37,7 +37,7 @@ def test_a_container_has_its_root_and_no_network_but_its_own_loopback() -> None:
     assert domain.find("./features/privnet") is not None
 
 
-def test_its_users_are_nobody_on_the_host() -> None:
+def test_its_users_are_unused_on_the_host() -> None:
     """Root of a container is a user who owns nothing."""
     domain = described()
     for kind in ("uid", "gid"):
@@ -71,7 +71,7 @@ def test_the_wrapper_is_told_of_the_socket_that_it_inherits() -> None:
     )
 
 
-def test_what_is_to_be_deleted_with_it_is_noted_in_it() -> None:
+def test_the_files_to_delete_with_it_are_noted_in_it() -> None:
     """A manager that finds a container of a former process knows its disk and channel from there."""
     xml = container_xml(replace(SPEC, channel_path=Path('/run/"c"/x.sock')), SETTINGS)
     assert noted_paths(xml, "disk") == [Path("/var/c & d/s0.g1")]

@@ -131,7 +131,7 @@ echo {SETTLED}
     run(directory, scenario)
 
 
-def test_its_processes_are_nobodys_on_the_host(directory: Path) -> None:
+def test_its_processes_belong_to_an_unused_user_of_the_host(directory: Path) -> None:
     """Root of the container is a user who owns nothing here; only libvirt's controller is the host's."""
 
     async def scenario(hypervisor: Hypervisor) -> None:
@@ -185,7 +185,7 @@ def test_one_processor_is_not_exceeded_by_two_busy_programs(directory: Path) -> 
 
 
 def test_the_number_of_processes_is_bounded_for_each_container(directory: Path) -> None:
-    """One that forks for ever meets a bound of its own: its neighbour still starts programs."""
+    """One that forks forever meets a bound of its own: its neighbour still starts programs."""
 
     async def scenario(hypervisor: Hypervisor) -> None:
         bomb, neighbour = [await started(hypervisor, container_spec(directory, number)) for number in (1, 2)]
@@ -268,7 +268,7 @@ def test_thawing_a_group_that_goes_at_that_moment_does_nothing(hierarchy: Hierar
             group.rmdir()
 
 
-def test_what_it_has_had_written_is_observed(directory: Path) -> None:
+def test_its_disk_writes_are_observed(directory: Path) -> None:
     """Programs that have ended count too; sleeping, it writes nothing."""
     written = 5_000_000
     script = f"busybox dd if=/dev/zero of=/written bs=100000 count={written // 100000} conv=fsync\necho {SETTLED}"
@@ -338,7 +338,7 @@ def test_where_no_overlay_can_be_mounted_it_has_a_copy(directory: Path) -> None:
 
 
 def test_a_root_file_system_of_the_hosts_root_is_refused(directory: Path) -> None:
-    """Its owner is root in the container: that must be nobody."""
+    """Its owner is root in the container, so it must be an unprivileged user of the host."""
     spec = container_spec(directory, 1)
     assert spec.disk_base is not None
     os.chown(spec.disk_base, 0, 0)
@@ -361,8 +361,8 @@ def test_a_disk_path_that_would_be_a_mount_option_is_refused(directory: Path) ->
     run(directory, scenario)
 
 
-def test_a_daemon_that_dies_is_started_again_and_knows_who_sleeps(directory: Path) -> None:
-    """Its state file says that every container runs; a sleeper must not be taken for awake, nor destroyed in vain."""
+def test_a_daemon_that_dies_is_started_again_and_knows_which_containers_are_frozen(directory: Path) -> None:
+    """Its state file says that every container runs. A frozen one must be neither reported as running nor destroyed."""
     events: list[DomainEvent] = []
 
     async def scenario(hypervisor: Hypervisor) -> None:
@@ -426,7 +426,7 @@ def manager_with_containers(directory: Path) -> "Iterator[subprocess.Popen[str]]
         manager.stdout.close()
 
 
-def test_a_fence_ends_sleepers_too(directory: Path) -> None:
+def test_fencing_also_ends_frozen_containers(directory: Path) -> None:
     """`fencing = "local"`: a frozen container takes no signal, and yet nothing of the server may run on."""
     with manager_with_containers(directory):
         paths = CellPaths(directory / "state", directory)
@@ -437,8 +437,8 @@ def test_a_fence_ends_sleepers_too(directory: Path) -> None:
     partition(directory).remove()
 
 
-def test_a_killed_sleeper_is_gone_at_once(directory: Path) -> None:
-    """Whoever plays a power cut kills suspended domains as well."""
+def test_a_killed_frozen_container_is_gone_at_once(directory: Path) -> None:
+    """A simulated power cut kills suspended domains as well."""
     with manager_with_containers(directory):
         paths = CellPaths(directory / "state", directory)
         sleeper = find_domains(paths)["s0.g2"]

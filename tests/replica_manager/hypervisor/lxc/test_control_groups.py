@@ -38,7 +38,7 @@ def test_hierarchies_are_read_with_their_controllers() -> None:
     assert "/" not in found
 
 
-def test_what_libvirt_must_not_see_is_what_has_no_controllers() -> None:
+def test_hierarchies_without_controllers_are_hidden_from_libvirt() -> None:
     """Beside the first version, a mounted second one makes every start fail."""
     hidden = unused_hierarchies(read_hierarchies(BOTH_VERSIONS))
     assert hidden == [Path("/sys/fs/cgroup/systemd"), Path("/sys/fs/cgroup/unified")]
@@ -68,7 +68,7 @@ def test_an_operator_is_told_what_is_missing_before_anything_starts(tmp_path: Pa
         partition.make()
 
 
-def test_a_partition_is_called_after_cell_and_server_and_is_nobody_elses(tmp_path: Path) -> None:
+def test_a_partition_is_named_after_cell_and_server_and_is_unique(tmp_path: Path) -> None:
     """The same directory gives the same name in every process, and no other directory does."""
     hierarchies = [Hierarchy(tmp_path, frozenset({"freezer"}))]
     names = [Partition(Path(root), hierarchies).name for root in ("/run/a/s0/hv", "/run/a/s1/hv", "/srv/a/s0/hv")]
@@ -96,7 +96,7 @@ def test_containers_are_told_apart_by_name(tmp_path: Path) -> None:
     assert partition.frozen() == []
 
 
-def test_the_daemon_keeps_no_mount_of_somebody_else() -> None:
+def test_the_daemon_keeps_no_foreign_mount() -> None:
     """Namespaces and disks of other cells end when their owners wish; our own disk is needed."""
     table = BOTH_VERSIONS + (
         "42 27 0:4 net:[4026532177] /run/netns/spare-other-s0 rw - nsfs nsfs rw\n"

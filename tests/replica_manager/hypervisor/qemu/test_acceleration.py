@@ -65,7 +65,7 @@ def test_a_choice_is_remembered_for_one_boot(tmp_path: Path) -> None:
         '{"boot": "b", "acceleration": "kvm"}',
     ],
 )
-def test_a_damaged_memory_is_no_memory(tmp_path: Path, content: str) -> None:
+def test_a_damaged_cache_is_ignored(tmp_path: Path, content: str) -> None:
     """Then the host is probed again."""
     file = tmp_path / "acceleration.json"
     file.write_text(content)
@@ -86,7 +86,7 @@ def emulator(directory: Path, script: str) -> str:
     return str(path)
 
 
-def test_a_guest_that_hangs_is_given_up(tmp_path: Path) -> None:
+def test_the_probe_times_out_on_a_guest_that_hangs(tmp_path: Path) -> None:
     """`/dev/kvm` may open and still run no guest: the probe has a time limit."""
     reason = boot_probe(tmp_path, "kvm", emulator(tmp_path, "exec sleep 600"), timeout_s=0.2)
     assert "did not finish within" in reason
@@ -118,7 +118,7 @@ def kvm_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("kvm_host")
 def test_a_probe_that_failed_once_is_repeated_at_the_next_boot_of_a_domain(tmp_path: Path) -> None:
-    """Both choices are told; KVM is then remembered."""
+    """Both choices are reported, and KVM is then remembered."""
     chooser = AccelerationChooser("auto", tmp_path / "choice.json", emulator(tmp_path, "echo busy >&2; exit 1"))
     told: list[AccelerationChoice] = []
     chooser.on_choice = told.append

@@ -1,4 +1,4 @@
-"""QEMU is unprivileged and confined, with the embedded driver and with a stock libvirtd, or the operator is told."""
+"""QEMU is unprivileged and confined, with the embedded driver and with a stock libvirtd, or there is a warning."""
 
 import asyncio
 import dataclasses
@@ -61,7 +61,7 @@ def test_in_a_container_with_few_user_ids_machines_run_as_nobody() -> None:
         (dataclasses.replace(ROOT, user_ids=(range(1),)), "user namespace has no user"),
     ],
 )
-def test_what_the_host_cannot_do_is_a_cause_by_default_and_an_error_if_asked_for(
+def test_a_missing_host_feature_is_a_warning_by_default_and_an_error_if_it_was_requested(
     privileges: Privileges, cause: str
 ) -> None:
     """A user that the operator names is never silently replaced by root."""

@@ -1,4 +1,4 @@
-"""Overlays: one for each domain, over a disk that nobody writes to."""
+"""Overlays: one for each domain, over a read-only disk."""
 
 import subprocess
 from pathlib import Path
@@ -47,7 +47,7 @@ def test_an_overlay_stands_on_its_base_and_leaves_it_alone(base: Path, tmp_path:
 
 
 def test_a_fresh_domain_does_not_inherit_an_old_disk(base: Path, tmp_path: Path) -> None:
-    """A disk of a former life of the cell under the same name is rubbish."""
+    """A disk of the same name from an earlier run of the cell is discarded."""
     overlay = tmp_path / "s0.g1.qcow2"
     create_overlay(base, overlay, reuse=False)
     write_sector(overlay, 7)
@@ -64,7 +64,7 @@ def test_a_restarted_domain_keeps_its_disk(base: Path, tmp_path: Path) -> None:
     assert has_sector(overlay, 7)
 
 
-def test_nobody_else_may_read_a_disk_wherever_it_lies(base: Path, tmp_path: Path) -> None:
+def test_no_other_user_may_read_a_disk_wherever_it_is(base: Path, tmp_path: Path) -> None:
     """It holds the service's data, and a storage directory that an operator made is often open to all users."""
     tmp_path.chmod(0o755)
     overlay = tmp_path / "s0.g1.qcow2"
@@ -86,7 +86,7 @@ def test_a_file_that_is_no_overlay_of_the_base_is_not_reused(base: Path, tmp_pat
 
 
 def test_an_overlay_over_another_image_is_not_reused(base: Path, tmp_path: Path) -> None:
-    """A domain goes on with the image that it was made of."""
+    """A domain continues with the image that it was made of."""
     other, overlay = tmp_path / "other.qcow2", tmp_path / "s0.g1.qcow2"
     other.write_bytes(base.read_bytes())
     create_overlay(other, overlay, reuse=False)

@@ -1,4 +1,4 @@
-"""Audit logs on a disk, as servers write them, and hands that change them."""
+"""Audit logs on a disk, as servers write them, and ways to tamper with them."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -33,7 +33,7 @@ def cell_at(sequence: int = 0) -> CellState:
 
 
 class ServerLog:
-    """The audit log of one server; every `run` is one life of its process."""
+    """The audit log of one server. Each `run` is one run of its process."""
 
     def __init__(self, directory: Path, server: int = 0) -> None:
         self.path, self.head_path = directory / f"audit-{server}.log", directory / f"audit-{server}.head"
@@ -42,21 +42,21 @@ class ServerLog:
         self.failures: list[str] = []
 
     def start(self, standing: str = "serving", cell: CellState | None = None, *, is_loss: bool = False) -> AuditLog:
-        """Begin a life of the process."""
+        """Start a run of the process."""
         file = AuditFile(self.path, self.head_path)
         log = AuditLog(self.server, self._tick, file, lambda kind, data: self.failures.append(f"{kind}: {data}"))
         log.open(standing, cell or cell_at(), is_loss=is_loss)
         return log
 
     def run(self, *changes: Change, standing: str = "serving", cell: CellState | None = None) -> None:
-        """Live, record `changes`, end in good order."""
+        """Start, record `changes`, and stop cleanly."""
         log = self.start(standing, cell)
         for kind, data in changes:
             log.note(kind, data)
         log.close()
 
     def kill(self, *changes: Change, standing: str = "serving") -> None:
-        """Live, record `changes`, and be killed when they are on the disk."""
+        """Start, record `changes`, and be killed once they are on disk."""
         log = self.start(standing)
         for kind, data in changes:
             log.note(kind, data)
@@ -82,6 +82,6 @@ class ServerLog:
         return [record.kind for record in self.chain.records]
 
     def edit(self, change: Callable[[list[bytes]], list[bytes]]) -> None:
-        """Have somebody change the lines of the file."""
+        """Change the lines of the file, as an attacker would."""
         lines = self.path.read_bytes().splitlines(keepends=True)
         self.path.write_bytes(b"".join(change(lines)))

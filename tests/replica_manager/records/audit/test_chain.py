@@ -1,4 +1,4 @@
-"""Whatever is changed in an audit log is found, and named by the number of the first record that it concerns."""
+"""Any change to an audit log is found, and reported with the number of the first affected record."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -69,7 +69,7 @@ def test_a_byte_that_makes_a_line_unreadable_names_its_record(log: ServerLog) ->
 
 
 def test_a_record_with_a_hash_made_to_fit_breaks_the_next_one(log: ServerLog) -> None:
-    """Whoever computes the hash of a changed record again has to do so for all behind it."""
+    """An attacker who recomputes the hash of a changed record must do so for all later records."""
 
     def edit(lines: list[bytes]) -> list[bytes]:
         line = parse(lines[3].rstrip())
@@ -127,7 +127,7 @@ def test_the_head_shows_that_the_whole_file_was_replaced(log: ServerLog, tmp_pat
 
 
 @pytest.mark.parametrize("taken", [slice(4, 6), slice(0, 6)])
-def test_what_was_taken_out_is_not_hidden_by_a_missing_line_end(log: ServerLog, taken: slice) -> None:
+def test_a_removed_record_is_not_hidden_by_a_missing_line_end(log: ServerLog, taken: slice) -> None:
     """The last record does not continue the chain then, and looks like one that was torn: but the head names it."""
     content = log.path.read_bytes().splitlines(keepends=True)
     del content[taken]
@@ -137,8 +137,8 @@ def test_what_was_taken_out_is_not_hidden_by_a_missing_line_end(log: ServerLog, 
 
 
 @pytest.mark.parametrize("content", [b"", b"7", b"7 zz\n", b"seven " + b"0" * 64, b"7 " + b"0" * 63 + b"\n", b"\xff"])
-def test_a_head_that_cannot_be_read_is_told(log: ServerLog, content: bytes) -> None:
-    """Somebody changed it: a server writes it in one piece."""
+def test_an_unreadable_head_is_reported(log: ServerLog, content: bytes) -> None:
+    """A server writes it atomically, so it must have been changed."""
     log.head_path.write_bytes(content)
     assert "the head file cannot be read" in check_head(log.chain, log.head)
 

@@ -34,13 +34,13 @@ def test_a_finished_file_has_its_name_and_is_its_owners_alone(tmp_path: Path) ->
     assert writer.content_digest == content_digest(PARTS)
 
 
-def test_what_is_not_finished_leaves_nothing(tmp_path: Path) -> None:
+def test_an_unfinished_file_leaves_nothing(tmp_path: Path) -> None:
     write(tmp_path / "shop.state", PARTS).close()
     assert os.listdir(tmp_path) == []
 
 
-def test_what_a_killed_writer_left_goes_when_the_same_name_is_written_again(tmp_path: Path) -> None:
-    """It holds the service's state.  What another one writes at this moment stays, and so do other names."""
+def test_the_remains_of_a_killed_writer_are_removed_when_the_same_name_is_written_again(tmp_path: Path) -> None:
+    """They contain the service's state. The file of a concurrent writer stays, and so do other names."""
     left = [tmp_path / name for name in (".shop.state.01234567.partial", ".shop.state.2.0a1b2c3d.partial")]
     for path in left:
         path.write_text("secret")
@@ -52,8 +52,8 @@ def test_what_a_killed_writer_left_goes_when_the_same_name_is_written_again(tmp_
     assert sorted(os.listdir(tmp_path)) == [left[1].name, "shop.state"]
 
 
-def test_beginning_again_forgets_what_was_written(tmp_path: Path) -> None:
-    """States that differ are given again, by more domains."""
+def test_beginning_again_discards_the_written_parts(tmp_path: Path) -> None:
+    """Snapshots that differ are sent again, by more domains."""
     writer = write(tmp_path / "shop.state", [b"longer than everything that follows", b"wrong"])
     writer.begin(HEAD)
     for index, data in enumerate(PARTS):
@@ -87,7 +87,7 @@ def test_a_file_that_came_meanwhile_is_not_replaced(tmp_path: Path) -> None:
     assert path.read_text() == "precious"
 
 
-def test_what_is_no_plain_file_is_never_replaced(tmp_path: Path) -> None:
+def test_only_a_regular_file_is_ever_replaced(tmp_path: Path) -> None:
     """A directory, a device."""
     with pytest.raises(StateFileExists, match="exists and is not a regular file"):
         StateFileWriter(tmp_path, may_overwrite=True)
@@ -96,7 +96,7 @@ def test_what_is_no_plain_file_is_never_replaced(tmp_path: Path) -> None:
 
 
 def test_a_part_is_read_as_it_stands_in_the_file_now(tmp_path: Path) -> None:
-    """Who reads it compares its digest: the file may change between checking and filling."""
+    """The reader compares its digest, since the file may change between the check and the import."""
     path = tmp_path / "shop.state"
     path.write_bytes(file_of(PARTS))
     with OpenStateFile(path) as file:

@@ -1,4 +1,4 @@
-"""A state file that is not what was written is refused, and what offends is named."""
+"""A state file that differs from what was written is refused, and the error names the place."""
 
 from itertools import accumulate
 
@@ -32,7 +32,7 @@ def place_of(parts: list[bytes], position: int) -> int:
 
 
 @given(parts=PARTS)
-def test_what_was_written_is_read(parts: list[bytes]) -> None:
+def test_a_written_file_is_read_back(parts: list[bytes]) -> None:
     """Head, parts, and the digest of a checkpoint."""
     state = read(file_of(parts))
     assert (state.head, state.content_digest) == (HEAD, content_digest(parts))
@@ -113,7 +113,7 @@ def test_parts_that_are_moved_removed_or_doubled_are_named(order: tuple[int, ...
 
 
 def test_an_end_record_that_lies_is_refused() -> None:
-    """Made anew, with the right digest of itself."""
+    """Made again, with the right digest of itself."""
     pieces = pieces_of(FORTY)
     with pytest.raises(StateFileDamaged, match="counts 39 parts, but the file has 40"):
         read(b"".join(pieces[:-1]) + encode_end(39, content_digest(FORTY)))
@@ -122,12 +122,11 @@ def test_an_end_record_that_lies_is_refused() -> None:
 
 
 def test_a_state_has_at_least_one_part() -> None:
-    """An empty file of an empty list is nobody's state."""
     with pytest.raises(StateFileDamaged, match="counts 0 parts"):
         read(file_of([]))
 
 
-def test_what_follows_the_end_is_refused() -> None:
+def test_bytes_after_the_end_are_refused() -> None:
     """Two files in one, or a longer one that was written over."""
     with pytest.raises(StateFileDamaged, match="3 bytes follow the end record"):
         read(file_of(FORTY) + b"abc")

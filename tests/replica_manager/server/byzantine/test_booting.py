@@ -34,7 +34,7 @@ def disks_after_discard(config: Config, *, accepts_loss: bool = False) -> list[s
     return [disk.name for disk in storage.glob("s0.g1*")]
 
 
-def test_a_disk_that_the_log_has_given_up_is_deleted(tmp_path: Path) -> None:
+def test_a_disk_that_the_log_has_retired_is_deleted(tmp_path: Path) -> None:
     assert disks_after_discard(keyed_config(tmp_path)) == []
 
 

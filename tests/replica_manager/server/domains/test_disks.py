@@ -1,4 +1,4 @@
-"""Where domains get their disks, and what of former ones is tidied up."""
+"""Where domains get their disks, and how old disks are removed."""
 
 import errno
 import os
@@ -107,8 +107,7 @@ class PlacedCell(LockstepCell):
 def test_active_and_passive_domain_are_on_different_disks_after_every_recovery(
     storage: DomainStorage, kind: str
 ) -> None:
-    """Design "Servers, domains, networks"; `Low` of its traps: the next generation uses the directory of the domain
-    that it replaces."""
+    """The next generation uses the directory of the domain that it replaces."""
     cell = PlacedCell(storage)
     for token in range(1, 7):
         cell.cores[0].order_recovery(kind, token)
@@ -118,8 +117,10 @@ def test_active_and_passive_domain_are_on_different_disks_after_every_recovery(
 
 
 @pytest.mark.parametrize("suspect", ["s0.g1", "s0.g2"])
-def test_who_replaces_a_suspect_does_not_share_a_disk_with_who_stays(storage: DomainStorage, suspect: str) -> None:
-    """The suspect is there until the fresh domain is filled."""
+def test_the_replacement_of_a_suspect_does_not_share_a_disk_with_the_domain_that_stays(
+    storage: DomainStorage, suspect: str
+) -> None:
+    """The suspect exists until the fresh domain has its state."""
     cell = PlacedCell(storage)
     cell.order_entry(Suspected(suspect, "updates not confirmed in time", cell.cores[0].cell.sequence))
     cell.pass_time(SOON_MS)
@@ -129,7 +130,9 @@ def test_who_replaces_a_suspect_does_not_share_a_disk_with_who_stays(storage: Do
 
 @pytest.mark.parametrize("dead", ["s0.g1", "s1.g1"])
 def test_they_are_on_different_disks_after_a_domain_has_died(storage: DomainStorage, dead: str) -> None:
-    """A sleeper steps in, perhaps another server's: that one has two active domains then, until one is replaced."""
+    """A passive replica steps in, perhaps another server's: that one has two active domains then, until one is
+    replaced.
+    """
     cell = PlacedCell(storage)
     cell.cores[int(dead[1])].on_domain_gone(DomainId(dead), "killed")
     cell.settle()
@@ -137,14 +140,14 @@ def test_they_are_on_different_disks_after_a_domain_has_died(storage: DomainStor
     cell.require_own_disks()
 
 
-def test_who_has_ended_does_not_stay_though_its_disk_is_still_there() -> None:
+def test_a_stopped_domain_does_not_count_as_staying_though_its_disk_is_still_there() -> None:
     """Destroying it may take several attempts."""
     cell = CellState(1, 100)
     cell.table.change(cell.domains[DomainId("s0.g2")], Role.RETIRED, "its disk failed", 5)
     assert domains_that_stay(cell, 0) == {"s0.g1"}
 
 
-def test_without_a_sleeper_a_recovery_replaces_the_suspect_of_two_active_domains() -> None:
+def test_without_a_passive_replica_a_recovery_replaces_the_suspect_of_two_active_domains() -> None:
     """As `Switch` does: the older one stays."""
     cell = CellState(1, 100)
     cell.table.change(cell.domains[DomainId("s0.g2")], Role.ACTIVE, "offered", 5)
@@ -172,7 +175,7 @@ def test_a_fresh_domain_goes_to_the_other_disk_if_none_can_begin_on_its_own(stor
 def test_a_disk_that_answers_nothing_but_errors_hides_nothing_on_the_other_one(
     storage: DomainStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A file system whose disk has failed answers `EIO` to everything; the server goes on with the other one."""
+    """A file system whose disk has failed answers `EIO` to everything; the server continues with the other one."""
     failed, healthy = storage.directories
     for directory in (failed, healthy):
         directory.mkdir(parents=True)
@@ -188,8 +191,8 @@ def test_a_disk_that_answers_nothing_but_errors_hides_nothing_on_the_other_one(
     assert storage.disks_but_of(set()) == [healthy / "s0.g1"]
 
 
-def test_what_nobody_needs_is_found_and_deleted(storage: DomainStorage) -> None:
-    """Disks of domains that the cell gave up while this server was off; not those of other servers."""
+def test_unneeded_disks_are_found_and_deleted(storage: DomainStorage) -> None:
+    """These are disks of domains that were retired while this server was off, not those of other servers."""
     for name in ("s0.g1", "s0.g2.qcow2", "s0.g3.qcow2", "s0.g4.qcow2.new", "s0.g10", "s10.g1", "s0.g3-copy.qcow2"):
         disk = storage.directories[0] / name
         disk.mkdir(parents=True) if name == "s0.g10" else disk.parent.mkdir(parents=True, exist_ok=True)
@@ -214,7 +217,7 @@ def test_disks_that_cannot_be_deleted_are_named_and_the_others_deleted(storage: 
 
 
 def test_only_the_last_consoles_of_ended_domains_are_kept(storage: DomainStorage) -> None:
-    """Recoveries go on for years, and the agreement log is on the same disk."""
+    """Recoveries continue for years, and the agreement log is on the same disk."""
     present = {DomainId("s0.g2"), DomainId("s0.g12")}
     directory = storage.console_directory
     directory.mkdir(parents=True)

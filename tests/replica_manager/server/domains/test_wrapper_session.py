@@ -59,7 +59,7 @@ def test_the_opening_frame_carries_epoch_and_limits() -> None:
     assert decode_to_wrapper().feed(again.opening_frame()) == [Hello(bytes(16), 8192, 300, 1, EPOCH)]
 
 
-def test_what_a_wrapper_says_after_it_failed_is_not_heard() -> None:
+def test_messages_after_a_failure_are_ignored() -> None:
     """`Failed` is its last word, handed on like every message."""
     receiver = session()
     receiver.receive(frames(ECHO))
@@ -116,7 +116,7 @@ def test_endless_bytes_without_an_echo_are_misbehaviour() -> None:
 
 
 def test_an_echo_in_a_frame_that_is_too_long_is_misbehaviour() -> None:
-    """Else a domain could have the manager wait for bytes that never come."""
+    """Otherwise a domain could have the manager wait for bytes that never come."""
     receiver = session()
     receiver.receive(b"\x7f\xff\xff\xff" + bytes((KIND_WRAPPER_HELLO,)) + EPOCH)
     assert misbehaviour(receiver) == (MisbehaviourKind.MALFORMED_FRAME, "a WrapperHello of 2147483647 bytes")
@@ -131,7 +131,7 @@ def test_another_protocol_is_named() -> None:
 
 
 def test_messages_before_a_malformed_frame_are_handed_on_and_later_ones_are_not() -> None:
-    """They were said correctly; what follows is nobody's word."""
+    """The earlier messages were valid; the bytes after the frame have no meaning."""
     receiver = session()
     receiver.receive(frames(ECHO))
     assert receiver.receive(frames(Applied(7)) + b"\0\0\0\1\xaa" + frames(Applied(8))) == [Applied(7)]

@@ -165,7 +165,7 @@ def test_both_servers_deliver_the_same_entries_in_the_same_order_and_the_witness
 
 
 @pytest.mark.parametrize("is_leader_lost", [True, False])
-def test_the_cell_goes_on_with_the_witness_when_a_server_is_lost(run: Runner, is_leader_lost: bool) -> None:
+def test_the_cell_continues_with_the_witness_when_a_server_is_lost(run: Runner, is_leader_lost: bool) -> None:
     async def scenario(place: Place) -> None:
         members = await open_cell(place)
         leader = members[S0].server.core.leader

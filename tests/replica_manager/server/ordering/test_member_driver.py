@@ -17,7 +17,7 @@ HELLO = Announce(1, 1)
 
 
 class ScriptedCore:
-    """Gives the outputs it was told to, and records its inputs."""
+    """Returns scripted outputs, and records its inputs."""
 
     def __init__(self) -> None:
         self.outputs: list[Output] = []
@@ -134,7 +134,7 @@ def test_an_output_is_carried_out_in_the_fixed_order() -> None:
     run(scenario)
 
 
-def test_a_snapshot_is_told_of_before_the_deliveries_of_the_same_output() -> None:
+def test_a_snapshot_is_reported_before_the_deliveries_of_the_same_output() -> None:
     """They are behind it: without the state that it covers they cannot be applied."""
 
     async def scenario(bench: Bench) -> None:

@@ -34,8 +34,8 @@ def issued(directory: Path, days_ago: float) -> MemberFiles:
         (keys.MEMBER_DAYS + 1, "server-0.crt expired at"),
     ],
 )
-def test_the_warning_comes_when_nobody_has_renewed_what_was_due(tmp_path: Path, days_ago: float, words: str) -> None:
-    """Due is what has a third of its time left."""
+def test_the_warning_comes_when_a_due_renewal_has_not_happened(tmp_path: Path, days_ago: float, words: str) -> None:
+    """A renewal is due when a third of the lifetime is left."""
     report = certificate_report(issued(tmp_path, days_ago))
     assert report is not None
     assert words in report["warning"]

@@ -12,7 +12,7 @@ from replica_manager.server.peers.errors import LinkRefused, MessageTooLarge, Re
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=40):
-    """A message of another room on the same channel."""
+    """A message of another package on the same channel."""
 
     digest: bytes
 
@@ -22,7 +22,7 @@ CODEC: PeerCodec[Message | Vote] = PeerCodec(Message | Vote, FRAME_BYTES_MAX)
 BALLOT = Ballot(3, MemberId.server(1))
 
 
-def test_messages_of_all_rooms_share_a_frame() -> None:
+def test_messages_of_all_packages_share_a_frame() -> None:
     messages = [Vote(b"d"), HeartbeatAck(1, 1, BALLOT, 5, 1, 0, 4, 1), Accept(1, 1, BALLOT, 0, 7, 6, b"batch")]
     (frame,) = CODEC.frames([CODEC.encode(message) for message in messages])
     assert CODEC.decode(frame) == messages
@@ -80,7 +80,7 @@ def test_more_messages_than_one_array_header_counts() -> None:
         encode_message(Accept(1, 1, BALLOT, 0, 7, 6, b"batch")),
     ],
 )
-def test_what_is_no_array_of_known_messages_is_refused(frame: bytes) -> None:
+def test_a_frame_that_is_no_array_of_known_messages_is_refused(frame: bytes) -> None:
     with pytest.raises(LinkRefused) as refusal:
         CODEC.decode(frame)
     assert refusal.value.reason is RefusalReason.MESSAGE

@@ -38,7 +38,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_damaged_certificate_is_a_value_error_or_another_time(
     certificate: Path, position: int, byte: int, length: int
 ) -> None:
-    """Whoever watches it goes on."""
+    """Either way, the watch continues."""
     der = bytearray(ssl.PEM_cert_to_DER_cert(certificate.read_text()))
     der[position] = byte
     damaged = certificate.with_name("damaged.crt")

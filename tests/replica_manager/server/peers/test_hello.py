@@ -43,13 +43,13 @@ def test_a_hello_arrives_within_the_limit_of_a_greeting(own: VersionRange, other
         assert hello.release == release.encode("ascii", "replace")[:24].decode()
 
 
-def test_the_first_version_says_and_hears_what_it_always_has() -> None:
+def test_the_greeting_of_version_1_is_unchanged() -> None:
     """Recorded: programs of version 1 refuse every other first frame."""
     assert greeting_of(DEFAULT_HELLO, is_hello_known=False) == b"spare-peer 1"
     assert read_greeting(b"spare-peer 1", DEFAULT_HELLO, is_hello_known=False) == (FIRST_HELLO, 1)
 
 
-def test_whoever_has_gone_beyond_version_1_says_nothing_to_an_end_that_knows_no_other() -> None:
+def test_a_member_beyond_version_1_sends_nothing_to_a_peer_that_knows_only_version_1() -> None:
     """It would be believed."""
     with pytest.raises(LinkRefused) as refusal:
         greeting_of(Hello(2, 2, ""), is_hello_known=False)
@@ -68,7 +68,7 @@ def test_fields_that_a_later_version_appends_are_ignored() -> None:
 @pytest.mark.parametrize(
     "greeting", [b"x", b"spare-peer 1", b"spare-peer ", b"spare-peer \x93\x01", b"spare-peer \x90", b"spare-peer \xc1"]
 )
-def test_what_is_no_hello_is_refused(greeting: bytes) -> None:
+def test_an_invalid_hello_is_refused(greeting: bytes) -> None:
     """By reason, with the bytes."""
     with pytest.raises(LinkRefused) as refusal:
         read_greeting(greeting, DEFAULT_HELLO, is_hello_known=True)

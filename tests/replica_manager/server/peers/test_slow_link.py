@@ -51,10 +51,10 @@ class SlowLink:
 
 
 def test_a_leader_is_found_over_a_slow_link_to_a_witness_with_many_votes() -> None:
-    """And goes on: what was said once is not said again before the link has carried it.
+    """It also makes progress, because no message is repeated before the link has carried it.
 
-    30 MB take 15 seconds here, in either direction.  Whoever repeated them four times a second would fill the queue,
-    which drops its oldest frames: always the same ones.
+    30 MB take 15 seconds here, in either direction. Repeating them four times a second would fill the queue, which
+    would then always drop the same oldest frames.
     """
     cell = LocalCell(settings=AgreementSettings(declares_crashes=False))
     cell.elect()

@@ -185,7 +185,7 @@ def test_a_good_certificate_of_the_wrong_member_is_refused(tmp_path: Path, membe
 
 
 def test_a_member_of_another_cell_with_the_same_authority_key_is_refused(tmp_path: Path) -> None:
-    """Whoever reuses an authority for two cells still cannot mix their members."""
+    """Members of two cells that share an authority still cannot connect to each other."""
     directory = make_keys(tmp_path / "keys")
     key, authority = keys.load_authority(directory, "shop")
     other = keys.ec.generate_private_key(keys.ec.SECP256R1())
@@ -356,7 +356,7 @@ class ProtocolFirstLoop(asyncio.SelectorEventLoop):
         return await super().create_connection(lambda: protocol, host, port)
 
 
-def test_a_dial_that_nobody_answers_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_an_unanswered_dial_leaves_nothing_behind(tmp_path: Path) -> None:
     """A member may be away for weeks, and is dialed once a second."""
     directory = make_keys(tmp_path / "keys")
     members = addresses(S0, S1)

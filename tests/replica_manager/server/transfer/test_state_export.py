@@ -88,7 +88,7 @@ def assert_file_of(domain: FakeDomain, path: Path) -> StateHead:
     return state.head
 
 
-def test_the_file_holds_the_agreed_state_and_says_where_it_is_from(cell: CellWithDisk, tmp_path: Path) -> None:
+def test_the_file_holds_the_agreed_state_and_names_its_origin(cell: CellWithDisk, tmp_path: Path) -> None:
     path = tmp_path / "f"
     *progress, last = run(cell, path)
     head = assert_file_of(cell.domains[ACTIVE_0], path)
@@ -107,15 +107,17 @@ def test_the_file_holds_the_agreed_state_and_says_where_it_is_from(cell: CellWit
     assert cell.export.report() is None
 
 
-def test_a_state_that_was_given_again_is_written_from_the_start(cell: CellWithDisk, tmp_path: Path) -> None:
-    """The first parts of the sleepers were agreed on, then one lied."""
+def test_a_snapshot_that_was_sent_again_is_written_from_the_start(cell: CellWithDisk, tmp_path: Path) -> None:
+    """The first parts of the passive replicas were agreed on, then one lied."""
     cell.domains[PASSIVE_1].__class__ = Liar
     run(cell, tmp_path / "f")
     assert len({data["point"] for data in cell.told("export_ordered")}) == 2
     assert_file_of(cell.domains[ACTIVE_0], tmp_path / "f")
 
 
-def test_when_no_state_is_agreed_on_nothing_is_left_and_the_reason_is_told(cell: CellWithDisk, tmp_path: Path) -> None:
+def test_when_no_state_is_agreed_on_nothing_is_left_and_the_reason_is_reported(
+    cell: CellWithDisk, tmp_path: Path
+) -> None:
     for number, domain in enumerate(cell.domains.values()):
         domain.rows[b"a"] = b"%d" % number
     why = refusal(cell, tmp_path / "f")
@@ -159,7 +161,7 @@ def test_a_caller_that_hangs_up_ends_the_export(cell: CellWithDisk, tmp_path: Pa
     assert cell.recorded == 2 * [("export_failed", {"file": str(tmp_path / "f"), "reason": "the export was aborted"})]
 
 
-def test_an_export_that_a_repair_interrupts_goes_on_after_it(cell: CellWithDisk, tmp_path: Path) -> None:
+def test_an_export_that_a_repair_interrupts_continues_after_it(cell: CellWithDisk, tmp_path: Path) -> None:
     async def export() -> list[dict[str, Any]]:
         return [report async for report in reports(cell.open(), tmp_path / "f")]
 
@@ -197,7 +199,7 @@ def test_one_state_is_exported_at_a_time(cell: CellWithDisk, tmp_path: Path) -> 
     assert os.listdir(tmp_path) == ["f"]
 
 
-def test_what_cannot_be_written_is_refused_before_anything_is_ordered(cell: CellWithDisk, tmp_path: Path) -> None:
+def test_an_unwritable_path_is_refused_before_anything_is_ordered(cell: CellWithDisk, tmp_path: Path) -> None:
     """A name that is taken, no directory, a path that depends on where the server stands."""
     (tmp_path / "f").write_text("precious")
     assert "exists" in str(refusal(cell, tmp_path / "f"))
@@ -234,7 +236,7 @@ def test_a_disk_that_takes_no_more_ends_the_export_and_nothing_is_left(cell: Cel
     assert cell.cores[0].cell.open_point == 0
 
 
-def test_the_event_loop_goes_on_while_a_part_is_written(cell: CellWithDisk, tmp_path: Path) -> None:
+def test_the_event_loop_continues_while_a_part_is_written(cell: CellWithDisk, tmp_path: Path) -> None:
     """A disk may hang for seconds, in which peers would miss heartbeats."""
     go_on: list[Callable[[], None]] = []
 

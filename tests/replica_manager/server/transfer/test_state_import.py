@@ -95,7 +95,7 @@ class Bench:
         await self.importing.connect(spec, self.handed_on.extend, self.ends.append)
 
     def failure(self) -> StateFileError:
-        """Connect in vain: the link is closed, and nobody was told that the domain holds the state."""
+        """Fail to connect: the link is closed, and the domain is never reported to hold the state."""
         with pytest.raises(StateFileError) as raised:
             asyncio.run(self.connect())
         assert self.link.is_closed
@@ -105,7 +105,7 @@ class Bench:
         return raised.value
 
 
-def test_a_domain_is_filled_made_durable_and_compared() -> None:
+def test_a_domain_loads_the_state_makes_it_durable_and_is_compared() -> None:
     """In this order; no more parts are on their way than a repair would send."""
     bench = Bench()
     asyncio.run(bench.connect())
@@ -121,7 +121,7 @@ def test_a_domain_is_filled_made_durable_and_compared() -> None:
     assert bench.domain.previous == 0, "the feed begins at number 1"
 
 
-def test_what_comes_afterwards_is_handed_on() -> None:
+def test_later_frames_are_passed_on() -> None:
     async def scenario(bench: Bench) -> None:
         await bench.connect()
         bench.link.send(Sync())
@@ -135,14 +135,14 @@ def test_what_comes_afterwards_is_handed_on() -> None:
 
 
 def test_a_later_domain_is_connected_as_it_is() -> None:
-    """A repair fills it, with what is agreed then."""
+    """A repair sends it the state that is agreed at that time."""
     bench = Bench()
     asyncio.run(bench.connect(LATER))
     assert bench.link.sent == []
     assert bench.events == []
 
 
-def test_the_progress_is_told() -> None:
+def test_the_progress_is_reported() -> None:
     async def scenario(bench: Bench) -> list[Any]:
         told = []
         connecting = asyncio.ensure_future(bench.connect())
@@ -230,15 +230,15 @@ class TalksOn(FakeDomain):
         (TalksOn, "it sent something that was not requested: Synced(cursor=1)"),
     ],
 )
-def test_a_domain_that_does_not_take_it_is_named_with_its_reason(kind: type[FakeDomain], words: str) -> None:
-    """Nobody has been told anything by it yet."""
+def test_a_domain_that_fails_to_load_the_state_is_named_with_its_reason(kind: type[FakeDomain], words: str) -> None:
+    """It has not answered any client yet."""
     failure = Bench(kind(FIRST), patience_s=0.05 if kind is IsSilent else 5.0).failure()
     assert isinstance(failure, StateNotTaken)
     assert str(failure).startswith(f"domain {FIRST} did not load the state: ")
     assert words in str(failure)
 
 
-def test_a_domain_that_ends_meanwhile_is_told_from_one_that_hangs() -> None:
+def test_a_domain_that_exits_is_distinguished_from_one_that_hangs() -> None:
     async def scenario(bench: Bench) -> None:
         connecting = asyncio.ensure_future(bench.connect())
         await asyncio.sleep(0.01)
@@ -280,7 +280,7 @@ def test_a_file_that_changes_while_it_is_imported_is_refused() -> None:
     assert (failure.part, str(failure)) == (3, f"f: part 3 of {len(parts())} was changed while it was imported")
 
 
-def test_a_domain_that_cannot_be_connected_is_the_other_links_affair() -> None:
+def test_a_failure_to_connect_is_left_to_the_underlying_link() -> None:
     bench = Bench()
 
     async def connect(*_: object) -> tuple[FakeLink, WrapperHello]:
