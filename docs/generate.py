@@ -1,4 +1,4 @@
-"""Generates the reference pages from the code. `make docs` runs it; the pages are committed."""
+"""Generates the reference pages from the code, and the diagrams. `make docs` runs it; the results are committed."""
 
 import ast
 import inspect
@@ -12,6 +12,7 @@ import click
 import msgspec
 from msgspec.structs import FieldInfo
 
+from docs.diagrams import diagrams
 from replica_manager.cli.root import spare
 from replica_manager.config import schema, value_types
 from replica_manager.config.decode import describe_type, section_fields, section_type
@@ -236,5 +237,5 @@ def pages() -> dict[Path, str]:
 
 
 if __name__ == "__main__":
-    for path, content in pages().items():
+    for path, content in (pages() | diagrams()).items():
         path.write_text(content)
