@@ -3,7 +3,8 @@ site_name: SPARE
 site_dir: var/site
 strict: true
 exclude_docs: |
-  generate.py
+  /*.py
+  *.diagram
   __pycache__/
 theme:
   name: material
@@ -38,8 +39,7 @@ validation:
   anchors: warn
 nav:
   - Overview: index.md
-  - Tutorial:
-      - concepts.md
+  - Tutorial: tutorial.md
   - Tasks:
       - Set up a cell:
           - install.md
@@ -79,6 +79,8 @@ nav:
           - reference/wrapper-protocol.md
   - Explanation:
       - The ideas:
+          - how-it-works.md
+          - concepts.md
           - threat-model.md
           - best-effort.md
           - performance.md

@@ -1,0 +1,168 @@
+"""The commands of the tutorial work for a user without privileges, and print what the page shows.
+
+The commands run as they are written, in one shell. That shell has a network, a process table and a home directory of
+its own, so the page's ports are free and no process outlives the test.
+"""
+
+import re
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = ROOT / "docs" / "tutorial.md"
+NOBODY = 65534
+OMISSION = "..."
+END = "exit code of the command: "
+OBSERVERS = ("spare status", "spare events", "cat proxy.log")
+"""Commands that show what the cell does in the background. A reader types slowly; the test repeats them instead."""
+SETTLE_S = 60
+CONTINUATION = r"\n {14}(?=\w)"
+"""A line break within a value of the drill's report. Its place depends on the length of the numbers."""
+
+VARYING = {
+    r"^\[ *[\d.]+ s\]": "[ELAPSED]",
+    r"(\w{3} [ \d]\d |\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d(\.\d+)?": "TIME",
+    r"\d{8}T\d{6}Z": "TIME",
+    r"\b[0-9a-f]{8,}\b": "HEX",
+    r"(?<=process )\d+": "PID",
+    r"(?<=request )\d+|(?<=sequence )\d+|(?<=explain )\d+|(?<=configuration )\d+|(?<=^number )\d+": "N",
+    r"(?<=live servers: 1; votes needed: )\d": "N",  # depends on whether the restart precedes `crash_ms`
+    r"\d+ answered \(\d+": "N answered (N",
+    r"(?<=after )[\d.]+ m?s|[\d.]+ ms": "DURATION",
+    r"(?<=leader )(is )?s\d": "SERVER",
+    # The rows of `spare status`, after a member's state or a domain's power state.
+    r"^([sw]\d [a-z]+|s\d\.g\d+ (active running|passive suspended)) .*": r"\1",
+    # Either server may activate its passive replica, and that decides which domains are replaced.
+    r"s\d\.g(?!1\b)\d+": "DOMAIN",
+}
+"""What differs from run to run, and what replaces it before lines are compared."""
+
+SESSION = f"""
+ip link set lo up
+mount --rbind "$1" "$2/checkout"
+for directory in /home /dev/shm "${{@:3}}"; do mount -t tmpfs tmpfs "$directory"; done
+mkdir -p "$1" /home/you
+mount --rbind "$2/checkout" "$1"
+mount --bind "$2/home" /home/you
+chown {NOBODY} /home/you
+cd "$1"
+exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups \
+    env -i HOME=/home/you PATH=/usr/bin:/bin LANG=C.UTF-8 COLUMNS=100 bash
+"""
+"""Arguments: the checkout, a scratch directory, and the directories above the checkout that the user may not enter."""
+
+
+class Step(NamedTuple):
+    command: str
+    output: list[str]
+
+
+def steps(page: str) -> list[Step]:
+    """Return the commands of the `console` blocks, each with the lines below it."""
+    found: list[Step] = []
+    for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL):
+        for line in block.splitlines():
+            if line.startswith("$ "):
+                found.append(Step(line.removeprefix("$ "), []))
+            else:
+                found[-1].output.append(line)
+    return found
+
+
+def stable_lines(lines: list[str]) -> Counter[str]:
+    """Return the lines without their varying parts. The order is dropped, because servers report concurrently."""
+    found: Counter[str] = Counter()
+    for line in re.sub(CONTINUATION, " ", "\n".join(lines)).splitlines():
+        text = " ".join(line.split())
+        for pattern, replacement in VARYING.items():
+            text = re.sub(pattern, replacement, text)
+        if text:
+            found[text] += 1
+    return found
+
+
+def differences(shown: list[str], printed: list[str]) -> list[str]:
+    """Return the lines that only the page has and, unless the page marks an omission, those that it lacks."""
+    wanted, found = stable_lines(shown), stable_lines(printed)
+    is_shortened = wanted.pop(OMISSION, 0) > 0
+    missing = [f"not printed: {line}" for line in wanted - found]
+    return missing if is_shortened else missing + [f"not shown: {line}" for line in found - wanted]
+
+
+def processes(lines: list[str]) -> dict[str, str]:
+    """Return the process ids that `spare cell up` has printed, by member."""
+    return dict(re.findall(r"(\w+ \d): process (\d+)", "\n".join(lines)))
+
+
+@contextmanager
+def unprivileged_shell(scratch: Path) -> Iterator[subprocess.Popen[str]]:
+    for name in ("checkout", "home"):
+        (scratch / name).mkdir()
+    closed = [str(parent) for parent in ROOT.parents if not parent.stat().st_mode & 0o001]
+    namespaces = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
+    command = [*namespaces, "bash", "-ec", SESSION, "session", str(ROOT), str(scratch), *closed]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as shell:
+        try:
+            yield shell
+        finally:
+            shell.kill()
+
+
+def run(shell: subprocess.Popen[str], command: str) -> tuple[int, list[str]]:
+    """Type a command, and return its exit code and output."""
+    assert shell.stdin is not None
+    assert shell.stdout is not None
+    print(f'{{ {command}\n}} < /dev/null; echo "{END}$?"', file=shell.stdin, flush=True)
+    lines: list[str] = []
+    for line in shell.stdout:
+        if line.startswith(END):
+            return int(line.removeprefix(END)), lines
+        lines.append(line.rstrip())
+    pytest.fail("the shell has ended:\n" + "\n".join(lines))
+
+
+@pytest.mark.slow
+@pytest.mark.netns
+def test_every_command_succeeds_and_prints_what_the_page_shows(tmp_path: Path) -> None:
+    tutorial = steps(PAGE.read_text())
+    assert len(tutorial) > 20
+    real_pids: dict[str, str] = {}
+    with unprivileged_shell(tmp_path) as shell:
+        assert run(shell, "id -u") == (0, [str(NOBODY)])
+        for command, shown in tutorial:
+            if command.startswith("kill -9 "):
+                command = "kill -9 " + real_pids[command.split()[-1]]
+            deadline = time.monotonic() + (SETTLE_S if command.startswith(OBSERVERS) else 0)
+            code, printed = run(shell, command)
+            while (code or differences(shown, printed)) and time.monotonic() < deadline:
+                time.sleep(1)
+                code, printed = run(shell, command)
+            assert (code, differences(shown, printed)) == (0, []), "\n".join([f"$ {command}", *printed])
+            real_pids |= {pid: processes(printed)[member] for member, pid in processes(shown).items()}
+
+
+@pytest.mark.parametrize(
+    ("shown", "printed", "is_equal"),
+    [
+        (["[   0.1 s] server 0: process 7"], ["[  12.5 s] server 0: process 4711"], True),
+        (["s0  serving  6  6"], ["s0  serving  9  8"], True),
+        (["s0  serving  6  6"], ["s0  degraded  6  6"], False),
+        (["votes needed 2"], ["votes needed 1"], False),
+        (["s1.g1  differs"], ["s0.g1  differs"], False),
+        (["saved"], ["saved", "a warning"], False),
+        (["saved", OMISSION], ["saved", "a warning"], True),
+        (["saved", OMISSION], ["a warning"], False),
+    ],
+)
+def test_only_varying_parts_and_marked_omissions_may_differ(
+    shown: list[str], printed: list[str], is_equal: bool
+) -> None:
+    assert (differences(shown, printed) == []) is is_equal
