@@ -199,7 +199,7 @@ def test_a_wrapper_that_ends_is_reported_once(run_with: RunWithWrapper) -> None:
 
 @on_a_machine_too
 def test_a_closed_link_reports_nothing_and_may_be_opened_again(run_with: RunWithWrapper) -> None:
-    """The wrapper continues at its cursor; what was in flight for the first connection does not appear in the second."""
+    """The wrapper continues at its cursor, and frames of the first connection do not appear in the second."""
 
     async def test(bench: Bench) -> None:
         link = bench.make_link()
