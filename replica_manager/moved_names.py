@@ -1,5 +1,6 @@
 """Where the modules and names of earlier releases are now. `agreement.import_aliases` explains both tables."""
 
+from collections.abc import Callable
 from typing import Any
 
 MODULES = {
@@ -227,6 +228,9 @@ MODULES = {
     ".ordering.storage_worker": ".server.storage.storage_worker",
     ".part_spool": ".server.transfer.part_spool",
     ".peer_messages": ".protocol.peer_messages",
+    ".protocol.evidence": ".admin.evidence",
+    ".protocol.masking": ".admin.masking",
+    ".protocol.request_line": ".protocol.requests",
     ".protocol_version": ".protocol.version",
     ".random_bytes": ".system.random_bytes",
     ".recording": "",
@@ -351,6 +355,7 @@ NAMES: dict[str, str] = {
     ".operator_orders:OperatorOrders": ".server.control.commands:OperatorCommands",
     ".ordering.member_driver:MemberCore": "agreement.interface:MemberCore",
     ".peer_messages:Presence": ".protocol.peer_messages:StatusMessage",
+    ".protocol.masking:Pause": ".moved_names:Pause",
     ".protocol_version:ProgramTooOld": ".protocol.version:ReleaseTooOld",
     ".recovery.agreed_parts:convict": ".core.transfer.agreed_parts:mark_proven_faulty",
     ".recovery.agreed_parts:may_still_give": ".core.transfer.agreed_parts:may_still_send",
@@ -373,6 +378,9 @@ NAMES: dict[str, str] = {
     ".wiring:SWEEP_INTERVAL_S": ".server.listeners:SWEEP_INTERVAL_S",
     ".wiring:run_server": ".server.main:run_server",
 }
+
+Pause = Callable[[], None]
+"""In release 0.2.0, the type of the function with which masking let a server's other threads run."""
 
 
 def compile_sql(statement: Any) -> str:

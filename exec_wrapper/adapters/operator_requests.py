@@ -8,7 +8,9 @@ import json
 from typing import NamedTuple, Optional, Sequence
 from urllib.parse import quote
 
-PREFIX = b"\x00SPARE-OPERATOR "
+from exec_wrapper.protocol.wire import OPERATOR_PREFIX
+
+PREFIX = OPERATOR_PREFIX
 EXIT_STATUS_HEADER = b"X-Spare-Exit-Status"
 
 COMMAND = "command"

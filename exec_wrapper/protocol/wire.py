@@ -25,6 +25,8 @@ NOTICES_TOKEN = 2**64 - 2
 """After its `Pong` for a `Ping` with this token, a wrapper may send `Notice` frames on this connection."""
 STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
 """The kinds of `Notice`."""
+OPERATOR_PREFIX = b"\x00SPARE-OPERATOR "
+"""Begins the payload of a management command or a periodic job. A manager refuses it from clients."""
 new_tuple = tuple.__new__
 """`new_tuple(Class, fields)` builds a `NamedTuple` in half the time of `Class(*fields)`; for hot paths."""
 

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
+from replica_manager.admin.evidence import CONTEXT_BYTES, MaskedText
 from replica_manager.admin.hostile_text import safe_text
-from replica_manager.protocol.evidence import CONTEXT_BYTES, MaskedText
-from replica_manager.protocol.masking import MARKER
+from replica_manager.admin.masking import MARKER
 
 BEFORE_BYTES = CONTEXT_BYTES // 2
 MATCH_BYTES = 12

@@ -13,11 +13,11 @@ from typing import Any, Literal
 import msgspec
 
 from replica_manager.admin.differences import Excerpt, excerpts, first_differing_block
+from replica_manager.admin.evidence import BLOCK_BYTES, MaskedEvidence, MaskedResult, masked_request_line
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.members import ask_members, servers_of
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
-from replica_manager.protocol.evidence import BLOCK_BYTES, MaskedEvidence, MaskedResult, masked_request_line
 
 TIMEOUT_S = 30.0
 REQUEST_LINE_CHARACTERS_MAX = 200

@@ -6,7 +6,7 @@ anything. It is still plain text: a page must insert it as text, and rich must r
 
 import re
 
-from replica_manager.protocol.masking import mask
+from replica_manager.admin.masking import mask
 
 _NOT_PLAIN = re.compile(r"[^ -~]")
 _BLANK = re.compile("[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]")

@@ -10,8 +10,8 @@ from itertools import islice, zip_longest
 
 from replica_manager.admin.differences import Excerpt
 from replica_manager.admin.disputes import Dispute
+from replica_manager.admin.evidence import BLOCK_BYTES
 from replica_manager.api.models import Diff, DisputedVote, Line, Row
-from replica_manager.protocol.evidence import BLOCK_BYTES
 
 CONTEXT_LINES = 2
 CONTEXT_CHARACTERS = 100

@@ -29,8 +29,7 @@ from replica_manager.byzantine.settlement import (
 from replica_manager.byzantine.settler import Answer, Settler
 from replica_manager.byzantine.tentative_feed import TentativeFeed
 from replica_manager.core.execution.power import Power
-from replica_manager.protocol.request_line import request_line
-from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.requests import Outcome, request_line
 
 SESSION = SETTLE_SESSION
 _TOO_LARGE = "its update has {size} bytes, and [limits] request_bytes_max leaves room for {limit}"

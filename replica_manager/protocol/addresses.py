@@ -2,9 +2,8 @@
 
 import ipaddress
 import re
+import unicodedata
 from typing import NamedTuple
-
-from images.typed_text import hidden_character
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)\w(?:[\w-]{0,61}\w)?(?:\.[\w-]{1,63})*\.?", re.ASCII)
 """Allows underscores, which container platforms use in names, and the final dot of an absolute name."""
@@ -35,8 +34,9 @@ def parse_address(text: str) -> Address:
     Raises:
         ValueError: `text` is not a valid address; the message gives the reason.
     """
-    if hidden := hidden_character(text):
-        raise ValueError(f'"{text}" contains the character {hidden}')
+    if odd := re.search("[^ -~]", text):  # it may be invisible, or look like an ASCII character
+        name = unicodedata.name(odd[0], "control character").lower()
+        raise ValueError(f'"{text}" contains the character {name} (U+{ord(odd[0]):04X})')
     host, separator, port_text = text.rpartition(":")
     if not separator:
         raise ValueError(f'"{text}" has no port')

@@ -3,6 +3,8 @@
 Request: `{"id": 1, "method": "status", "params": {}}`.
 Response: `{"id": 1, "result": …}`, or `{"id": 1, "error": {"code", "message", "hint"}}`.
 Stream: any number of `{"id": 1, "item": …}`, followed by `{"id": 1, "end": true}` or an error.
+
+The module also has the jobs that a server passes to the child process that masks the evidence of disputes.
 """
 
 from typing import Any
@@ -65,3 +67,34 @@ def encode(message: Request | Response) -> bytes:
 
 
 _decoder = msgspec.json.Decoder(Request)
+
+
+# -- jobs for the process that masks evidence -------------------------------------------------------------------
+
+EXAMINED_BYTES_MAX = 32 * 1024 * 1024
+"""How much of a disputed reply or update is compared, before and after decompression."""
+MASKING_TIMEOUT_S = 60
+
+
+class DisputedResult(msgspec.Struct, frozen=True):
+    """The first `EXAMINED_BYTES_MAX` of a reply and of an update, and their whole sizes."""
+
+    reply: memoryview
+    update: memoryview
+    reply_bytes: int
+    update_bytes: int
+
+
+class MaskDispute(msgspec.Struct, frozen=True, tag=True):
+    """The job for the method `dispute`. The fields are the arguments of `admin.evidence.masked_evidence`."""
+
+    request: bytes | None
+    results: dict[bytes, DisputedResult]
+    key: bytes
+    block: int
+
+
+class MaskRequestLines(msgspec.Struct, frozen=True, tag=True):
+    """The job for the method `disputes`. The result has the masked first line of each request under the same number."""
+
+    requests: dict[int, bytes]

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import msgspec
+
 SERVES = ("serving", "degraded")
 """The states in which the server answers clients."""
 _UNITS = (("days", 2 * 86_400, 86_400), ("h", 2 * 3_600, 3_600), ("min", 120, 60))
@@ -114,3 +116,19 @@ def span_text(span_us: int) -> str:
     span_s = abs(span_us) / 1e6
     rounded = (f"{span_s / length_s:.0f} {unit}" for unit, from_s, length_s in _UNITS if span_s >= from_s)
     return next(rounded, f"{span_s:.0f} s" if span_s >= 10 else f"{span_s:.2g} s")
+
+
+class ClockReading(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, tag=76):
+    """The sender's wall clock; used only for health. A server sends it every second from version 4 on; a witness
+    replies. This message is not in `peer_messages`, because `pbft` and `rebft` need it and do not load that module.
+    """
+
+    wall_us: int
+    lead_us: int
+    """The receiver's clock is at least this far ahead of the sender's, according to its last reading."""
+    is_steady: bool
+    """Whether the sender knows that its clock has not stepped since it was last trusted."""
+
+    def answered_at(self, wall_us: int) -> "ClockReading":
+        """Return a witness's reply. A witness does not watch its clock for steps, so it never claims a steady one."""
+        return ClockReading(wall_us, self.wall_us - wall_us, is_steady=False)

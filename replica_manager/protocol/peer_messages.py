@@ -9,7 +9,7 @@ import msgspec
 from agreement.identifiers import MemberId
 from agreement.interface import Message as AgreementMessage
 from agreement.progress import Progress, Seen
-from replica_manager.protocol.clock_reading import ClockReading as ClockReading
+from replica_manager.protocol.health import ClockReading as ClockReading
 from replica_manager.protocol.member_state import NOT_SYNCED as NOT_SYNCED
 
 DIGEST_BYTES = 32

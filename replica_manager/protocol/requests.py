@@ -1,8 +1,10 @@
-"""A client request as a listener submits it, its possible outcomes, and the interface that receives the reply."""
+"""A client request: its submission, its possible outcomes, the receiver of its reply, and its name in events."""
 
 import enum
+import re
 from typing import NamedTuple, Protocol
 
+from exec_wrapper.protocol.wire import OPERATOR_PREFIX
 from replica_manager.protocol.identifiers import ClientId
 
 
@@ -60,3 +62,29 @@ class ReplySink(Protocol):
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
         """Receive the outcome of a request. `reply` is empty unless the outcome is `ANSWERED`."""
         ...
+
+
+REQUEST_LINE_BYTES_MAX = 200
+_HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+) ([!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
+_OPERATOR_LINE = re.compile(re.escape(OPERATOR_PREFIX) + rb"([ -~]+)\r\n")
+_TOKEN = re.compile(r"(?=.*\d).{16,}")
+_QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")
+
+
+def request_line(payload: bytes) -> str:
+    """Return the method and target of a request, without query values and path segments that may be tokens.
+
+    Events and alarms name a request with this text. It is made in the server, because the event file must never hold
+    the payload itself. Only the first `REQUEST_LINE_BYTES_MAX` bytes are read, which bounds the work of the patterns.
+    """
+    head = bytes(payload[:REQUEST_LINE_BYTES_MAX])
+    operator = _OPERATOR_LINE.match(head)
+    if operator is not None:
+        return operator[1].decode()
+    found = _HTTP_REQUEST_LINE.match(head)
+    if found is None:
+        return f"{len(payload)} bytes"
+    path, mark, query = found[2].decode().partition("?")
+    segments = ["*" if _TOKEN.fullmatch(segment) else segment for segment in path.split("/")]
+    keys = [_QUERY_KEY.match(pair) for pair in query.split("&") if pair]
+    return f"{found[1].decode()} {'/'.join(segments)}{mark}" + "&".join(f"{key[0]}*" if key else "*" for key in keys)

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from agreement.identifiers import MemberId
-from replica_manager.protocol.clock_reading import ClockReading
-from replica_manager.protocol.health import Condition, Effect, Kind, offset_text, span_text
+from replica_manager.protocol.health import ClockReading, Condition, Effect, Kind, offset_text, span_text
 from replica_manager.protocol.identifiers import member_name
 
 LOOK_S = 1.0

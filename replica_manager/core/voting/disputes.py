@@ -19,7 +19,7 @@ from replica_manager.core.voting.split_votes import VOID, is_disputed, update_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult
 from replica_manager.protocol.reasons import DISSENT
-from replica_manager.protocol.request_line import request_line
+from replica_manager.protocol.requests import request_line
 
 CASES = ("reply_dissent", "update_dissent", "reply_disputed", "void")
 REPORT_WAIT_MS = 500

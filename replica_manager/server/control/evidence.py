@@ -1,52 +1,85 @@
-"""The control methods `disputes` and `dispute`. Credentials are masked here, before anything leaves the server."""
+"""The control methods `disputes` and `dispute`, which return the evidence of disputed votes with credentials masked.
+
+A viewer may call both methods, and must never receive a credential. The bytes therefore have to be masked before they
+leave the server's host. But they come from clients and from faulty domains, so the server does not parse them itself.
+It passes them to a child process, `admin.evidence`, which gives up its privileges before it reads them. The server
+forwards the child's JSON without looking into it. If the child fails, the caller gets an error and no bytes.
+"""
 
 import asyncio
-import time
+import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
-from exec_wrapper.adapters.stores.labels import describe_update
 from replica_manager.core.execution.evidence import Kept
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.evidence import MaskedEvidence, masked_evidence, masked_request_line
+from replica_manager.protocol.control_messages import (
+    EXAMINED_BYTES_MAX,
+    MASKING_TIMEOUT_S,
+    RESPONSE_BYTES_MAX,
+    DisputedResult,
+    MaskDispute,
+    MaskRequestLines,
+)
 from replica_manager.server.control.status import outcome_of
+from replica_manager.system.system_calls import memfd_create
 
-TURN_S = 0.001
-"""Masking works and sleeps in turns of this length. A thread that never sleeps would make the event loop wait for the
-interpreter after each of its system calls."""
 RESULTS_KEPT = 64
+TURN_S = 0.001
+"""Unused. Release 0.2.0 had this name."""
+COMMAND = (sys.executable, "-P", "-m", "replica_manager.admin.evidence")
+
+Result = TypeVar("Result")
 
 
 class Masker:
-    """Masks one dispute at a time in a thread, which bounds the memory, and keeps the results for repeated reads."""
+    """Runs the child processes, and keeps their results for repeated reads.
+
+    One child at a time masks a dispute, which bounds the memory. A second one masks request lines, so that a list of
+    disputes does not wait for a large reply.
+    """
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, "evidence")
-        self._results: dict[tuple[object, ...], MaskedEvidence] = {}
-        self._woke_s = 0.0
+        self._dispute_thread = ThreadPoolExecutor(1, "evidence")
+        self._line_thread = ThreadPoolExecutor(1, "request-lines")
+        self._results: dict[tuple[object, ...], dict[str, Any]] = {}
+        self._lines: dict[int, str] = {}
+        """The masked lines of the last list, by the hash of the request."""
 
     async def mask(
         self, request: bytes | None, values: dict[bytes, tuple[bytes, bytes]], key: bytes, block: int
-    ) -> MaskedEvidence:
-        """Return `masked_evidence` for these arguments."""
+    ) -> dict[str, Any]:
+        """Return `admin.evidence.masked_evidence` for these arguments, as JSON values."""
 
-        def work() -> MaskedEvidence:
+        def work() -> dict[str, Any]:
             name = (hash(request), frozenset(values), key, block)
             if name not in self._results:
-                self._results[name] = masked_evidence(request, values, key, block, self._pause, describe_update)
+                results = {
+                    digest: DisputedResult(_examined(reply), _examined(update), len(reply), len(update))
+                    for digest, (reply, update) in values.items()
+                }
+                self._results[name] = _run_child(MaskDispute(request, results, key, block), dict[str, Any])
                 if len(self._results) > RESULTS_KEPT:
                     del self._results[next(iter(self._results))]
             return self._results[name]
 
-        return await asyncio.wrap_future(self._thread.submit(work))
+        return await asyncio.wrap_future(self._dispute_thread.submit(work))
 
-    def _pause(self) -> None:
-        if time.monotonic() - self._woke_s >= TURN_S:
-            time.sleep(TURN_S)
-            self._woke_s = time.monotonic()
+    async def mask_lines(self, requests: list[bytes]) -> dict[int, str]:
+        """Return the masked first line of each request in Base64, by the hash of the request."""
+
+        def work() -> dict[int, str]:
+            if new := {hash(request): request for request in requests if hash(request) not in self._lines}:
+                self._lines |= _run_child(MaskRequestLines(new), dict[int, str])
+            self._lines = {name: self._lines.get(name, "") for name in map(hash, requests)}
+            return dict(self._lines)
+
+        return await asyncio.wrap_future(self._line_thread.submit(work))
 
 
 _MASKER = Masker()
@@ -54,12 +87,11 @@ _MASKER = Masker()
 
 async def list_disputes(core: ManagerCore) -> list[dict[str, Any]]:
     """Return a summary of each dispute of which this server has evidence."""
-    summaries = []
-    for kept in list(core.voter.evidence.kept.values()):
-        line = None if kept.request is None else masked_request_line(kept.request)
-        summaries.append({**_summary(core, kept), "request_line": msgspec.to_builtins(line)})
-        await asyncio.sleep(0)  # votes and requests go first
-    return summaries
+    disputes = [(kept.request, _summary(core, kept)) for kept in core.voter.evidence.kept.values()]
+    lines = await _MASKER.mask_lines([request for request, _ in disputes if request is not None])
+    return [
+        {**summary, "request_line": None if request is None else lines[hash(request)]} for request, summary in disputes
+    ]
 
 
 async def show_dispute(core: ManagerCore, parameters: dict[str, Any]) -> dict[str, Any]:
@@ -71,8 +103,8 @@ async def show_dispute(core: ManagerCore, parameters: dict[str, Any]) -> dict[st
     if kept is None:
         raise RequestRefused("unknown_sequence", f"this server has no evidence of a dispute on sequence {sequence}")
     key = kept.record.seed  # the same on all servers, and no control method reveals it
-    masked = await _MASKER.mask(kept.request, kept.values(), key, block)
-    return {**_summary(core, kept), "evidence": msgspec.to_builtins(masked)}
+    masked = await _MASKER.mask(kept.request, kept.values(), key, int(block))
+    return {**_summary(core, kept), "evidence": masked}
 
 
 def _summary(core: ManagerCore, kept: Kept) -> dict[str, Any]:
@@ -85,3 +117,39 @@ def _summary(core: ManagerCore, kept: Kept) -> dict[str, Any]:
         "stable_digest": None if record.stable_digest is None else record.stable_digest.hex(),
         "votes": {domain: digest.hex() for domain, digest in record.votes.items()},
     }
+
+
+def _examined(value: bytes) -> memoryview:
+    return memoryview(value)[:EXAMINED_BYTES_MAX]
+
+
+def _run_child(job: MaskDispute | MaskRequestLines, result_type: type[Result]) -> Result:
+    """Run one child process to its end, and return its result. Blocks.
+
+    Input and output are files in memory, so neither reaches a disk. The child's error output is dropped, because a
+    traceback could quote a credential.
+
+    Raises:
+        RequestRefused: the child cannot be started, fails, or takes too long.
+    """
+    environment = {name: value for name, value in os.environ.items() if name.startswith(("PYTHON", "LD_"))}
+    environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+    try:
+        with open(memfd_create("evidence"), "r+b") as source, open(memfd_create("masked"), "r+b") as output:
+            source.write(msgspec.msgpack.encode(job))
+            source.seek(0)
+            subprocess.run(
+                COMMAND, stdin=source, stdout=output, stderr=subprocess.DEVNULL, env=environment, cwd="/",
+                start_new_session=True, timeout=MASKING_TIMEOUT_S, check=True,
+            )  # fmt: skip
+            output.seek(0)
+            return msgspec.json.decode(output.read(RESPONSE_BYTES_MAX), type=result_type)
+    except subprocess.CalledProcessError as error:
+        reason = f"exited with code {error.returncode}"
+    except subprocess.TimeoutExpired:
+        reason = f"took more than {MASKING_TIMEOUT_S} s"
+    except OSError as error:
+        reason = f"cannot be started: {error.strerror}"
+    except (ValueError, RecursionError):
+        reason = "returned an invalid result"
+    raise RequestRefused("failed", f"the evidence is not shown: the process that masks credentials {reason}")

@@ -10,11 +10,10 @@ from hypothesis import strategies as st
 
 from exec_wrapper.adapters.stores.fields import pack_fields
 from exec_wrapper.adapters.stores.file_edits import FILE, Edit, Entry, encode_update
-from exec_wrapper.adapters.stores.labels import describe_update
 from exec_wrapper.adapters.stores.service_encoding import join_updates
+from replica_manager.admin import evidence
 from replica_manager.admin.disputes import Dispute, assemble
-from replica_manager.protocol import evidence
-from replica_manager.protocol.evidence import BLOCK_BYTES, masked_evidence
+from replica_manager.admin.evidence import BLOCK_BYTES, masked_evidence
 
 REQUEST = b"POST /login HTTP/1.1\r\nContent-Type: application/x-www-form-urlencoded\r\n\r\nuser=a&password=hunter2"
 Value = tuple[bytes, bytes]
@@ -26,9 +25,7 @@ def _http(body: bytes, *headers: bytes) -> Value:
 
 def _dispute(first: Value, second: Value | None, request: bytes = REQUEST) -> Dispute:
     def report(digest: bytes, value: Value | None, block: int) -> dict[str, Any]:
-        masked = masked_evidence(
-            request, {} if value is None else {digest: value}, b"key", block, describe_update=describe_update
-        )
+        masked = masked_evidence(request, {} if value is None else {digest: value}, b"key", block)
         facts = {"sequence": 7, "timestamp_us": 1, "outcome": "stable", "request_bytes": len(request)}
         votes = {"s0.g1": b"a".hex(), "s1.g1": b"b".hex()}
         return {**facts, "stable_digest": b"a".hex(), "votes": votes, "evidence": msgspec.to_builtins(masked)}

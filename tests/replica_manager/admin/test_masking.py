@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.protocol.masking import PIECE_BYTES, STEPS_MAX, credentials_in, mask
+from replica_manager.admin.masking import PIECE_BYTES, STEPS_MAX, credentials_in, mask
 
 PART = '--b1\r\nContent-Disposition: form-data; name="{}"\r\n\r\n{}\r\n'
 CASES = [

@@ -1,14 +1,20 @@
-"""The evidence of a disputed vote as it leaves a server: decoded, masked, and then cut. Pure.
+"""The evidence of a disputed vote as it leaves a server's host: decoded, masked, and then cut.
+
+A server runs this module as a child process for each job; `server.control.evidence` explains why. Everything except
+`main` is pure, and the operator's tools use it to read the results.
 
 No single server need hold both sides of a dispute. Each therefore describes a masked text by the digests of its blocks
 and sends one block. The reader finds the first block that differs, and asks for that one.
 """
 
+import codecs
+import errno
+import os
 import re
+import resource
+import sys
 import zlib
-from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import lru_cache
 from hashlib import blake2s
 from itertools import islice
 from typing import NamedTuple
@@ -16,19 +22,27 @@ from typing import NamedTuple
 import msgspec
 
 from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
-from replica_manager.protocol.masking import KNOWN_BYTES, KNOWN_MAX, Pause, credentials_in, marker, mask
+from exec_wrapper.adapters.stores.labels import describe_update
+from replica_manager.admin.masking import KNOWN_BYTES, KNOWN_MAX, credentials_in, marker, mask
+from replica_manager.protocol.control_messages import (
+    EXAMINED_BYTES_MAX,
+    MASKING_TIMEOUT_S,
+    RESPONSE_BYTES_MAX,
+    MaskDispute,
+    MaskRequestLines,
+)
 
 BLOCK_BYTES = 16 * 1024
 CONTEXT_BYTES = 2048
 """Sent on both sides of a block."""
-EXAMINED_BYTES_MAX = 32 * 1024 * 1024
-"""How much of a reply or an update is compared, before and after decompression."""
 HEAD_BYTES_MAX = 64 * 1024
 CHUNKS_MAX = 50_000
 PLACES_MAX = 500
 LABEL_BYTES_MAX = 200
-
-DescribeUpdate = Callable[[bytes], Iterable[tuple[str, bytes]]]
+MEMORY_BYTES_MAX = 4 * 1024 * 1024 * 1024
+"""The address space of the child process. It holds a few copies of each examined reply and update."""
+NOBODY = 65534
+"""The user and group id of the child process if the server runs as root."""
 
 _FIRST_LINE = re.compile(rb"HTTP/1\.[01] |[A-Z_-]{1,32} \S+ HTTP/1\.[01]\r\n")
 _CHUNK_SIZE = re.compile(rb"(?:\r\n)?([0-9A-Fa-f]{1,16})[^\r\n]{0,1024}\r\n")
@@ -74,13 +88,64 @@ class _Message(NamedTuple):
     is_form: bool = False
 
 
+def main() -> None:
+    """Give up all privileges, read one job from the standard input, and write its result as JSON."""
+    decoder = msgspec.msgpack.Decoder(MaskDispute | MaskRequestLines)
+    codecs.lookup("unicode_escape")  # labels need this codec, and no module can be loaded after `confine`
+    confine()
+    job = decoder.decode(sys.stdin.buffer.read())
+    result = _mask_dispute(job) if isinstance(job, MaskDispute) else _mask_lines(job)
+    sys.stdout.buffer.write(msgspec.json.encode(result))
+
+
+def confine() -> None:
+    """Become the user `nobody`, and lose the ability to open files, create sockets and start processes.
+
+    A process that is not root cannot change its user, and only gets the limits.
+    """
+    if os.geteuid() == 0:
+        try:
+            os.setgid(NOBODY)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # the root of a user namespace that has no other user
+                raise
+        else:
+            os.setgroups([])
+            os.setuid(NOBODY)
+    os.nice(10)  # a viewer must not be able to slow the service down
+    for kind, wanted in (
+        (resource.RLIMIT_NOFILE, 0),
+        (resource.RLIMIT_NPROC, 0),
+        (resource.RLIMIT_CORE, 0),
+        (resource.RLIMIT_AS, MEMORY_BYTES_MAX),
+        (resource.RLIMIT_FSIZE, RESPONSE_BYTES_MAX),
+        (resource.RLIMIT_CPU, MASKING_TIMEOUT_S),  # ends the process even if its server has died
+    ):
+        inherited = resource.getrlimit(kind)[1]
+        limit = wanted if inherited == resource.RLIM_INFINITY else min(wanted, inherited)
+        resource.setrlimit(kind, (limit, limit))
+
+
+def _mask_dispute(job: MaskDispute) -> MaskedEvidence:
+    values = {digest: (bytes(one.reply), bytes(one.update)) for digest, one in job.results.items()}
+    masked = masked_evidence(job.request, values, job.key, job.block)
+    for digest, one in job.results.items():  # the job has only the beginning of a large value
+        masked.results[digest.hex()] = msgspec.structs.replace(
+            masked.results[digest.hex()], reply_bytes=one.reply_bytes, update_bytes=one.update_bytes
+        )
+    return masked
+
+
+def _mask_lines(job: MaskRequestLines) -> dict[int, bytes]:
+    return {name: masked_request_line(request) for name, request in job.requests.items()}
+
+
 def masked_evidence(
     request: bytes | None,
     values: dict[bytes, tuple[bytes, bytes]],
     key: bytes,
     block: int,
-    pause: Pause = lambda: None,
-    describe_update: DescribeUpdate = lambda _update: (),
+    pause: object = None,
 ) -> MaskedEvidence:
     """Mask a request and the results for it.
 
@@ -91,35 +156,26 @@ def masked_evidence(
         values: the reply and update for each vote digest.
         key: a secret that all servers share, so that their markers are comparable.
         block: the index of the block to include of each part.
-        pause: called between the steps of the work.
-        describe_update: yields a label and a value for each row or file in an update.
+        pause: ignored. Callers of release 0.2.0 pass it.
     """
-    shown, known = _masked_request(request or b"", key, pause)
+    shown, known = _masked_request(request or b"", key)
     results = {}
     for digest, (reply, update) in values.items():
         answer = _decode(bytes(reply[:EXAMINED_BYTES_MAX]), key, EXAMINED_BYTES_MAX)
         if shown.startswith(_COMMAND) or (request is None and EXIT_STATUS_HEADER in answer.head):
             answer = _Message(answer.head, marker(answer.body, key))
-        texts = _masked_parts(answer, bytes(update[:EXAMINED_BYTES_MAX]), key, known, pause)
+        texts = _masked_parts(answer, bytes(update[:EXAMINED_BYTES_MAX]), key, known)
         parts = {name: _describe(text, block) for name, text in texts.items()}
-        results[digest.hex()] = MaskedResult(
-            len(reply), len(update), parts, _places(describe_update, update, key, known, pause)
-        )
+        results[digest.hex()] = MaskedResult(len(reply), len(update), parts, _places(update, key, known))
     return MaskedEvidence(None if request is None else shown[:BLOCK_BYTES], results)
 
 
 def masked_request_line(request: bytes) -> bytes:
     """Return the beginning of a request's first line."""
-    return _masked_line(request[: 4 * CONTEXT_BYTES].partition(b"\r\n")[0])
+    return mask(request[: 4 * CONTEXT_BYTES].partition(b"\r\n")[0])[:CONTEXT_BYTES]
 
 
-@lru_cache(maxsize=256)
-def _masked_line(line: bytes) -> bytes:
-    """Cached, because a server masks the lines of all its disputes on the event loop for every listing."""
-    return mask(line)[:CONTEXT_BYTES]
-
-
-def _masked_request(request: bytes, key: bytes, pause: Pause) -> tuple[bytes, list[bytes]]:
+def _masked_request(request: bytes, key: bytes) -> tuple[bytes, list[bytes]]:
     """Return the masked request, and the credentials in it."""
     if request.startswith(_COMMAND):
         line, _, rest = request.partition(b"\r\n")
@@ -129,26 +185,24 @@ def _masked_request(request: bytes, key: bytes, pause: Pause) -> tuple[bytes, li
         return line + b"\r\n" + marker(rest, key), [one for one in values if len(one) in KNOWN_BYTES][:KNOWN_MAX]
     head, body, is_form = _decode(request, key, HEAD_BYTES_MAX)
     known = credentials_in(head) + credentials_in(body, is_form=is_form)
-    return mask(head, key, known, pause=pause) + mask(body, key, known, is_form=is_form, pause=pause), known
+    return mask(head, key, known) + mask(body, key, known, is_form=is_form), known
 
 
-def _masked_parts(reply: _Message, update: bytes, key: bytes, known: list[bytes], pause: Pause) -> dict[str, bytes]:
+def _masked_parts(reply: _Message, update: bytes, key: bytes, known: list[bytes]) -> dict[str, bytes]:
     known = known + credentials_in(reply.head)
     return {
-        "head": mask(reply.head, key, known, pause=pause),
-        "body": mask(reply.body, key, known, is_form=reply.is_form, pause=pause),
-        "update": mask(update, key, known, pause=pause),
+        "head": mask(reply.head, key, known),
+        "body": mask(reply.body, key, known, is_form=reply.is_form),
+        "update": mask(update, key, known),
     }
 
 
-def _places(
-    describe_update: DescribeUpdate, update: bytes, key: bytes, known: list[bytes], pause: Pause
-) -> dict[str, str]:
+def _places(update: bytes, key: bytes, known: list[bytes]) -> dict[str, str]:
     places = {}
     # The update may come from another adapter or from a faulty domain.
     with suppress(Exception):
         for label, value in islice(describe_update(bytes(update[:EXAMINED_BYTES_MAX])), PLACES_MAX):
-            masked = mask(label.encode(errors="replace"), key, known, pause=pause)[:LABEL_BYTES_MAX]
+            masked = mask(label.encode(errors="replace"), key, known)[:LABEL_BYTES_MAX]
             places[masked.decode(errors="replace")] = blake2s(value, digest_size=8, key=key[:32]).hexdigest()
     return places
 
@@ -189,3 +243,7 @@ def _join_chunks(data: bytes) -> bytes:
         position = min(line.end() + size, len(data))
         chunks.append(data[line.end() : position])
     return b"".join(chunks)
+
+
+if __name__ == "__main__":
+    main()

@@ -8,11 +8,11 @@ The digits of a marker are a keyed hash of the value. Texts that differ only in 
 a reader without the key cannot test guesses. A value without an end is masked to the end of the data, so the beginning
 of a message may be masked alone. Any other excerpt must be cut after masking.
 
-The work is bounded for any input, and proceeds in short steps, between which the caller's `pause` may sleep.
+The work is bounded for any input.
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import blake2s
 from urllib.parse import unquote_to_bytes
 
@@ -29,7 +29,6 @@ _NEAR_BYTES = 512
 _NAME_BYTES = 96
 
 Span = tuple[int, int]
-Pause = Callable[[], None]
 
 # These patterns are matched against the data in lower case.
 _HINT = re.compile(
@@ -80,7 +79,12 @@ _PATH_TOKEN = re.compile(rb"(?<![\w-])(?:(?=[a-z_]{0,64}\d)\w{20,}|[0-9a-f]{8}(?
 
 
 def mask(
-    data: bytes, key: bytes = b"", known: Iterable[bytes] = (), *, is_form: bool = False, pause: Pause = lambda: None
+    data: bytes,
+    key: bytes = b"",
+    known: Iterable[bytes] = (),
+    *,
+    is_form: bool = False,
+    pause: object = None,
 ) -> bytes:
     """Return `data` with a marker in place of each credential.
 
@@ -89,11 +93,10 @@ def mask(
         key: at most 32 secret bytes. Without a key, all markers are equal.
         known: credentials to mask wherever they occur; see `credentials_in`.
         is_form: whether `data` is a URL-encoded form, in which only `&` ends a value.
-        pause: called between the steps of the work.
+        pause: ignored. Callers of release 0.2.0 pass it.
     """
-    spans = list(_credentials(data, is_form, pause))
+    spans = list(_credentials(data, is_form))
     for value in known:
-        pause()
         spans += _copies(data, value)
     pieces, done = [], 0
     for start, end in _merged(spans):
@@ -137,12 +140,11 @@ def _copies(data: bytes, value: bytes) -> Iterator[Span]:
     yield end, len(data)
 
 
-def _credentials(data: bytes, is_form: bool, pause: Pause = lambda: None) -> Iterator[Span]:
+def _credentials(data: bytes, is_form: bool) -> Iterator[Span]:
     text, position, steps = data.lower(), 0, iter(range(STEPS_MAX))
     for line in filter(None, (_REQUEST_LINE.match(data), *_URL_HEADER.finditer(text, 0, _HEAD_BYTES))):
         yield from (token.span() for token in _PATH_TOKEN.finditer(text, *line.span()))
     while position < len(text):
-        pause()
         hint = _HINT.search(text, position, position + PIECE_BYTES + _NEAR_BYTES)
         if hint is None or hint.start() >= position + PIECE_BYTES:
             position += PIECE_BYTES
