@@ -14,7 +14,7 @@ from msgspec.structs import FieldInfo
 
 from docs.diagrams import diagrams
 from replica_manager.cli.root import spare
-from replica_manager.config import schema, value_types
+from replica_manager.config import schema
 from replica_manager.config.decode import describe_type, section_fields, section_type
 from replica_manager.records.events.catalog import CATALOG
 from replica_manager.server.control.metrics import new_registry
@@ -38,9 +38,9 @@ default. Unless a range is given, {ranges}.
 - Addresses must differ, and `0.0.0.0` must not share a port with another address.
 - `fencing = "local"` and `fault_injection` work only on one machine, and `[approval]` not with child processes."""
 USUAL_RANGES: Mapping[str, tuple[str, Any]] = {
-    "_ms$": ("`_ms` keys", value_types.Milliseconds),
-    "_bytes_max$": ("`_bytes_max` keys", value_types.Bytes),
-    "": ("other integers", value_types.Count),
+    "_ms$": ("`_ms` keys", schema.Milliseconds),
+    "_bytes_max$": ("`_bytes_max` keys", schema.Bytes),
+    "": ("other integers", schema.Count),
 }
 """The range that a key has unless its row gives one, by the first pattern that matches its name."""
 

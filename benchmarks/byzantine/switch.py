@@ -16,7 +16,7 @@ from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, r
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report
 from benchmarks.harness.statistics import paired_ratios
-from replica_manager.config.tuning import TimeoutsSection
+from replica_manager.config.schema import TimeoutsSection
 from replica_manager.lab.cell import WAIT_TIMEOUT_S, LocalCell, wait_until
 from replica_manager.protocol.modes import ModeName
 

@@ -14,8 +14,8 @@ from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report
 from replica_manager.config.loader import read_text
 from replica_manager.config.positions import KeyPath, find_positions
+from replica_manager.config.schema import CELL_NAME_PATTERN, CrashMilliseconds, DiskMib, Faults, Milliseconds
 from replica_manager.config.syntax import parse
-from replica_manager.config.value_types import CELL_NAME_PATTERN, CrashMilliseconds, DiskMib, Faults, Milliseconds
 
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 """At most an hour; a larger value is probably in the wrong unit."""

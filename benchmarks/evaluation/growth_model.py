@@ -34,7 +34,7 @@ from agreement.identifiers import Ballot, MemberId
 from agreement.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck
 from agreement.paxos.records import put_slot
 from agreement.storage import Put
-from replica_manager.config.tuning import TimeoutsSection
+from replica_manager.config.schema import TimeoutsSection
 from replica_manager.core.cell.entries import Request, encode_entry
 from replica_manager.core.domain_answers import REPEATED_PARTS
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES

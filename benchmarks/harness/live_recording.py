@@ -12,8 +12,7 @@ from benchmarks.harness.cell import HEADER, PassiveMode
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
 from benchmarks.harness.report import Report
 from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
-from replica_manager.config.schema import Config
-from replica_manager.config.tuning import TimeoutsSection
+from replica_manager.config.schema import Config, TimeoutsSection
 from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
 from replica_manager.server.storage.recorder import recording_path
 from replica_manager.system.event_loop import run as run_event_loop

@@ -186,7 +186,7 @@ def _with_http_options(
     """Return `config` with `[http]` overridden by the command line options."""
     from msgspec.structs import replace
 
-    from replica_manager.config.http_rules import network_problem
+    from replica_manager.config.value_rules import network_problem
 
     http = config.http
     if (tls_certificate is None) != (tls_key is None) or (no_tls and tls_certificate):
@@ -226,7 +226,7 @@ def _default_state_dir() -> Path:
 
 
 def _deadline_s(config: "Config", given_s: float | None) -> float:
-    from replica_manager.config.service_timeouts import proxy_deadline_s
+    from replica_manager.config.defaults import proxy_deadline_s
 
     timeout_s = config.service.request_timeout_s
     if given_s is not None and given_s <= timeout_s:

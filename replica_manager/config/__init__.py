@@ -7,4 +7,3 @@ Never: starts a process, opens a socket or contacts a running cell.
 """
 
 from replica_manager.config.schema import *  # noqa: F403  (in release 0.1.0 this was the module of the schema)
-from replica_manager.config.value_types import *  # noqa: F403

@@ -10,8 +10,7 @@ from replica_manager.config.defaults import server_count
 from replica_manager.config.findings import Report
 from replica_manager.config.member_addresses import framed_address, public_address
 from replica_manager.config.positions import KeyPath
-from replica_manager.config.schema import Config
-from replica_manager.config.tuning import ByzantineSection
+from replica_manager.config.schema import ByzantineSection, Config
 from replica_manager.protocol.addresses import Address, parse_address
 
 REQUEST_BYTES_LIMIT = 7 * 1024 * 1024

@@ -16,7 +16,6 @@ from msgspec.structs import FieldInfo
 
 from images.typed_text import hidden_character
 from replica_manager.config.findings import Report, closest, did_you_mean
-from replica_manager.config.hints import value_hint
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, key_spellings
 
@@ -130,6 +129,8 @@ def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> Non
     elif origin is list and isinstance(value, list) and arguments[0] is not str:
         elements = [(index, arguments[0], item) for index, item in enumerate(value)]
     else:
+        from replica_manager.config.hints import value_hint  # a member with a valid file does not load the hints
+
         hint = value_hint(str(path[-1]), wanted, value)
         report.error(path, f"expected {describe_type(wanted)}, found {_show(value)}", hint)
         return

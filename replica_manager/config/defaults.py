@@ -1,24 +1,35 @@
-"""Fills in the defaults that depend on other values, and makes paths absolute."""
+"""Fills in the defaults that depend on other values or on the image, and makes paths absolute."""
 
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-import msgspec
+from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from images.image_names import stored_image_name
 from replica_manager.config.address_plan import plan_addresses
+from replica_manager.config.findings import Report
 from replica_manager.config.schema import CellSection, Config, HypervisorSection, ServerSection, WitnessSection
 from replica_manager.protocol.modes import mode_of
 from replica_manager.system.directories import shared_directory
 
+if TYPE_CHECKING:
+    from images.manifest import Manifest
+
+MIB = 1024 * 1024
 LOOPBACK_PUBLIC_PORT = 7100
 """With `network = "loopback"`, server `i` accepts clients on this port + i. The ports below work the same way."""
 LOOPBACK_PRIVATE_PORT = 7200
 LOOPBACK_WITNESS_PORT = 7250
 LOOPBACK_ADMIN_PORT = 7300
 LOOPBACK_FRAMED_PORT = 7400
+PROXY_DEADLINE_S: Final = 30.0
+"""The shortest default, which also applies to a service without a timeout."""
+_TIMEOUT: Final = ("service", "request_timeout_s")
+_LIMIT: Final = ("timeouts", "execution_limit_ms")
+_UNANSWERED: Final = ("timeouts", "unanswered_ms")
 
 
 def complete(config: Config, path: Path) -> Config:
@@ -29,25 +40,25 @@ def complete(config: Config, path: Path) -> Config:
     """
     directory = path.resolve().parent
     cell = _complete_cell(config.cell, directory)
-    service = msgspec.structs.replace(
+    service = replace(
         config.service,
         command=_complete_command(config.service.command, directory),
         record=_absolute(config.service.record, directory),
     )
-    hypervisor = msgspec.structs.replace(config.hypervisor, image_dir=_image_directory(config, directory))
-    http = msgspec.structs.replace(
+    hypervisor = replace(config.hypervisor, image_dir=_image_directory(config, directory))
+    http = replace(
         config.http,
         tls_certificate=_absolute(config.http.tls_certificate, directory),
         tls_key=_absolute(config.http.tls_key, directory),
     )
-    completed = msgspec.structs.replace(
+    completed = replace(
         config,
         cell=cell,
         service=service,
         http=http,
         hypervisor=hypervisor,
-        alarm=msgspec.structs.replace(config.alarm, command=_complete_command(config.alarm.command, directory)),
-        backup=msgspec.structs.replace(config.backup, directory=_absolute(config.backup.directory, directory)),
+        alarm=replace(config.alarm, command=_complete_command(config.alarm.command, directory)),
+        backup=replace(config.backup, directory=_absolute(config.backup.directory, directory)),
         server=[_complete_server(server, config, cell, directory) for server in _servers(config)],
         witness=_witnesses(config, cell),
         path=path.resolve(),
@@ -79,7 +90,7 @@ def server_count(cell: CellSection) -> int:
 
 def _complete_cell(cell: CellSection, directory: Path) -> CellSection:
     witnesses = 0 if cell.is_byzantine else server_count(cell) - 1
-    return msgspec.structs.replace(
+    return replace(
         cell,
         witnesses=witnesses if cell.witnesses is None else cell.witnesses,
         state_dir=_absolute(cell.state_dir, directory),
@@ -108,7 +119,7 @@ def _witnesses(config: Config, cell: CellSection) -> list[WitnessSection]:
 
 def _complete_server(server: ServerSection, config: Config, cell: CellSection, directory: Path) -> ServerSection:
     storage = server.storage or [f"{cell.state_dir}/s{server.id}/a", f"{cell.state_dir}/s{server.id}/b"]
-    return msgspec.structs.replace(
+    return replace(
         server,
         storage=[_absolute(storage_dir, directory) for storage_dir in storage],
         image=server.image or config.service.image,
@@ -122,15 +133,15 @@ def _with_addresses(config: Config) -> Config:
         is_framed_apart = config.service.listen == "http"
         servers = [_on_loopback(server, is_framed_apart=is_framed_apart) for server in config.server]
         witnesses = [_witness_on_loopback(witness) for witness in config.witness]
-        return msgspec.structs.replace(config, server=servers, witness=witnesses)
+        return replace(config, server=servers, witness=witnesses)
     try:
         plan = plan_addresses(config)
     except ValueError:
         return config  # an id is out of range; `member_rules` reports that
-    return msgspec.structs.replace(
+    return replace(
         config,
         server=[
-            msgspec.structs.replace(
+            replace(
                 one,
                 public_address=one.public_address or str(plan.public[one.id]),
                 framed_address=one.framed_address or (str(plan.framed[one.id]) if plan.framed else ""),
@@ -139,9 +150,7 @@ def _with_addresses(config: Config) -> Config:
             for one in config.server
         ],
         witness=[
-            msgspec.structs.replace(
-                one, private_address=one.private_address or str(plan.private[MemberId.witness(one.id)])
-            )
+            replace(one, private_address=one.private_address or str(plan.private[MemberId.witness(one.id)]))
             for one in config.witness
         ],
     )
@@ -149,7 +158,7 @@ def _with_addresses(config: Config) -> Config:
 
 def _on_loopback(server: ServerSection, *, is_framed_apart: bool) -> ServerSection:
     framed = _loopback(LOOPBACK_FRAMED_PORT, server.id) if is_framed_apart else ""
-    return msgspec.structs.replace(
+    return replace(
         server,
         public_address=server.public_address or _loopback(LOOPBACK_PUBLIC_PORT, server.id),
         framed_address=server.framed_address or framed,
@@ -160,7 +169,7 @@ def _on_loopback(server: ServerSection, *, is_framed_apart: bool) -> ServerSecti
 
 def _witness_on_loopback(witness: WitnessSection) -> WitnessSection:
     address = witness.private_address or _loopback(LOOPBACK_WITNESS_PORT, witness.id)
-    return msgspec.structs.replace(witness, private_address=address)
+    return replace(witness, private_address=address)
 
 
 def _loopback(first_port: int, member: int) -> str:
@@ -183,7 +192,7 @@ def _with_home(path: str) -> str:
     try:
         return os.path.expanduser(Path(path))
     except ValueError:
-        return path  # not a valid user name; `effects` reports that
+        return path  # not a valid user name; `value_rules` reports that
 
 
 def _volatile_root() -> str:
@@ -195,3 +204,105 @@ def _volatile_root() -> str:
 
 def _absolute(path: str, directory: Path) -> str:
     return os.path.normpath(directory / _with_home(path)) if path else path
+
+
+def derive_sizes(config: Config, report: Report) -> Config:
+    """Return `config` with every size limit that the file omits raised enough for the largest request."""
+
+    def at_least(section: str, key: str, needed: int) -> int:
+        value: int = getattr(getattr(config, section), key)
+        return value if report.is_given((section, key)) else max(value, needed)
+
+    request = config.limits.request_bytes_max
+    # The update of an upload is as large as the upload, and the reply may repeat it.
+    frame = at_least("limits", "frame_bytes_max", 2 * request + MIB)
+    limits = replace(
+        config.limits,
+        frame_bytes_max=frame,
+        lag_bytes_max=at_least("limits", "lag_bytes_max", 8 * frame),
+        spool_bytes_max=at_least("limits", "spool_bytes_max", 8 * frame),
+    )
+    buffer = at_least("updates", "buffer_bytes_max", 4 * frame)
+    updates = replace(config.updates, buffer_bytes_max=buffer)
+    return replace(config, limits=limits, updates=updates)
+
+
+def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
+    """Return `config`, which was read from `path`, with the generic adapter's defaults if its images use that adapter.
+
+    Images are looked up in this machine's catalog. If none is found, the ordinary defaults apply.
+    """
+    manifests = _manifests(complete(config, path))
+    request_s = max((one.request_timeout_s or 0 for one in manifests), default=0)
+    command_s = max((one.command_timeout_s or 0 for one in manifests), default=0)
+    config = with_service_timeouts(config, request_s, command_s, report)
+    if not manifests or not all(one.has_generic_adapter for one in manifests):
+        return config
+    service, http = config.service, config.http
+    if not report.is_given(("service", "listen")):
+        service = replace(service, listen="http")
+    elif service.listen != "http":
+        message = "the image wraps an HTTP service, and only the HTTP port checks requests and removes forged headers"
+        report.error(("service", "listen"), message, 'write listen = "http"')
+    if not report.is_given(("service", "determinism")):
+        service = replace(service, determinism="best-effort")
+    if not report.is_given(("http", "forwarded_headers")):
+        http = replace(http, forwarded_headers=True)
+    return replace(config, service=service, http=http)
+
+
+def _manifests(config: Config) -> list["Manifest"]:
+    names = {server.image for server in config.server if server.image}
+    if not names or (config.hypervisor.driver == "subprocess" and config.service.command):
+        return []
+    from images.catalog import Catalog  # imported late: many cells use no images
+    from images.errors import ImageError
+
+    catalog = Catalog(Path(config.hypervisor.image_dir))
+    found = []
+    for name in names:
+        try:
+            found.append(catalog.resolve(name, is_fault_injection_allowed=True))
+        except (ImageError, OSError, ValueError):
+            continue  # the image is on another host, or the error is reported at boot
+    return [image.manifest for image in found]
+
+
+def with_service_timeouts(config: Config, image_timeout_s: int, command_timeout_s: int, report: Report) -> Config:
+    """Return `config` with the timeouts that its file omits. The image's values are 0 if they are unknown.
+
+    Each timeout must outlast the one before it:
+
+        the adapter ends a request          T = request_timeout_s
+        a server reports `not_serving`      unanswered_ms = 2 T
+        the proxy gives up                  3 T
+        a domain is stopped                 execution_limit_ms = 4 T
+
+    A request may wait for one that times out and for the restart after it, and is repeated if a timer has
+    disturbed it.
+    """
+    timeout_s = config.service.request_timeout_s or image_timeout_s
+    if not timeout_s:
+        return config
+    if timeout_s < image_timeout_s:
+        message = f"{timeout_s} is less than the image's request_timeout_s = {image_timeout_s}"
+        report.error(_TIMEOUT, message, f"write {image_timeout_s}, or remove this key")
+    timeout_ms, times = 1000 * timeout_s, config.timeouts
+    limit_ms = max(4 * timeout_ms, 1000 * command_timeout_s + 2 * timeout_ms)
+    if not report.is_given(_LIMIT):
+        times = replace(times, execution_limit_ms=max(times.execution_limit_ms, limit_ms))
+    elif times.execution_limit_ms < limit_ms:
+        complain = report.error if times.execution_limit_ms <= timeout_ms else report.warning
+        message = f"a domain may be stopped before its adapter has ended a request (request_timeout_s = {timeout_s})"
+        complain(_LIMIT, message, f"write at least {limit_ms}, or remove this key")
+    if not report.is_given(_UNANSWERED):
+        times = replace(times, unanswered_ms=max(times.unanswered_ms, 2 * timeout_ms))
+    elif times.unanswered_ms <= timeout_ms:
+        message = f"a request that ends within request_timeout_s = {timeout_s} can raise the alarm not_serving"
+        report.warning(_UNANSWERED, message, "remove this key, unless that is intended")
+    return replace(config, service=replace(config.service, request_timeout_s=timeout_s), timeouts=times)
+
+
+def proxy_deadline_s(config: Config) -> float:
+    """Return the default of `spare proxy --deadline-s`."""
+    return max(PROXY_DEADLINE_S, 3.0 * config.service.request_timeout_s)

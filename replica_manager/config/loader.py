@@ -1,27 +1,27 @@
 """Loads a configuration file and reports all its errors at once.
 
-The steps are: TOML syntax (`syntax`), individual fields (`decode`), defaults (`image_defaults`, `defaults`, `sizes`),
-and rules that involve several values (`value_rules`, `effects`, `http_rules`, `member_rules`). Each error is reported
-once, without follow-up errors. `admin.checks.preflight` adds the checks that depend on this machine.
+The steps are: TOML syntax, individual fields (`decode`), defaults (`defaults`), and rules that involve several values
+(`value_rules`, `member_rules`). Each error is reported once, without follow-up errors. `admin.checks.preflight` adds
+the checks that depend on this machine.
+
+Every member runs this code. The modules that diagnose a mistyped file, `syntax` and `hints`, are loaded only if the
+file has such a mistake.
 """
 
+import tomllib
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
 from images.typed_text import NotText, decode_text
 from replica_manager.config.decode import decode
-from replica_manager.config.defaults import complete
-from replica_manager.config.effects import check_paths, check_unused
+from replica_manager.config.defaults import complete, derive_sizes, with_image_defaults
 from replica_manager.config.findings import ConfigError, Finding, Report
-from replica_manager.config.http_rules import check_http
-from replica_manager.config.image_defaults import with_image_defaults
 from replica_manager.config.member_rules import check_members
 from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config
-from replica_manager.config.sizes import check_request_size, derive_sizes
-from replica_manager.config.syntax import parse
-from replica_manager.config.value_rules import check_values
+from replica_manager.config.value_rules import check_paths, check_values
 
 FILE_BYTES_MAX = 1024 * 1024
 """A configuration has a few kilobytes. A much larger file is probably the wrong file."""
@@ -63,14 +63,8 @@ def examine(path: Path) -> tuple[Config, Report]:
     text = read_text(path)
     if isinstance(text, Finding):
         return complete(decode({}, Report(is_partial=True)), path), Report(findings=[text])
-    parsed = parse(text, Config)
-    report = Report(
-        positions=find_positions(parsed.text),
-        findings=list(parsed.findings),
-        broken_keys=parsed.broken_keys,
-        is_partial=bool(parsed.findings),
-    )
-    config = decode(parsed.values, report)
+    values, report = _parse(text)
+    config = decode(values, report)
     check_paths(config, report)
     config = complete(with_image_defaults(config, path, report), path)
     config = _derive_weight(derive_sizes(config, report), report)
@@ -78,9 +72,21 @@ def examine(path: Path) -> tuple[Config, Report]:
         from replica_manager.config.byzantine_rules import check_byzantine  # other cells do not load it
 
         check_byzantine(config, report)
-    for rule in (check_values, check_unused, check_request_size, check_http, check_members):
-        rule(config, report)
+    check_values(config, report)
+    check_members(config, report)
     return config, report
+
+
+def _parse(text: str) -> tuple[dict[str, Any], Report]:
+    """Return the values in `text`, and a report with their line numbers and with the syntax errors."""
+    try:
+        return tomllib.loads(text), Report(positions=find_positions(text))
+    except tomllib.TOMLDecodeError:
+        from replica_manager.config.syntax import parse
+
+        parsed = parse(text, Config)
+    positions = find_positions(parsed.text)
+    return parsed.values, Report(positions, list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
 
 
 def _derive_weight(config: Config, report: Report) -> Config:

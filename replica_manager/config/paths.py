@@ -1,4 +1,4 @@
-"""The locations of a cell's files and sockets.
+"""The locations of a cell's files and sockets, and the marker files that say who owns a directory.
 
 Persistent files are below `state_dir`. Files that are needed only while the processes run are below `runtime_dir`.
 """
@@ -10,7 +10,13 @@ from typing import Literal
 
 from agreement.identifiers import MemberId
 from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.system.durable_files import make_mark
 
+OWNER_MARK = ".spare-cell"
+"""Marks a directory that `spare cell up` created. Cell state is deleted only from marked directories."""
+SERVED_MARK = ".spare-served"
+"""Marks the state directory of a cell that has served. Its logs may contain acknowledged requests."""
 SOCKET_PATH_BYTES_MAX = 107
 """Source: unix(7). `sun_path` holds 108 bytes, including the terminating NUL."""
 
@@ -135,3 +141,28 @@ def key_directory(config: Config) -> Path:
     if config.cell.kind == "hosts":
         return beside if has_beside or (beside.is_dir() and not has_own) else own
     return beside if has_beside and not has_own else own
+
+
+def is_marked(directory: Path) -> bool:
+    """Return whether a cell created `directory`. Check this before deleting anything in it.
+
+    Raises:
+        ProcessError: the marker cannot be read, so the directory might belong to another cell.
+    """
+    mark = directory / OWNER_MARK
+    try:
+        mark.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError as error:
+        hint = "check whether its disk has failed; `spare cell down` without --purge still stops the cell"
+        raise ProcessError(f"{mark} cannot be read: {error.strerror}", hint) from error
+    return True
+
+
+def mark_served(state_dir: Path) -> None:
+    """Record durably that the cell has served.
+
+    The marker must survive a power cut: without it, the next start would treat the cell as new and discard its logs.
+    """
+    make_mark(state_dir / SERVED_MARK)

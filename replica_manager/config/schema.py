@@ -1,44 +1,60 @@
 """The schema of the configuration file. One TOML file describes a whole cell, and every member reads the same file.
 
-`value_types` has the bounds of single values; `loader` applies the rules that involve several values. The configuration
+The types here bound single values; `loader` applies the rules that involve several values. The configuration
 reference is generated from the docstrings of the sections and fields.
 """
 
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
+from msgspec import Meta
 
-from replica_manager.config.tuning import (
-    ByzantineSection,
-    LimitsSection,
-    RecoverySection,
-    TimeoutsSection,
-    UpdatesSection,
-)
-from replica_manager.config.value_types import (
-    ApprovalPublicKey,
-    CellName,
-    ClockStart,
-    Count,
-    DiskMib,
-    ExtraActive,
-    Faults,
-    HeadBytes,
-    Lanes,
-    MemberId,
-    MemoryMib,
-    Milliseconds,
-    ProbePath,
-    ProtocolVersion,
-    RequestSeconds,
-    ServerCount,
-    Share,
-    Span,
-    Vcpus,
-)
 from replica_manager.protocol.modes import ModeName
-from replica_manager.protocol.version import NEWEST_VERSION
+from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
+
+CELL_NAME_PATTERN = r"^[a-z]([a-z0-9-]{0,22}[a-z0-9])?$"
+CellName = Annotated[
+    str,
+    Meta(
+        pattern=CELL_NAME_PATTERN,
+        description="at most 24 characters (a-z, 0-9, inner hyphens) that starts with a letter",
+    ),
+]
+"""Restricted because it is used in paths, certificates and names of network namespaces."""
+ExtraActive = Annotated[int, Meta(ge=0, le=16)]
+Faults = Annotated[int, Meta(ge=1, le=16)]
+"""Limited because every server keeps a connection to every other one."""
+ServerCount = Annotated[int, Meta(ge=0, le=16)]
+Weight = Annotated[int, Meta(ge=0, le=1000)]
+CheckpointSlots = Annotated[int, Meta(ge=2, le=250)]
+MemberId = Annotated[int, Meta(ge=0, le=255)]
+Milliseconds = Annotated[int, Meta(ge=1, le=86_400_000)]
+"""At most one day. A larger value is probably in the wrong unit."""
+CrashMilliseconds = Annotated[int, Meta(ge=2000, le=86_400_000)]
+"""At least 2 s. A shorter silence may be a scheduling or garbage collection pause rather than a crash."""
+ApprovalPublicKey = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", description="64 hexadecimal digits")]
+Bytes = Annotated[int, Meta(ge=1024, le=1 << 40)]
+FrameBytes = Annotated[int, Meta(ge=1024, le=(1 << 32) - 1)]
+"""A frame's length is encoded as an unsigned 32-bit integer."""
+HeadBytes = Annotated[int, Meta(ge=1024, le=64 * 1024)]
+"""The generic adapter accepts request heads of at most 64 KiB."""
+Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
+Span = Annotated[int, Meta(ge=0, le=1_000_000_000)]
+"""A count or duration for which 0 disables the feature."""
+Share = Annotated[float, Meta(ge=0.01, le=1.0)]
+"""At least 0.01. A domain with a smaller share never becomes ready."""
+ClockStart = Annotated[int, Meta(ge=0, lt=1 << 62)]
+DiskMib = Annotated[int, Meta(ge=0, le=1 << 20)]
+ProtocolVersion = Annotated[int, Meta(ge=OLDEST_VERSION, le=NEWEST_VERSION)]
+Lanes = Annotated[int, Meta(ge=0, le=64)]
+RequestSeconds = Annotated[int, Meta(ge=0, le=3600)]
+Vcpus = Annotated[int, Meta(ge=1, le=64)]
+MemoryMib = Annotated[int, Meta(ge=0, le=1 << 20)]
+ProbePath = Annotated[
+    str, Meta(pattern=r"^(/[!-~]{0,999})?\Z", description="at most 1000 URL characters that is empty or starts with /")
+]
+
 
 RENAMED_KEYS = {"speak_at_most": "max_protocol_version"}
 """The preferred key in the file, by field name. A file may use either spelling, but not both.
@@ -59,7 +75,8 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Name of the cell, used in paths, certificates and network namespaces. Cells on one machine need different
     names."""
     f: Faults = 1
-    """Number of simultaneous faults to tolerate. The cell has `f + 1` servers, or `2f + 1` with `mode = "appbft"`."""
+    """Number of simultaneous faults to tolerate. The cell has `f + 1` servers. It has `2f + 1` with `mode = "appbft"`,
+    and by default `3f + 1` with `pbft` and `rebft`."""
     mode: ModeName = "spare"
     """Replication mode. `pbft` and `rebft` also tolerate servers that lie; `crash` and `appbft` are baselines for
     measurements. Except in `pbft` and `rebft`, neither `mode` nor `f` can change once the cell has served."""
@@ -323,6 +340,135 @@ class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     """As in `[[server]]`."""
     admin_address: str = ""
     """As in `[[server]]`, but with no default."""
+
+
+class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[updates]`: how passive replicas are kept nearly up to date."""
+
+    refresh_updates_max: Count = 100
+    """A passive replica is refreshed when this many non-empty updates are buffered (`U_max` in the thesis)."""
+    refresh_bytes_max: Bytes = 4 * 1024 * 1024
+    """A passive replica is also refreshed when this many bytes are buffered."""
+    buffer_entries_max: Count = 100_000
+    """Capacity of the update buffer, in updates in memory. When it is full, the server answers `unavailable`."""
+    buffer_bytes_max: Bytes = 256 * 1024 * 1024
+    """Capacity of the update buffer, in bytes of memory. The default grows to at least 4 times `frame_bytes_max`."""
+    applied_timeout_ms: Milliseconds = 30_000
+    """A passive replica that does not confirm a batch of updates within this time is suspected."""
+    buffer_disk_bytes_max: Bytes = 4 * 1024 * 1024 * 1024
+    """Space in `state_dir` for updates that wait during a snapshot transfer. Beyond it, or on a full disk, they stay in
+    memory."""
+
+
+class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[recovery]`: proactive recovery, which replaces domains even though no fault is known."""
+
+    interval_s: Span = 0
+    """Seconds from the end of one recovery to the start of the next. 0 disables this trigger."""
+    updates: Span = 0
+    """Start a recovery this many stable updates after the last one (`U_recovery`). 0 disables this trigger."""
+    resilient_every: Count = 10
+    """Every Nth recovery also compares the state of active replicas."""
+    proving_votes: Count = 100
+    """Stable votes that a domain on a new image must produce before the roll-out accepts the image on its server."""
+    dissent_interval_s: Count = 600
+    """With `determinism = "best-effort"`: minimum seconds between two replacements of a domain whose results differ
+    from the agreed ones."""
+
+
+class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[limits]`: size and queue limits.
+
+    At some of them clients get `unavailable` (503) and no event is logged; see the DELIVERED, STABLE and BUFFERED
+    columns of `spare status`.
+    """
+
+    request_bytes_max: Bytes = 1024 * 1024
+    """Largest client request including its head, at most 268435456. Above 1022976 it needs protocol version 3."""
+    frame_bytes_max: FrameBytes = 16 * 1024 * 1024
+    """Largest combined size of one request's reply and update, with a header. The default grows to at least twice
+    `request_bytes_max` plus 1 MiB."""
+    state_part_bytes_max: Bytes = 256 * 1024
+    """Largest part of a snapshot."""
+    log_entries_max: Count = 20_000
+    """Entries between two durable checkpoints of the cell state. The agreement log is truncated at a checkpoint once
+    every domain's disk covers it, so it holds at most about twice as many."""
+    log_bytes_max: Bytes = 256 * 1024 * 1024
+    """The same limit in bytes. A restarting server briefly needs twice the size of its log in memory."""
+    lag_requests_max: Count = 20_000
+    """Answered requests kept for a lagging server; at twice this number, clients get `unavailable`. A server that
+    exceeds it and is `lag_ms` behind is evicted, and rejoins with agreed state."""
+    lag_bytes_max: Bytes = 512 * 1024 * 1024
+    """The same limit in bytes of requests and results. The default grows to at least 8 times `frame_bytes_max`."""
+    client_table_entries_max: Count = 50_000
+    """Clients that the cell remembers, so that a retried request is answered without being executed again. The client
+    that has been idle longest is dropped first."""
+    open_requests_max: Count = 4096
+    """Maximum number of requests that are ordered but not yet stable. Further requests get `unavailable`."""
+    connections_max: Count = 8192
+    """Client connections per server, and as many again on `framed_address`. The connection of a vanished client is
+    closed after two minutes, or about 15 if a reply was in flight (`net.ipv4.tcp_retries2`)."""
+    record_bytes_max: Bytes = 1 << 30
+    """Size at which a recording stops. The server logs `recording_full` and keeps serving."""
+    own_entries_max: Count = 8192
+    """Maximum number of entries of one server that wait to be ordered."""
+    spool_bytes_max: Bytes = 1024 * 1024 * 1024
+    """Space in temporary files for requests and replies above 1 MiB, counted separately for those being received,
+    queued and sent. The default grows to at least 8 times `frame_bytes_max`."""
+    set_aside_bytes_max: Bytes = 16 * 1024 * 1024 * 1024
+    """Space for disks and logs that a server keeps in case their state is needed. Exceeding it raises the alarm
+    `set_aside_full`; nothing is deleted."""
+
+
+class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[timeouts]`: timeouts and intervals, in milliseconds."""
+
+    heartbeat_ms: Milliseconds = 100
+    """Interval of the leader's heartbeats. It must be at most half of `election_ms`, and should be at most a third."""
+    election_ms: Milliseconds = 1000
+    """A server starts an election after a random silence of one to two times this; it must be below `crash_ms`. After
+    half of it, witnesses vote in place of a silent server."""
+    crash_ms: CrashMilliseconds = 4000
+    """A server that is silent for this long is declared crashed, and the cell continues without it."""
+    lag_ms: CrashMilliseconds = 10_000
+    """A live server that is this far behind is evicted if it also exceeds `lag_requests_max` or `lag_bytes_max`."""
+    fence_ms: Milliseconds = 30_000
+    """Time limit of the fencing command. A slower command is killed, counts as failed and is retried."""
+    fence_delay_ms: Milliseconds = 5_000
+    """With `witnesses = 0`, the server with the lowest id fences a silent peer at once. Each other server waits this
+    long per live server with a lower id."""
+    stall_start_ms: Milliseconds = 250
+    """Initial estimate of how long to wait for a domain's vote once another domain has voted. The estimate adapts."""
+    stall_max_ms: Milliseconds = 30_000
+    """Upper bound of the estimate that starts at `stall_start_ms`."""
+    execution_limit_ms: Milliseconds = 120_000
+    """A domain that needs longer for one attempt at a request is stopped."""
+    state_ms: Milliseconds = 120_000
+    """A snapshot transfer that makes no progress for this long is retried another way. A donor that sent nothing is
+    suspected."""
+    progress_ms: Milliseconds = 1000
+    """Longest interval between a server's progress reports to the others."""
+    boot_ms: Milliseconds = 300_000
+    """Time limit for a domain to boot and respond. It is extended on an overloaded host."""
+    unanswered_ms: Milliseconds = 5_000
+    """A server reports `not_serving` when requests wait this long and none is answered, until the next reply. Set it
+    above the service's slowest normal request."""
+
+
+class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[byzantine]`: settings of `mode = "pbft"` and `mode = "rebft"`."""
+
+    weights: list[Weight] = []
+    """Voting weight of each server, in the order of their ids; by default 1. A server with weight 0 only follows."""
+    checkpoint_slots: CheckpointSlots = 100
+    """Slots between two checkpoints. Agreement runs at most twice as far ahead of the last stable one."""
+    calm_slots: Count = 1000
+    """With `rebft`: slots without a stall after which servers become passive again."""
+    clients: list[str] = msgspec.field(default_factory=lambda: ["proxy"])
+    """Names of the processes that may submit requests, at most 64. Each has its own key."""
+    proxy_address: str = ""
+    """For one-machine cells: the `address:port` of the proxy that `spare cell up` starts as the first client. The
+    default is the first `publish` address, or else 10.77.0.200:7700 with namespaces and 127.0.0.1:7500 on loopback."""
 
 
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

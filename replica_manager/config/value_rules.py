@@ -1,25 +1,42 @@
-"""Validation rules that involve several values: mode, service, hypervisor, fencing, sizes and timeouts."""
+"""Validation rules for settings that contradict each other, have no effect, or have a surprising one.
 
+`member_rules` has the rules for servers and witnesses, and `byzantine_rules` those for `pbft` and `rebft`.
+"""
+
+import itertools
+import os
+import re
 import shlex
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from ipaddress import ip_network
 
+from images.typed_text import hidden_character
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
+from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
 from replica_manager.protocol.modes import mode_of
-from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT
+from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT, FRAGMENTS_SINCE
 
 FRAME_HEADER_BYTES = 4096
 """Allowance for the fixed fields of a frame. It is generous, so that a format change cannot invalidate a file."""
 ELECTION_HEARTBEATS = 3
 """Heartbeats that should fit into an election timeout, so that one lost heartbeat does not cause an election."""
+REQUEST_BYTES_LIMIT = 256 * 1024 * 1024
+"""Upper bound of `request_bytes_max`.
 
+A checkpoint of the cell state may contain one incomplete request per server, and a domain holds a request in memory.
+"""
 STATE_DISK_MIB_MIN = 16
 """A smaller file system has little space beyond its journal."""
 
 DRIVER: KeyPath = ("hypervisor", "driver")
 FENCING: KeyPath = ("cell", "fencing")
 MODE: KeyPath = ("cell", "mode")
+CERTIFICATE: KeyPath = ("http", "tls_certificate")
+KEY: KeyPath = ("http", "tls_key")
+TRUSTED: KeyPath = ("http", "trusted_proxies")
 PASSIVE_REPLICA_KEYS: Sequence[KeyPath] = (
     ("cell", "passive_mode"),
     ("cell", "extra_active"),
@@ -34,6 +51,7 @@ PASSIVE_REPLICA_KEYS: Sequence[KeyPath] = (
     ("recovery", "resilient_every"),
 )
 """Keys that apply only to cells with passive replicas."""
+_VARIABLE = re.compile(r"\$\{?[A-Za-z_]\w*\}?|%[A-Za-z_]{2,}%")
 
 
 def check_values(config: Config, report: Report) -> None:
@@ -298,6 +316,126 @@ def _at_most(report: Report, path: KeyPath, value: int, bound_path: KeyPath, bou
         report.error(path, f"{value} is more than {bound_path[-1]} = {bound}", uses=(bound_path,))
 
 
+def check_request_size(config: Config, report: Report) -> None:
+    """Report a `request_bytes_max` that another limit makes unusable."""
+    limits, path = config.limits, ("limits", "request_bytes_max")
+    size, unfragmented = limits.request_bytes_max, UNFRAGMENTED_BYTES_MAX
+    if size > REQUEST_BYTES_LIMIT:
+        report.error(path, f"{size} bytes exceeds the maximum request size", f"set it to at most {REQUEST_BYTES_LIMIT}")
+    elif size > limits.spool_bytes_max:
+        message = f"{size} bytes do not fit into spool_bytes_max = {limits.spool_bytes_max}"
+        report.error(
+            path, message, "raise that limit, or remove it to use the default", uses=(("limits", "spool_bytes_max"),)
+        )
+    elif size > unfragmented and config.cell.speak_at_most < FRAGMENTS_SINCE and report.is_given(path):
+        key = report.spelling("cell", "speak_at_most")
+        message = f"requests above {unfragmented} bytes are refused while {key} = {config.cell.speak_at_most}"
+        report.warning(path, message, f"they need protocol version {FRAGMENTS_SINCE}")
+
+
+def network_problem(text: str) -> str:
+    """Return why `text` is not an IP address or network, or an empty string if it is one."""
+    try:
+        ip_network(text)
+    except ValueError as error:
+        return f"{error}; write an address such as 10.0.0.5, or a network such as 10.0.0.0/24"
+    return ""
+
+
+def check_http(config: Config, report: Report) -> None:
+    """Report values that contradict each other or have no effect."""
+    http = config.http
+    for problem in filter(None, map(network_problem, http.trusted_proxies)):
+        report.error(TRUSTED, problem)
+    if bool(http.tls_certificate) != bool(http.tls_key):
+        given, missing = (CERTIFICATE, KEY) if http.tls_certificate else (KEY, CERTIFICATE)
+        report.error(given, f"needs {missing[-1]}", "both may name the same file", uses=(missing,))
+    if http.proxy_protocol and not http.trusted_proxies:
+        message = "needs trusted_proxies: only a trusted proxy may supply a client's address"
+        report.error(("http", "proxy_protocol"), message, "add the load balancer to trusted_proxies", uses=(TRUSTED,))
+    if http.trusted_proxies and not http.forwarded_headers:
+        message = "the client addresses that these proxies supply are not passed to the service"
+        report.warning(TRUSTED, message, "set forwarded_headers = true", uses=(("http", "forwarded_headers"),))
+    for key, bound_path, bound in (
+        ("target_bytes_max", ("http", "head_bytes_max"), http.head_bytes_max),
+        ("head_bytes_max", ("limits", "request_bytes_max"), config.limits.request_bytes_max),
+    ):
+        if report.is_given(("http", key)) and getattr(http, key) > bound:
+            message = f"has no effect above {bound_path[-1]} = {bound}"
+            report.warning(("http", key), message, "raise that limit too", uses=(bound_path,))
+    if config.service.listen != "http" and report.is_given(("http",)):
+        message = 'applies only to `spare proxy`, because the servers have listen = "framed"'
+        report.warning(("http",), message, uses=(("service", "listen"),))
+
+
+def check_unused(config: Config, report: Report) -> None:
+    """Warn about keys that have no effect because of another setting."""
+    has_witnesses, is_subprocess = bool(config.cell.witnesses), config.hypervisor.driver == "subprocess"
+    cases: tuple[tuple[bool, KeyPath, str, tuple[KeyPath, ...]], ...] = (
+        (has_witnesses, ("cell", "witnesses"), "unless witnesses = 0",
+         (("cell", "fencing"), ("timeouts", "fence_ms"), ("timeouts", "fence_delay_ms"))),
+        (is_subprocess, DRIVER, "on child processes", (("service", "memory_mib"), ("hypervisor", "acceleration"))),
+        (is_subprocess and config.service.lanes > 0, DRIVER, "on child processes if `lanes` is set",
+         (("service", "vcpus"),)),
+        (not config.service.record, ("service", "record"), "without `record` in [service]",
+         (("limits", "record_bytes_max"),)),
+        (not config.alarm.command, ("alarm", "command"), "without `command` in [alarm]",
+         (("alarm", "interval_ms"), ("alarm", "limit_ms"))),
+    )  # fmt: skip
+    for applies, cause, condition, paths in cases:
+        for path in paths:
+            if applies and report.is_given(path):
+                report.warning(path, f"has no effect {condition}", uses=(cause,))
+
+
+def check_paths(config: Config, report: Report) -> None:
+    """Report paths and names that would be taken more literally than intended.
+
+    `config` must have the values as written in the file, before paths are made absolute.
+    """
+    for path, text in _paths(config):
+        if problem := _unusable(text):
+            report.error(path, problem)
+            report.taint(path)
+        elif variable := _VARIABLE.search(text):
+            message = f"variables are not expanded: `{variable[0]}` is taken literally"
+            report.warning(path, message, "write the path in full; `~/` is the home directory")
+        elif os.path.expanduser(text).startswith("~"):
+            report.warning(path, f"there is no user `{text[1:].partition('/')[0]}`, so `~` is taken literally")
+        else:
+            _check_characters(path, text, report)
+    for section, key in itertools.product(("server", "witness"), ("host", "rack")):
+        for index, member in enumerate(getattr(config, section)):
+            _check_characters((section, index, key), getattr(member, key), report)
+
+
+def _check_characters(path: KeyPath, text: str, report: Report) -> None:
+    if hidden := hidden_character(text):
+        report.warning(path, f"the name contains the character {hidden}")
+    elif text != text.strip():
+        report.warning(path, "the name begins or ends with a space")
+
+
+def _unusable(text: str) -> str:
+    try:
+        return "a path cannot contain a NUL character" if b"\0" in os.fsencode(text) else ""
+    except UnicodeEncodeError:
+        return f"the path cannot be written in this locale's encoding, {sys.getfilesystemencoding()}; use LANG=C.UTF-8"
+
+
+def _paths(config: Config) -> Iterator[tuple[KeyPath, str]]:
+    yield ("cell", "state_dir"), config.cell.state_dir
+    yield ("cell", "runtime_dir"), config.cell.runtime_dir
+    yield ("service", "record"), config.service.record
+    yield ("hypervisor", "image_dir"), config.hypervisor.image_dir
+    yield ("backup", "directory"), config.backup.directory
+    yield ("http", "tls_certificate"), config.http.tls_certificate
+    yield ("http", "tls_key"), config.http.tls_key
+    for index, server in enumerate(config.server):
+        for directory in server.storage:
+            yield ("server", index, "storage"), directory
+
+
 _RULES: Sequence[Callable[[Config, Report], None]] = (
     _check_mode,
     _check_determinism,
@@ -309,4 +447,7 @@ _RULES: Sequence[Callable[[Config, Report], None]] = (
     _check_state_disk,
     _check_sizes,
     _check_times,
+    check_unused,
+    check_request_size,
+    check_http,
 )

@@ -10,12 +10,10 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from replica_manager.config.decode import decode
-from replica_manager.config.defaults import complete
+from replica_manager.config.defaults import complete, with_image_defaults
 from replica_manager.config.findings import Report
-from replica_manager.config.image_defaults import with_image_defaults
 from replica_manager.config.key_files import REVOKED, member_name
-from replica_manager.config.marks import SERVED_MARK
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import SERVED_MARK, CellPaths
 from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config, ServerSection
 from replica_manager.config.signing_files import party_directory

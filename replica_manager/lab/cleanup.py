@@ -12,8 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from replica_manager.admin.wording import counted
-from replica_manager.config.marks import OWNER_MARK
-from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
+from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths
 from replica_manager.hypervisor.domain_process import QEMU_NAMES
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies

@@ -12,8 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from replica_manager.config.marks import OWNER_MARK, is_marked
-from replica_manager.config.paths import HYPERVISOR_DIRECTORY, CellPaths
+from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import find_marked
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from replica_manager.admin.wording import counted
-from replica_manager.config.marks import OWNER_MARK, SERVED_MARK, is_marked
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import OWNER_MARK, SERVED_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import end_leftovers, find_containers, find_machines, find_mounts
 from replica_manager.lab.directories import require_own

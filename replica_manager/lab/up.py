@@ -7,8 +7,7 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from replica_manager.config.marks import SERVED_MARK, mark_served
-from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.paths import SERVED_MARK, CellPaths, MemberKind, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.directories import claim, require_own, require_usable_directory

@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any
 from agreement.identifiers import MemberId
 from agreement.progress import Progress
 from replica_manager.config.key_files import member_files
-from replica_manager.config.marks import mark_served
 from replica_manager.config.member_addresses import private_addresses
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import CellPaths, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.core.health.outage import Diagnosis
 from replica_manager.core.manager import ManagerCore

@@ -30,8 +30,7 @@ from replica_manager.protocol.version import OLDEST_VERSION
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
-from replica_manager.server.control.event_stream import events_handler
-from replica_manager.server.control.log_files import read_log_handler
+from replica_manager.server.control.event_stream import events_handler, read_log_handler
 from replica_manager.server.control.management_port import management_socket
 from replica_manager.server.control.member_status import member_report
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from replica_manager.server.storage.agreed_settings import MODE_FILE
 from replica_manager.server.storage.clean_stop import CLEAN
+from replica_manager.server.storage.member_log import MODE_FILE
 from tests.operations.live_cell import LiveCell, Writers
 
 pytestmark = pytest.mark.slow

@@ -11,10 +11,10 @@ from pathlib import Path
 from replica_manager.admin.checks.host_rules import check_host
 from replica_manager.config.findings import Finding, Report
 from replica_manager.config.hints import command_hint
-from replica_manager.config.http_rules import CERTIFICATE, KEY
 from replica_manager.config.loader import examine
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, ServerSection
+from replica_manager.config.value_rules import CERTIFICATE, KEY
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.system.errors import CertificateUnusable

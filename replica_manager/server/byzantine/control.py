@@ -24,10 +24,9 @@ from replica_manager.protocol.health import span_text
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.byzantine.status import LOOK_S, StatusSource
 from replica_manager.server.control.control_socket import Handler
-from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.event_stream import events_handler, read_log_handler
 from replica_manager.server.control.health_http import AdminServer
 from replica_manager.server.control.image_requests import image_handlers
-from replica_manager.server.control.log_files import read_log_handler
 from replica_manager.server.control.management_port import management_socket
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.system.clock import monotonic_ms

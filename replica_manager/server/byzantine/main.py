@@ -42,8 +42,8 @@ from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.domains.local_domains import ConnectLink, LocalDomains
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.certificate_watch import watch_certificates
-from replica_manager.server.storage.agreed_settings import keep_agreed_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from replica_manager.system.event_loop import end_on_failure

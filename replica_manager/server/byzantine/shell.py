@@ -13,8 +13,7 @@ from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.domains import ends_import
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import Boot, Output
-from replica_manager.config.marks import mark_served
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import CellPaths, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.hypervisor.interface import HypervisorError

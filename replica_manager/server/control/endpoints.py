@@ -13,9 +13,9 @@ from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.clock_exchange import ClockExchange
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.control.event_stream import read_log_handler
 from replica_manager.server.control.health_http import AdminServer
 from replica_manager.server.control.image_requests import image_handlers
-from replica_manager.server.control.log_files import read_log_handler
 from replica_manager.server.control.management_port import management_socket
 from replica_manager.server.control.queries import ServerHandlers
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests

@@ -2,8 +2,7 @@
 
 from agreement.identifiers import Identity, MemberId
 from agreement.interface import AgreementSettings
-from replica_manager.config.schema import Config
-from replica_manager.config.tuning import TimeoutsSection
+from replica_manager.config.schema import Config, TimeoutsSection
 from replica_manager.protocol import large_values
 
 MESSAGE_BYTES_MAX = large_values.ENTRY_BYTES_MAX

@@ -12,9 +12,8 @@ from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import NOT_SYNCED
 from replica_manager.server.lifecycle import StartOptions
-from replica_manager.server.storage.agreed_settings import keep_agreed_settings
 from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
-from replica_manager.server.storage.member_log import open_log, require_readable
+from replica_manager.server.storage.member_log import keep_agreed_settings, open_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import StartState, read_log, recall
 from replica_manager.system.errors import CellHasServed, ImportUnfinished

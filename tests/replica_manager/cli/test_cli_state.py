@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.config.loader import load
-from replica_manager.config.marks import mark_served
+from replica_manager.config.paths import mark_served
 from replica_manager.lab.import_state import ImportFailed, confirm_import, import_words, read_import
 from replica_manager.lab.network.cell_network import LoopbackNetwork
 from replica_manager.lab.readiness import progress_of

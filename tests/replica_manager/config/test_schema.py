@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from replica_manager.config import schema, tuning
+from replica_manager.config import schema
 from replica_manager.config.findings import Finding
 from replica_manager.config.loader import examine, load
 from replica_manager.config.schema import CellSection
@@ -77,7 +77,7 @@ def test_hints_know_both_spellings(key: str, tmp_path: Path) -> None:
 
 
 def test_every_section_and_field_has_a_docstring() -> None:
-    for section in ast.parse(inspect.getsource(schema) + inspect.getsource(tuning)).body:
+    for section in ast.parse(inspect.getsource(schema)).body:
         if isinstance(section, ast.ClassDef):
             assert ast.get_docstring(section), section.name
             for node, following in itertools.pairwise([*section.body, None]):

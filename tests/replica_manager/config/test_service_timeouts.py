@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from images.catalog import Catalog
+from replica_manager.config.defaults import proxy_deadline_s
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
-from replica_manager.config.service_timeouts import proxy_deadline_s
 from tests.images.image_directories import put_image
 
 

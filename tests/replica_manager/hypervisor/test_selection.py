@@ -9,8 +9,7 @@ import msgspec
 import pytest
 
 from replica_manager.config.paths import CellPaths
-from replica_manager.config.schema import Config
-from replica_manager.config.tuning import TimeoutsSection
+from replica_manager.config.schema import Config, TimeoutsSection
 from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_selection import libvirt_options

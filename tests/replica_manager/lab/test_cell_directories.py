@@ -7,8 +7,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from replica_manager.cli.root import spare
-from replica_manager.config.marks import OWNER_MARK, SERVED_MARK
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import OWNER_MARK, SERVED_MARK, CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import find_marked
 from replica_manager.lab.directories import require_own

@@ -15,8 +15,7 @@ import pytest
 
 from replica_manager.admin.cell_view import look
 from replica_manager.config.loader import load
-from replica_manager.config.marks import OWNER_MARK, SERVED_MARK
-from replica_manager.config.paths import CellPaths, MemberKind
+from replica_manager.config.paths import OWNER_MARK, SERVED_MARK, CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import find_machines, find_marked, find_mounts, has_leftovers
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.mode_change import require_compatible_mode
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.server.storage.member_log import keep_agreed_settings
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
 
 

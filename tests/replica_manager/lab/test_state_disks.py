@@ -16,8 +16,7 @@ import pytest
 
 from benchmarks.chaos.disk_faults import cut_off, fill, plug_in_again
 from replica_manager.config.loader import load
-from replica_manager.config.marks import OWNER_MARK
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import OWNER_MARK, CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.down import plan_down, take_down
 from replica_manager.lab.loopback_ports import free_port

@@ -18,7 +18,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import SigningFileError, party_directory, read_membership, read_secrets
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
-from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.errors import CellHasServed, OtherSettings
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config

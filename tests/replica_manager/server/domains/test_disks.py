@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.config.loader import load
-from replica_manager.config.marks import OWNER_MARK
+from replica_manager.config.paths import OWNER_MARK
 from replica_manager.core.cell.entries import Suspected
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.power import PowerAction

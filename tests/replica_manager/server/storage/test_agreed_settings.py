@@ -6,7 +6,7 @@ import pytest
 
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
-from replica_manager.server.storage.agreed_settings import keep_agreed_settings
+from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.system.errors import OtherSettings
 
 FILE = """
