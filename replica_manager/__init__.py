@@ -10,7 +10,7 @@ The packages are layers; each imports only from the lines below it (docs/archite
     config                              the configuration file
     protocol, system                    identifiers and messages; operating system helpers
 
-The replication logic compares replies, updates and snapshots only by their digests. docs/threat-model.md lists the few
+The replication logic decides by the digests of replies, updates and snapshots. docs/threat-model.md lists the few
 places in which a server parses the bytes of clients and domains. Source: SPARE §4.3.
 """
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 MODULES = {
-    ".agreed_settings": ".server.storage.agreed_settings",
+    ".agreed_settings": ".server.storage.member_log",
     ".audit": "",
     ".audit.audit_file": ".records.audit.file",
     ".audit.audit_log": ".server.storage.audit_log",
@@ -265,6 +265,9 @@ MODULES = {
     ".release": ".system.release",
     ".repair_shell": ".server.transfer.repair_shell",
     ".replica_server": ".server.replica",
+    ".server.control.drills.clients": ".server.control.drills.drill",
+    ".server.control.log_files": ".server.control.event_stream",
+    ".server.storage.agreed_settings": ".server.storage.member_log",
     ".server.storage.log_database": ".server.storage.stable_log",
     ".server.domains.large_frames": ".server.domains.wrapper_session",
     ".server.ordering.agreement_driver": ".server.ordering.member_driver",

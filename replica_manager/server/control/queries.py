@@ -13,6 +13,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler
+from replica_manager.server.control.evidence import list_disputes, show_dispute
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
 from replica_manager.server.control.status import cell_report, domain_reports, explanation
 from replica_manager.server.peers.certificate_watch import certificate_report
@@ -154,9 +155,7 @@ class ServerHandlers:
         return found
 
     async def disputes(self, parameters: dict[str, Any] | None) -> Any:
-        """List the disputes, or with `parameters` return one. The code that parses their bytes is loaded on demand."""
-        from replica_manager.server.control.evidence import list_disputes, show_dispute
-
+        """List the disputes, or with `parameters` return one."""
         core = self._server.core
         return await (list_disputes(core) if parameters is None else show_dispute(core, parameters))
 

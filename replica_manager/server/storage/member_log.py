@@ -1,15 +1,25 @@
-"""Opens the agreement log of a server or a witness, and checks that the member can use it."""
+"""Opens the agreement log of a server or a witness, and checks that this release and this configuration can use it."""
 
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from agreement.storage import Put, StableStorage, Write
+from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import AlreadyRuns
 from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.protocol.version import require_known
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
 from replica_manager.server.storage.stable_log import Durability, LogCutShort, LogDamaged, LogInUse, SqliteStableStorage
+from replica_manager.system.durable_files import replace_file
+from replica_manager.system.errors import OtherSettings
+
+_VERSION_KEY = b"m/version"
+_VERSION_KEY_END = b"m/version\0"
+MODE_FILE: Final = "mode"
+"""A separate file, because releases of protocol version 1 know only this one."""
+SETTINGS_FILE: Final = "agreed-settings"
 
 
 def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = False) -> SqliteStableStorage | str:
@@ -31,10 +41,6 @@ def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = Fa
         return f"{DAMAGED}: {error.finding}"
 
 
-_VERSION_KEY = b"m/version"
-_VERSION_KEY_END = b"m/version\0"
-
-
 def put_version(version: int) -> Write:
     """Return the write that marks the log as using protocol `version`, so that an older release refuses it."""
     return Put(_VERSION_KEY, msgspec.msgpack.encode(version))
@@ -48,3 +54,40 @@ def require_readable(storage: StableStorage, newest: int) -> None:
     """
     for _, value in storage.scan(_VERSION_KEY, _VERSION_KEY_END):
         require_known("the log on the disk", msgspec.msgpack.decode(value, type=int), newest)
+
+
+def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> None:
+    """Check the configuration against the recorded settings, and record them if they are missing.
+
+    The agreed cell state depends on these settings, so they can never change. A checkpoint contains them too, and
+    overrides the configuration. A log without a checkpoint does not, so a server that replayed it with other values
+    would reach a different state than its peers.
+
+    Args:
+        directory: the server's state directory.
+        config: the cell's configuration.
+        is_new: whether the cell is being bootstrapped, in which case earlier values are overwritten.
+
+    Raises:
+        OtherSettings: a setting differs from the recorded one.
+    """
+    begin, entries = config.service.clock_start_us, config.limits.client_table_entries_max
+    determinism = ' and determinism = "best-effort"' if config.service.determinism == "best-effort" else ""
+    wanted = {
+        MODE_FILE: f'mode = "{config.cell.mode}" and f = {config.cell.f}{determinism}',
+        SETTINGS_FILE: f"client_table_entries_max = {entries} and clock_start_us = {begin}",
+    }
+    if config.cell.is_byzantine:
+        wanted = {MODE_FILE: 'mode = "pbft" or mode = "rebft"'}  # the membership has the other settings
+    # Earlier releases did not sync the first file, so a power failure could leave it empty. Treat that as missing.
+    former = {name: _read(directory / name) for name in wanted}
+    for name, values in wanted.items():
+        if former[name] not in ("", values) and not is_new:
+            raise OtherSettings(directory, former[name])
+    for name, values in wanted.items():
+        if former[name] != values:
+            replace_file(directory / name, f"{values}\n".encode())
+
+
+def _read(file: Path) -> str:
+    return file.read_text().strip() if file.exists() else ""

@@ -15,8 +15,9 @@ from replica_manager.system.durable_files import replace_file, sync_directory
 
 MARK = ".spare-cell-s"
 """The server's number is appended. Hosts may share a directory, and each deletes only its own domains' disks."""
-WORD = ".spare-storage"
+CELL_ID_FILE = ".spare-storage"
 """The file in `state_dir` that holds the random token."""
+WORD = CELL_ID_FILE  # the name in releases 0.1.0 and 0.2.0
 
 
 def mark_of(directory: Path, server: int) -> Path:
@@ -58,15 +59,15 @@ def _is_outside(config: Config, directory: Path) -> bool:
 
 
 def _own_mark(config: Config) -> str:
-    word = Path(config.cell.state_dir) / WORD
-    return f"{config.cell.name} {word.read_text() if word.exists() else ''}"
+    token = Path(config.cell.state_dir) / CELL_ID_FILE
+    return f"{config.cell.name} {token.read_text() if token.exists() else ''}"
 
 
 def _create_token(state_dir: Path) -> None:
     """Create the random token. If several servers on one machine race, the first token wins."""
-    drawn = state_dir / f"{WORD}.{os.getpid()}"
-    replace_file(drawn, os.urandom(16).hex().encode())
+    candidate = state_dir / f"{CELL_ID_FILE}.{os.getpid()}"
+    replace_file(candidate, os.urandom(16).hex().encode())
     with contextlib.suppress(FileExistsError):
-        os.link(drawn, state_dir / WORD)
-    drawn.unlink()
+        os.link(candidate, state_dir / CELL_ID_FILE)
+    candidate.unlink()
     sync_directory(state_dir)
