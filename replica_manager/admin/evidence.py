@@ -8,7 +8,6 @@ and sends one block. The reader finds the first block that differs, and asks for
 """
 
 import codecs
-import errno
 import os
 import re
 import resource
@@ -101,17 +100,14 @@ def main() -> None:
 def confine() -> None:
     """Become the user `nobody`, and lose the ability to open files, create sockets and start processes.
 
-    A process that is not root cannot change its user, and only gets the limits.
+    A process that may not change its user gets only the limits. That is the case without root, and for a root without
+    capabilities or in a user namespace that has no other user.
     """
-    if os.geteuid() == 0:
-        try:
-            os.setgid(NOBODY)
-        except OSError as error:
-            if error.errno != errno.EINVAL:  # the root of a user namespace that has no other user
-                raise
-        else:
-            os.setgroups([])
-            os.setuid(NOBODY)
+    with suppress(OSError):
+        os.setgid(NOBODY)
+        os.setgroups([])
+    with suppress(OSError):
+        os.setuid(NOBODY)
     os.nice(10)  # a viewer must not be able to slow the service down
     for kind, wanted in (
         (resource.RLIMIT_NOFILE, 0),
