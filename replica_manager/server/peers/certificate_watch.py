@@ -51,8 +51,6 @@ async def watch_certificates(files: MemberFiles, report: Report) -> None:
         await asyncio.sleep(LOOK_INTERVAL_S)
 
 
-
-
 def expiry_of(path: Path) -> datetime.datetime:
     """Return when the certificate in a PEM file expires, in UTC.
 
