@@ -4,7 +4,7 @@ The caller must keep this order: pass `writes` to the storage, send `sends`, del
 the timer. Writes may run in a worker thread, and waiting batches may be merged in order. Messages that depend on
 `writes` are not in `sends`; they appear in a later output, after `on_persisted(token)`.
 
-Source: SPARE §4.2.4; docs/protocol.md, A4: durability.
+Source: SPARE §4.2.4; docs/protocol.md, A4: store before sending.
 """
 
 from collections import deque

@@ -71,7 +71,7 @@ class LogsIncomplete(ManagerError):
     Nothing is changed. A single server with such a log rejoins as a learner. If all servers have one, there is no
     complete log to learn from.
 
-    See docs/protocol.md, S4: lost persistent state.
+    See docs/protocol.md, S4: no vote from an incomplete log.
     """
 
     hint = (

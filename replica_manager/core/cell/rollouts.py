@@ -11,7 +11,7 @@ So at most one domain runs an unproven image, and a passive replica on the previ
 This matters because `f+1` domains with the same bug would outvote the correct ones. Any failure halts the roll-out: the
 previous images are settled again, and the same steps lead back to them.
 
-Source: SPARE §4.5.4; docs/protocol.md, M5: image roll-outs.
+Source: SPARE §4.5.4; docs/protocol.md, M5: one unproven image at a time.
 """
 
 from collections.abc import Sequence

@@ -7,7 +7,7 @@ A skip is safe only if no client has seen the request's effect. Stability is loc
 consent. A server that consents freezes the request: neither it nor a later request can become stable there until the
 cell has decided. Domains that have executed a skipped request are retired, since their state may reflect it.
 
-See docs/protocol.md, L13: poison requests.
+See docs/protocol.md, L13: quarantine of requests that crash domains.
 """
 
 from collections.abc import Mapping

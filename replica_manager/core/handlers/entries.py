@@ -240,7 +240,7 @@ class EntryHandler:
 
         The domain was activated to end a stall, and that has priority over the snapshot.
 
-        Source: docs/protocol.md, L6: passive replicas that are busy during a recovery.
+        Source: docs/protocol.md, L6: fault handling goes before a snapshot.
         """
         core = self._core
         feed, point = core.feeds.get(domain), core.cell.state_point

@@ -79,7 +79,7 @@ class FreshNeed:
         own = self._cell.domains_of(self._server)
         if self.is_joining:
             # Domain names are never reused, so the server first reads which names its earlier process runs have used
-            # (docs/protocol.md, L9: leaving and joining).
+            # (docs/protocol.md, L9: a server joins only with domains that can vote).
             return self.has_read_departure and len(self.filled()) < self._settings.domains_to_join
         renewal = self.renewal
         if renewal is not None:

@@ -9,7 +9,7 @@ power failure, none is left to provide the state. The log is therefore kept unti
 use it with `--accept-loss`. The same applies to a log that is damaged or an older copy, and to the log of a server that
 has left the cell.
 
-Source: docs/protocol.md, A4: durability, and S4: lost persistent state.
+Source: docs/protocol.md, A4: store before sending, and S4: no vote from an incomplete log.
 """
 
 import os

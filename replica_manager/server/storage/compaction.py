@@ -3,7 +3,7 @@
 The log is only ever compacted up to a checkpoint. Replaying the rest needs the cell state at that position, which
 determines the timestamps and roles of the later entries.
 
-Source: docs/protocol.md, A4: durability, and L4: cell restart.
+Source: docs/protocol.md, A4: store before sending, and L4: cell restart from disks and log.
 """
 
 from typing import NamedTuple
@@ -51,7 +51,7 @@ class LogCompactor:
         """Return the step that is due, if any: a new checkpoint, or compaction up to the last one.
 
         The log is compacted only when every domain's disk covers the checkpoint. A domain that boots from its disk can
-        therefore always replay the rest of the log (docs/protocol.md, A4: durability).
+        therefore always replay the rest of the log (docs/protocol.md, A4: store before sending).
 
         Args:
             cell: the current cell state.

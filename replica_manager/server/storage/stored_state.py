@@ -1,6 +1,6 @@
 """Reads a server's persistent state at startup, and decides whether the server may resume from it.
 
-Source: docs/protocol.md, S4: lost persistent state.
+Source: docs/protocol.md, S4: no vote from an incomplete log.
 """
 
 from collections.abc import Iterator
