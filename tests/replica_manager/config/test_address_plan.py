@@ -81,7 +81,7 @@ def test_a_real_host_without_an_address_is_refused() -> None:
         plan_addresses(config)
 
 
-def test_namespaces_of_a_cell_are_told_from_those_of_a_cell_whose_name_begins_alike() -> None:
+def test_namespaces_of_cells_with_a_common_name_prefix_are_distinguished() -> None:
     pattern = namespace_pattern("a")
     assert pattern.fullmatch(namespace_name("a", "switch"))
     assert pattern.fullmatch(member_namespace("a", MemberId.server(12)))

@@ -1,4 +1,4 @@
-"""A wrong configuration file is reported completely, with places and ways out; a right one is filled in."""
+"""All errors of a configuration file are reported with their lines and hints, and a valid file gets its defaults."""
 
 from pathlib import Path
 
@@ -71,10 +71,8 @@ BASELINE = SMALLEST.replace("[service]", 'mode = "{mode}"\nf = {f}\n[service]')
 
 @pytest.mark.parametrize("f", [1, 2])
 @pytest.mark.parametrize(("mode", "servers_per_fault"), [("crash", 1), ("appbft", 2)])
-def test_a_baseline_has_the_servers_that_it_needs_and_is_said_to_be_one(
-    tmp_path: Path, mode: str, servers_per_fault: int, f: int
-) -> None:
-    """f + 1 or 2f + 1 servers, one witness fewer; whoever checks the file is warned."""
+def test_a_baseline_gets_its_servers_and_a_warning(tmp_path: Path, mode: str, servers_per_fault: int, f: int) -> None:
+    """A baseline has f + 1 or 2f + 1 servers and one witness fewer, and the check warns that it is a baseline."""
     text = BASELINE.format(mode=mode, f=f)
     (found,) = [one for one in findings_of(tmp_path, text) if one.path == "cell.mode"]
     assert (found.severity, found.line) == ("warning", 3)
@@ -86,7 +84,7 @@ def test_a_baseline_has_the_servers_that_it_needs_and_is_said_to_be_one(
 
 
 def test_the_servers_of_a_baseline_are_counted_by_its_mode(tmp_path: Path) -> None:
-    """Two of three are missing something."""
+    """`appbft` with f = 1 needs three servers, so a file with two is incomplete."""
     text = BASELINE.format(mode="appbft", f=1) + "[[server]]\nid = 0\n[[server]]\nid = 1\n"
     (found,) = [one for one in findings_of(tmp_path, text) if one.severity == "error"]
     assert 'f = 1 needs exactly 3 [[server]] sections with mode = "appbft", found 2' in found.message
@@ -109,10 +107,10 @@ def test_the_servers_of_a_baseline_are_counted_by_its_mode(tmp_path: Path) -> No
         ("recovery", "resilient_every = 2", "recovery.resilient_every"),
     ],
 )
-def test_what_is_for_passive_domains_is_refused_in_a_baseline(
+def test_settings_for_passive_replicas_are_refused_in_a_baseline(
     tmp_path: Path, mode: str, section: str, line: str, key: str
 ) -> None:
-    """A figure that was measured with it would be taken for what it is not; in a SPARE cell the same line is right."""
+    """An ignored setting would make a measurement misleading. The same line is valid with `mode = "spare"`."""
     text = BASELINE.format(mode=mode, f=1)
     added = text.replace("f = 1", f"f = 1\n{line}") if section == "cell" else f"{text}[{section}]\n{line}\n"
     (found,) = [one for one in findings_of(tmp_path, added) if one.severity == "error"]
@@ -121,8 +119,8 @@ def test_what_is_for_passive_domains_is_refused_in_a_baseline(
     assert errors_of(tmp_path, added.replace(f'mode = "{mode}"', 'mode = "spare"')) == []
 
 
-def test_a_mode_that_there_is_not_is_refused(tmp_path: Path) -> None:
-    """With the ones that there are."""
+def test_an_unknown_mode_is_refused(tmp_path: Path) -> None:
+    """The error lists the valid modes."""
     (found,) = [one for one in findings_of(tmp_path, BASELINE.format(mode="bft", f=1)) if one.severity == "error"]
     assert (found.path, "`spare`, `crash`, `appbft`" in found.message) == ("cell.mode", True)
 
@@ -145,8 +143,8 @@ def test_a_cell_of_hosts_is_complete(tmp_path: Path) -> None:
     assert findings_of(tmp_path, HOSTS) == []
 
 
-def test_an_address_that_every_host_has_for_itself_clashes_on_one_host_only(tmp_path: Path) -> None:
-    """The usual 127.0.0.1 for administration on every server."""
+def test_loopback_addresses_conflict_only_on_the_same_host(tmp_path: Path) -> None:
+    """Every host may use the same port of 127.0.0.1 as its admin address."""
     own = HOSTS.replace('host = "h', 'admin_address = "127.0.0.1:9100"\nhost = "h').replace(
         'admin_address = "127.0.0.1:9100"\nhost = "h2"', 'host = "h2"'
     )
@@ -222,8 +220,8 @@ storage = ["/a", "/a"]
         ("cell = 3\n", "write [cell] on a line of its own"),
     ],
 )
-def test_mistakes_come_with_a_way_out(tmp_path: Path, text: str, suggestion: str) -> None:
-    """What people really mistype."""
+def test_mistakes_come_with_a_hint(tmp_path: Path, text: str, suggestion: str) -> None:
+    """Common typing mistakes get a hint that corrects them."""
     assert suggestion in [finding.suggestion for finding in findings_of(tmp_path, text)]
 
 
@@ -317,8 +315,8 @@ def test_contradictions_are_errors(tmp_path: Path, text: str, place: tuple[int, 
 
 
 @pytest.mark.parametrize("election", [2, 3, 99, 400, 500, 1000, 3999])
-def test_times_that_are_right_are_right_for_the_agreement_stage_too(tmp_path: Path, election: int) -> None:
-    """Else the check would accept a file with which no member starts."""
+def test_accepted_timeouts_are_also_valid_for_agreement(tmp_path: Path, election: int) -> None:
+    """Otherwise the check would accept a file with which no member can start."""
     for heartbeat in (1, election // 2):
         times = f"[timeouts]\nheartbeat_ms = {heartbeat}\nelection_ms = {election}\n"
         assert not [finding for finding in findings_of(tmp_path, SMALLEST + times) if finding.severity == "error"]
@@ -345,7 +343,7 @@ def test_times_that_are_right_are_right_for_the_agreement_stage_too(tmp_path: Pa
     ],
 )  # fmt: skip
 def test_weaknesses_are_warnings_and_do_not_stop_a_cell(tmp_path: Path, text: str, path: str) -> None:
-    """Fault domains that fall together, fencing that splits: the operator decides."""
+    """Members that can fail together, or a cell without fencing, get a warning and not an error."""
     found = findings_of(tmp_path, text)
     assert path in [finding.path for finding in found if finding.severity == "warning"]
     assert [finding for finding in found if finding.severity == "error"] == []
@@ -364,7 +362,7 @@ def test_load_refuses_a_wrong_file_with_all_findings(tmp_path: Path) -> None:
 
 
 def test_missing_unreadable_and_binary_files_are_findings(tmp_path: Path) -> None:
-    """Nothing that a path can name ends in a traceback."""
+    """No kind of file causes a traceback."""
     (tmp_path / "binary").write_bytes(b"[cell]\n\xff\xfe")
     (tmp_path / "long").write_bytes(b"#" * 1_100_000)
     messages = [
@@ -438,8 +436,8 @@ def test_a_cell_that_serves_http_listens_for_framed_clients_beside_it(tmp_path: 
     assert [server.framed_address for server in load(path).server] == ["", ""]
 
 
-def test_framed_addresses_of_hosts_stand_on_all_servers_or_on_none(tmp_path: Path) -> None:
-    """One that is missing is missed only when the other server is dead."""
+def test_framed_addresses_are_set_on_all_servers_or_on_none(tmp_path: Path) -> None:
+    """A missing address would be noticed only when a client has to fail over to that server."""
     http = HOSTS.replace('image = "key-value"', 'image = "key-value"\nlisten = "http"')
     assert findings_of(tmp_path, http) == []
     half = http.replace('host = "h0"', 'host = "h0"\nframed_address = "192.0.2.1:7700"')

@@ -64,7 +64,7 @@ def test_keys_tables_and_list_elements_have_their_line() -> None:
 
 
 def test_line_of_a_missing_key_is_that_of_its_section() -> None:
-    """A default value has no line; the operator is led to where it would stand."""
+    """A key that the file omits has no line, so a finding points to its section."""
     positions = find_positions(SAMPLE)
     assert line_of(positions, ("array", 1, "host")) == 20
     assert line_of(positions, ("nowhere", "x")) == 1

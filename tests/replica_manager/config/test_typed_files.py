@@ -1,4 +1,4 @@
-"""Files as people save and type them are read, or the message names the cause; hints are right."""
+"""A hand-edited file is either read or refused with its cause, and every hint is valid."""
 
 import os
 import re
@@ -146,7 +146,9 @@ def test_one_mistake_is_one_error(tmp_path: Path, text: str) -> None:
         (DEVELOPMENT + 'acceleration = "kvm"\n', "hypervisor.acceleration", "no effect"),
     ],
 )
-def test_what_has_no_effect_or_another_one_is_a_warning(tmp_path: Path, text: str, path: str, words: str) -> None:
+def test_a_setting_with_no_effect_or_a_surprising_one_is_a_warning(
+    tmp_path: Path, text: str, path: str, words: str
+) -> None:
     (found,) = [one for one in findings_of(tmp_path, text) if one.path == path]
     assert (found.severity, words in found.message) == ("warning", True)
     load(tmp_path / "spare.toml")
@@ -156,24 +158,22 @@ def test_a_path_with_a_nul_character_is_an_error(tmp_path: Path) -> None:
     assert errors_of(tmp_path, SMALLEST + '[hypervisor]\nimage_dir = "~a\\u0000"\n') == [(6, "hypervisor.image_dir")]
 
 
-def test_a_file_without_an_end_is_not_read_to_its_end() -> None:
+def test_an_endless_file_is_read_only_up_to_the_limit() -> None:
     assert "at most" in check(Path("/dev/zero"))[0].message
 
 
 @pytest.mark.parametrize("host", ["my_host", "node.example.", "project_db_1.internal"])
-def test_names_that_resolvers_take_are_host_names(host: str) -> None:
+def test_names_that_resolvers_accept_are_host_names(host: str) -> None:
     assert parse_address(f"{host}:80") == (host, 80)
 
 
-def test_a_port_of_every_address_clashes_with_that_port_of_one(tmp_path: Path) -> None:
+def test_a_wildcard_address_conflicts_with_a_specific_one_on_the_same_port(tmp_path: Path) -> None:
     assert errors_of(tmp_path, LOOPBACK + 'public_address = "0.0.0.0:9000"\n') == [(16, "server[1].public_address")]
     assert errors_of(tmp_path, HOSTS.replace("192.0.2.1:80", "0.0.0.0:7000")) == [(9, "server[0].public_address")]
     assert errors_of(tmp_path, HOSTS.replace("192.0.2.1:80", "0.0.0.0:80")) == []
 
 
-def test_another_user_than_root_has_a_runtime_directory_of_its_own(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unprivileged_user_has_a_separate_runtime_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (path := tmp_path / "spare.toml").write_text(SMALLEST.replace("shop", "not-running"))
     monkeypatch.setattr(os, "geteuid", lambda: 4711)
     monkeypatch.setattr(os, "access", lambda *_: False)

@@ -1,7 +1,4 @@
-"""Large values on their way: in files, in frames of the wrapper protocol, in the intake's queue, between servers.
-
-Source: decision 0031.
-"""
+"""Large values in spool files, in frames of the wrapper protocol, in the intake's queue and between servers."""
 
 import random
 from collections.abc import Callable
@@ -61,7 +58,7 @@ def test_a_large_value_is_in_a_file_without_a_name_and_a_small_one_is_not(tmp_pa
     assert with_spool(tmp_path, test) == []
 
 
-def test_without_a_disk_a_large_value_stays_in_memory_and_that_is_said_once(tmp_path: Path) -> None:
+def test_without_a_disk_a_large_value_stays_in_memory_with_one_warning(tmp_path: Path) -> None:
     def test(spool: ValueSpool) -> None:
         assert collect(spool.new_buffer, LARGE, LARGE) == LARGE * 2
 
@@ -112,7 +109,7 @@ def test_a_download_pushes_no_small_reply_out_of_the_cache() -> None:
     assert is_equal(cache.find(CLIENTS[1], 2) or b"", LARGE)
 
 
-def test_a_vote_on_megabytes_may_be_later_but_not_beyond_the_maximum() -> None:
+def test_a_large_result_extends_the_stall_timeout_up_to_its_maximum() -> None:
     clock = StallClock(250, 5_000)
     clock.watch(1, 0, has_vote=True)
     assert clock.share(2_000, 10 * LARGE_BYTES) < 1 < clock.share(2_000, LARGE_BYTES - 1)

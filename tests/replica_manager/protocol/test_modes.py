@@ -1,4 +1,4 @@
-"""What the modes want: servers, domains, equal votes.
+"""The number of servers, domains and equal votes that each mode needs.
 
 Source: SPARE §4.11.1.
 """
@@ -37,7 +37,9 @@ def test_servers_and_domains(
 @pytest.mark.parametrize("f", [1, 2, 3])
 @pytest.mark.parametrize("is_fenced", [True, False])
 def test_thresholds_of_the_baselines_stay_when_servers_leave(f: int, is_fenced: bool) -> None:
-    """1 and f + 1, whoever has left and however; `f'` counts who may still be wrong, and is never negative."""
+    """The thresholds stay 1 and f + 1 after any departure. `f'` counts the faults still tolerated, and is never
+    negative.
+    """
     thresholds: dict[ModeName, int] = {"crash": 1, "appbft": f + 1}
     for name, threshold in thresholds.items():
         state = CellState(f, 10, mode=name)
@@ -49,7 +51,7 @@ def test_thresholds_of_the_baselines_stay_when_servers_leave(f: int, is_fenced: 
 
 
 @pytest.mark.parametrize("f", [1, 2, 3])
-def test_the_threshold_of_spare_follows_who_has_left(f: int) -> None:
+def test_the_threshold_of_spare_depends_on_the_departures(f: int) -> None:
     """The threshold is f'+1, or f'+2 after an unfenced departure."""
     mode = mode_of("spare", f)
     assert [mode.threshold(f, has_unfenced_departure=False), mode.threshold(f - 1, has_unfenced_departure=True)] == [
@@ -61,7 +63,9 @@ def test_the_threshold_of_spare_follows_who_has_left(f: int) -> None:
 
 @pytest.mark.parametrize(("name", "extra"), [("spare", 2), ("crash", 3), ("appbft", 3)])
 def test_every_domain_of_a_baseline_is_wanted_active(name: ModeName, extra: int) -> None:
-    """f = 3: else the planner would send those beyond the threshold to sleep, in a cell without sleepers."""
+    """Otherwise the planner would suspend the domains beyond the threshold, although a baseline has no passive
+    replicas.
+    """
     mode = mode_of(name, 3)
     assert mode.extra_active(2) == extra
     if mode.is_baseline:
@@ -70,7 +74,7 @@ def test_every_domain_of_a_baseline_is_wanted_active(name: ModeName, extra: int)
 
 @pytest.mark.parametrize("name", MODES)
 def test_a_snapshot_keeps_the_mode(name: ModeName) -> None:
-    """A learner goes on with what the others have."""
+    """A learner takes the mode from the snapshot of its peers."""
     state = CellState(2, 10, 5, name)
     restored = CellState.decode(state.encode())
     assert restored.mode == state.mode
@@ -79,13 +83,13 @@ def test_a_snapshot_keeps_the_mode(name: ModeName) -> None:
 
 
 def test_another_mode_is_another_state() -> None:
-    """Servers that were started with different files must not go on together."""
+    """Servers that were started with different modes must not continue together."""
     assert len({CellState(1, 10, mode=name).digest() for name in MODES}) == len(MODES)
 
 
 @pytest.mark.parametrize("name", ["crash", "appbft"])
 def test_a_server_of_a_baseline_joins_with_one_domain(name: ModeName) -> None:
-    """Which executes from then on; nobody sleeps."""
+    """That domain is active at once, because a baseline has no passive replicas."""
     state = CellState(1, 10, mode=name)
     apply(state, 1, ServerLeft(0, True))
     apply(state, 2, ServerJoined(0, 9, encode_joiners(DomainId("s0.g2"))))
@@ -96,8 +100,8 @@ def test_a_server_of_a_baseline_joins_with_one_domain(name: ModeName) -> None:
 
 @pytest.mark.parametrize("name", ["crash", "appbft"])
 @pytest.mark.parametrize("entry", [RecoveryBegun("lightweight", 1, 7), Promote("s0.g1", 0), Demote("s0.g1", 0)])
-def test_what_needs_sleepers_has_no_effect_in_a_baseline(name: ModeName, entry: CellEntry) -> None:
-    """Whoever orders it: roles stay, and no recovery begins."""
+def test_entries_for_passive_replicas_have_no_effect_in_a_baseline(name: ModeName, entry: CellEntry) -> None:
+    """Such an entry changes no role and starts no recovery."""
     state = CellState(1, 10, mode=name)
     apply(state, 1, Entry(0, 1, 1, encode_entry(entry)))
     assert [record.role for record in state.domains.values()] == [Role.ACTIVE] * state.mode.server_count

@@ -1,4 +1,4 @@
-"""Commands get their answer over the control socket; nothing else that arrives there does harm."""
+"""The control socket answers commands, and survives any other input."""
 
 import asyncio
 import json
@@ -65,7 +65,7 @@ class Served:
             self.stopped_streams.set()
 
     def raw(self) -> socket.socket:
-        """Connect without the client's manners."""
+        """Open a raw connection, without the client library."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(30)
         connection.connect(str(self.path))
@@ -81,7 +81,7 @@ def served(tmp_path: Path, loop_thread: LoopThread) -> Iterator[Served]:
 
 
 def test_socket_and_its_directory_are_private(served: Served) -> None:
-    """Who may connect is the operator; nobody else."""
+    """Only the server's own user may connect."""
     assert served.path.stat().st_mode & 0o777 == 0o600
     assert served.path.parent.stat().st_mode & 0o777 == 0o700
 
@@ -95,7 +95,7 @@ def test_answers_come_from_plain_and_asynchronous_handlers(served: Served) -> No
 
 
 def test_refusals_and_failures_are_answers(served: Served) -> None:
-    """A handler that breaks is a named event and ends neither the connection nor the server."""
+    """A handler that raises is logged as an event, and ends neither the connection nor the server."""
     with ControlClient(served.path) as client:
         with pytest.raises(RequestRefused, match="still starting") as refused:
             client.call("refuse")
@@ -127,7 +127,7 @@ def test_a_process_that_hangs_is_a_timeout_and_one_that_is_gone_is_unavailable(s
 
 
 def test_streams_end_by_themselves_by_refusal_or_by_hanging_up(served: Served) -> None:
-    """The generator is always closed, so that nothing watches for a client that is gone."""
+    """The generator is always closed, so that no watcher outlives its client."""
     with ControlClient(served.path) as client:
         assert list(client.stream("count", to=3)) == [0, 1, 2]
         with pytest.raises(RequestRefused, match="no more"):
@@ -140,7 +140,7 @@ def test_streams_end_by_themselves_by_refusal_or_by_hanging_up(served: Served) -
 
 
 def test_a_stream_ends_with_the_socket_even_while_nothing_comes(served: Served) -> None:
-    """Who rejoins goes on in the same process: what an export has begun must be removed before."""
+    """A server rejoins in the same process, so an unfinished export must be cleaned up when the socket closes."""
     with ControlClient(served.path, 5.0) as client:
         items = client.stream("count", to=1, wait=True)
         assert next(items) == 0
@@ -151,7 +151,7 @@ def test_a_stream_ends_with_the_socket_even_while_nothing_comes(served: Served) 
 
 
 def test_followed_events_are_the_newest_and_then_every_new_one(served: Served) -> None:
-    """`spare events -f` shows what was just there first."""
+    """`spare events -f` shows the most recent events before it follows new ones."""
     for number in range(5):
         served.log.record("tick" if number != 3 else "tock", number=number)
     with ControlClient(served.path) as client:
@@ -170,7 +170,7 @@ def test_followed_events_are_the_newest_and_then_every_new_one(served: Served) -
 def test_a_second_process_of_the_same_member_is_refused_and_a_dead_socket_replaced(
     served: Served, tmp_path: Path, loop_thread: LoopThread
 ) -> None:
-    """A socket left by `kill -9` is in nobody's way; a living one is not taken over."""
+    """A socket left by `kill -9` is replaced, but that of a running process is not."""
     with pytest.raises(AlreadyRuns):
         loop_thread.run(ControlSocket(served.path, {}).open())
     dead = tmp_path / "dead.sock"
@@ -184,7 +184,7 @@ def test_a_second_process_of_the_same_member_is_refused_and_a_dead_socket_replac
 
 
 def test_connections_are_bounded(served: Served) -> None:
-    """The one above the limit is dropped; when one leaves there is room again."""
+    """A connection above the limit is dropped. Closing one makes room for another."""
     held = [served.raw() for _ in range(CONNECTIONS_MAX)]
     for connection in held:
         connection.sendall(b'{"id":1,"method":"echo"}\n')
@@ -204,7 +204,7 @@ def test_connections_are_bounded(served: Served) -> None:
 
 
 def test_a_request_without_an_end_is_refused_at_the_limit(served: Served) -> None:
-    """Nobody makes the server buffer without bound."""
+    """A client cannot make the server buffer without limit."""
     with served.raw() as connection:
         connection.sendall(b"x" * (REQUEST_BYTES_MAX + 1))
         answer = json.loads(connection.makefile("rb").readline())
@@ -215,7 +215,7 @@ def test_a_request_without_an_end_is_refused_at_the_limit(served: Served) -> Non
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 @given(st.one_of(st.binary(max_size=300), st.recursive(st.integers() | st.text(max_size=5), st.lists).map(json.dumps)))
 def test_garbage_ends_its_own_connection_only(served: Served, garbage: bytes | str) -> None:
-    """Whole or not a request: the answer is an error or a hang-up, and others are served."""
+    """Invalid input gets an error or a closed connection, and other clients are still served."""
     content = garbage if isinstance(garbage, bytes) else garbage.encode()
     with served.raw() as connection:
         connection.sendall(content + b"\n")
@@ -227,7 +227,7 @@ def test_garbage_ends_its_own_connection_only(served: Served, garbage: bytes | s
 
 
 def test_deep_nesting_is_garbage_too(served: Served) -> None:
-    """A parser's recursion limit is not the server's end."""
+    """Reaching the parser's recursion limit does not stop the server."""
     with served.raw() as connection:
         connection.sendall(b"[" * 60_000 + b"\n")
         assert b"bad_request" in connection.makefile("rb").readline()

@@ -1,4 +1,4 @@
-"""Faults are injected only where that is allowed, and do what they say."""
+"""Faults are injected only if the cell allows it, and have the stated effect."""
 
 import asyncio
 from pathlib import Path
@@ -43,7 +43,7 @@ def configuration(directory: Path, head: str) -> Config:
 
 
 class Bench:
-    """The command with everything that it breaks; no domain is there."""
+    """The fault commands and the objects that they act on, without any domain."""
 
     def __init__(self, directory: Path, head: str = "fault_injection = true") -> None:
         config = configuration(directory, head)
@@ -84,7 +84,7 @@ def test_the_next_domains_boot_another_image(tmp_path: Path) -> None:
     assert bench.specs.image_override == "key-value+treacherous"
 
 
-def test_a_domain_that_is_not_there_cannot_be_struck(tmp_path: Path) -> None:
+def test_a_fault_for_an_unknown_domain_is_refused(tmp_path: Path) -> None:
     with pytest.raises(RequestRefused, match=r"s0\.g9 is not a domain of this server"):
         Bench(tmp_path).inject(action="stop-domain", domain="s0.g9", how="destroy")
 
@@ -98,6 +98,6 @@ def test_a_cell_that_does_not_allow_faults_refuses_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("parameters", [{}, {"action": "explode"}, {"action": "step-clock", "offset_us": "much"}])
-def test_what_is_no_command_is_refused(tmp_path: Path, parameters: dict[str, Any]) -> None:
+def test_an_invalid_command_is_refused(tmp_path: Path, parameters: dict[str, Any]) -> None:
     with pytest.raises(RequestRefused, match="inject"):
         Bench(tmp_path).inject(**parameters)

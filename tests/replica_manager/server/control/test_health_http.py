@@ -1,4 +1,4 @@
-"""`/metrics` and `/healthz` answer scrapers, survive garbage, and tell when the replica manager hangs."""
+"""`/metrics` and `/healthz` answer scrapers, survive garbage, and report a replica manager that hangs."""
 
 import asyncio
 import http.client
@@ -41,7 +41,7 @@ class Administered:
             connection.close()
 
     def raw(self) -> socket.socket:
-        """Connect without HTTP's manners."""
+        """Open a raw connection, without an HTTP client."""
         return socket.create_connection(("127.0.0.1", self.server.port), timeout=30)
 
 
@@ -73,8 +73,8 @@ def test_health_is_whether_clients_are_served(administered: Administered, state:
     assert json.loads(body)["server"] == 0
 
 
-def test_health_of_a_hanging_replica_manager_is_told_and_does_not_hang(administered: Administered) -> None:
-    """The port lives in another thread than the replica manager's loop."""
+def test_the_health_check_reports_a_hanging_replica_manager_in_time(administered: Administered) -> None:
+    """The port is served by its own thread, not by the replica manager's event loop."""
     release = threading.Event()
     administered.loop.loop.call_soon_threadsafe(release.wait)
     try:
@@ -90,7 +90,7 @@ def test_health_of_a_hanging_replica_manager_is_told_and_does_not_hang(administe
     ("method", "target", "code"), [("GET", "/", 404), ("POST", "/metrics", 405), ("HEAD", "/healthz", 200)]
 )
 def test_other_requests_are_answered_properly(administered: Administered, method: str, target: str, code: int) -> None:
-    """HEAD has no body; what there is not, is said."""
+    """A reply to HEAD has no body, and an unknown path or method gets an error status."""
     status, body, _ = administered.request(method, target)
     assert status == code
     assert bool(body) == (method != "HEAD")
@@ -111,7 +111,7 @@ def test_every_refusal_is_a_named_event_of_the_server(administered: Administered
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=50)
 @given(st.binary(max_size=200))
 def test_garbage_is_refused_and_others_are_served(administered: Administered, garbage: bytes) -> None:
-    """Whatever comes is a 4xx or a hang-up."""
+    """Invalid input gets a 4xx status or a closed connection."""
     with administered.raw() as connection:
         connection.sendall(garbage + b"\r\n\r\n")
         assert connection.makefile("rb").readline()[:10] in (b"", b"HTTP/1.1 4")
@@ -119,7 +119,7 @@ def test_garbage_is_refused_and_others_are_served(administered: Administered, ga
 
 
 def test_a_head_without_end_is_refused_at_the_limit(administered: Administered) -> None:
-    """No client fills the memory."""
+    """A client cannot fill the server's memory."""
     with administered.raw() as connection:
         connection.sendall(b"GET / HTTP/1.1\r\nX: " + b"x" * 9000)
         assert connection.makefile("rb").readline() == b"HTTP/1.1 400 Bad Request\r\n"
@@ -141,7 +141,7 @@ def test_silent_clients_are_bounded_and_dropped_in_time(administered: Administer
 
 
 def test_an_address_that_cannot_be_used_is_an_operating_error(loop_thread: LoopThread) -> None:
-    """One sentence with the address, at the start."""
+    """The server fails at startup, with one sentence that names the address."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         server = AdminServer(Address("127.0.0.1", taken.getsockname()[1]), dict)
         with pytest.raises(ProcessError, match=r"admin_address .* cannot be opened"):

@@ -67,7 +67,7 @@ def test_numbers_of_the_status_are_metrics_with_units() -> None:
 
 
 def test_health_is_in_the_metrics() -> None:
-    """The configured number stays; the present one and its cause stand beside it."""
+    """The configured number of tolerated faults stays. The current number and its cause are separate metrics."""
     samples = samples_of(STATUS)
     assert (samples["spare_faults_tolerated", ()], samples["spare_faults_tolerated_now", ()]) == (1, 0)
     assert samples["spare_conditions", (("kind", "witness_missing"),)] == 1
@@ -114,7 +114,7 @@ def test_domains_are_labels() -> None:
 
 
 def test_plain_counters_become_metrics_whatever_they_are_called() -> None:
-    """Names are made valid; `_total` stands once."""
+    """Names are converted to valid metric names that end in a single `_total`."""
     samples = samples_of(STATUS)
     assert samples["spare_votes_sent_total", ()] == 240
     assert samples["spare_fsyncs_total", ()] == 3

@@ -1,4 +1,4 @@
-"""Values that a cell keeps for as long as it lives."""
+"""The settings that cannot change once a cell has served."""
 
 from pathlib import Path
 
@@ -36,7 +36,9 @@ def config(directory: Path, cell: str = "", rest: str = "") -> Config:
 def test_a_cell_that_has_served_keeps_what_its_state_depends_on(
     tmp_path: Path, cell: str, rest: str, former: str
 ) -> None:
-    """A server that reads its log with another value ends up in another state than the others, and all would end."""
+    """A server that replayed its log with another value would reach a different state than its peers, and all would
+    exit.
+    """
     first, changed = config(tmp_path), config(tmp_path, cell, rest)
     keep_agreed_settings(tmp_path, first, is_new=True)
     before = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
@@ -49,8 +51,8 @@ def test_a_cell_that_has_served_keeps_what_its_state_depends_on(
         keep_agreed_settings(tmp_path, first, is_new=False)
 
 
-def test_a_cell_of_an_older_release_takes_what_is_configured(tmp_path: Path) -> None:
-    """It has the file of the mode alone, perhaps an empty one."""
+def test_a_cell_of_an_older_release_records_the_configured_settings(tmp_path: Path) -> None:
+    """Such a cell has only the mode file, which may be empty."""
     for former in ("", 'mode = "spare" and f = 1\n'):
         (tmp_path / "mode").write_text(former)
         (tmp_path / "agreed-settings").unlink(missing_ok=True)

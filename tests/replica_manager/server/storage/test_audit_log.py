@@ -1,4 +1,4 @@
-"""A server continues its log over restarts, power cuts and full disks, and the log tells of each."""
+"""A server continues its audit log across restarts, power cuts and full disks, and records each of them."""
 
 import asyncio
 import os
@@ -25,14 +25,14 @@ def log(tmp_path: Path) -> ServerLog:
 
 
 def problems(log: ServerLog) -> list[str]:
-    """Return what is wrong with a log by itself."""
+    """Return the problems that verifying this one log finds."""
     found = log.chain
     told = [found.first_break, check_head(found, log.head), *found.losses]
     return [words for words in told if words]
 
 
 def test_a_restart_continues_the_chain_and_records_nothing_twice(log: ServerLog) -> None:
-    """A server that starts again reads the order from its log, and so its past changes once more."""
+    """A restarted server replays its agreement log, and so sees its past changes a second time."""
     log.run(RETIRED, STARTING)
     log.run(RETIRED, STARTING, FILLED, standing="returning")
     assert log.kinds == [
@@ -44,14 +44,14 @@ def test_a_restart_continues_the_chain_and_records_nothing_twice(log: ServerLog)
 
 
 def test_a_new_cell_counts_positions_anew(log: ServerLog) -> None:
-    """`cell up --fresh` keeps the logs: the same change at the same position is another one."""
+    """`cell up --fresh` keeps the audit logs, so an equal change at an equal position is a new one."""
     log.run(RETIRED)
     log.run(RETIRED)
     assert log.kinds.count("role_changed") == 2
 
 
 def test_a_killed_process_loses_nothing_that_it_wrote(log: ServerLog) -> None:
-    """No record says that it ended in good order."""
+    """The log has no record of a clean shutdown."""
     log.kill(RETIRED, STARTING)
     log.run(FILLED, standing="returning")
     assert log.kinds == ["log_opened", "roles_read", *["role_changed"] * 2, "log_opened", "role_changed", "log_closed"]
@@ -59,8 +59,8 @@ def test_a_killed_process_loses_nothing_that_it_wrote(log: ServerLog) -> None:
 
 
 @pytest.mark.parametrize("torn", [b"0123", b"\0" * 4096, b"ab\ncd\n", b"\xff\xfe"])
-def test_a_torn_line_stays_and_a_record_tells_of_it(log: ServerLog, torn: bytes) -> None:
-    """The chain goes on from the last whole record; what the order says again is not lost."""
+def test_a_torn_line_is_kept_and_recorded(log: ServerLog, torn: bytes) -> None:
+    """The chain continues from the last complete record, and the replay records the lost change again."""
     log.kill(RETIRED)
     with log.path.open("ab") as file:
         file.write(torn)
@@ -75,7 +75,7 @@ def test_a_torn_line_stays_and_a_record_tells_of_it(log: ServerLog, torn: bytes)
 
 
 class FillingUp(AuditFile):
-    """On a disk that is full after some bytes, and again after as many when there was room once more."""
+    """Write to a disk that fills up after some bytes, is freed, and fills up again after as many."""
 
     room = 0
 
@@ -89,7 +89,7 @@ class FillingUp(AuditFile):
 
 @pytest.mark.parametrize("first", [0, 1, 100, 250, 251, 252, 253, 254, 400])
 def test_wherever_a_full_disk_cuts_a_record_the_chain_goes_on(log: ServerLog, first: int) -> None:
-    """Also if the record that tells of it is cut too: at any byte, its line end among them."""
+    """That holds even if the record about the cut is cut too, at any byte including its line end."""
     for second in range(300):
         directory = log.path.parent / f"{second}"
         directory.mkdir()
@@ -107,7 +107,7 @@ def test_wherever_a_full_disk_cuts_a_record_the_chain_goes_on(log: ServerLog, fi
 
 
 def test_a_last_record_that_was_cut_in_two_is_recorded_again(log: ServerLog) -> None:
-    """It was not durable yet: the order is read once more, the log has it again."""
+    """The record was not durable yet, so the replay of the agreement log writes it again."""
     log.kill(RETIRED)
     log.start("returning").note(*STARTING)  # not synced
     log.path.write_bytes(log.path.read_bytes()[:-30])
@@ -128,8 +128,8 @@ def test_a_line_that_lacks_only_its_end_is_whole(log: ServerLog) -> None:
     assert problems(log) == []
 
 
-def test_durable_records_that_are_missing_at_a_start_are_told_for_ever(log: ServerLog) -> None:
-    """No power cut does that: the head follows the file.  A server that starts must not make a cut good."""
+def test_durable_records_missing_at_startup_are_reported_permanently(log: ServerLog) -> None:
+    """The head is written after the file, so this is no power cut. A restart must not hide the truncation."""
     log.run(RETIRED, STARTING)
     log.edit(lambda lines: lines[:3])
     log.run(RETIRED, STARTING, standing="returning")
@@ -137,8 +137,8 @@ def test_durable_records_that_are_missing_at_a_start_are_told_for_ever(log: Serv
     assert problems(log) == ["record 4 reports that records up to 5 were lost"]
 
 
-def test_a_log_that_was_replaced_is_told_for_ever(log: ServerLog, tmp_path: Path) -> None:
-    """By one that verifies: a start must not make it good by writing a new head."""
+def test_a_replaced_log_is_reported_permanently(log: ServerLog, tmp_path: Path) -> None:
+    """The replacement is a valid chain. A restart must not hide it by writing a new head."""
     log.run(RETIRED)
     forged = ServerLog(tmp_path / "forged")
     forged.run(STARTING, FILLED)
@@ -148,7 +148,7 @@ def test_a_log_that_was_replaced_is_told_for_ever(log: ServerLog, tmp_path: Path
 
 
 def test_after_a_cut_the_head_follows_the_file_again(log: ServerLog) -> None:
-    """Else nothing would be synced until there are as many records as before, and a second cut would not show."""
+    """Otherwise nothing would be synced until the log had its former length, and a second truncation would not show."""
     log.run(RETIRED, STARTING, FILLED, LEFT)
     log.edit(lambda lines: lines[:1])
     log.run(standing="returning")
@@ -157,16 +157,16 @@ def test_after_a_cut_the_head_follows_the_file_again(log: ServerLog) -> None:
     assert "missing at the end" in check_head(log.chain, log.head)
 
 
-def test_a_head_that_is_missing_at_a_start_is_told_for_ever(log: ServerLog) -> None:
-    """Without it nobody can tell whether the end was cut."""
+def test_a_head_missing_at_startup_is_reported_permanently(log: ServerLog) -> None:
+    """Without the head, a truncated log cannot be detected."""
     log.run(RETIRED)
     log.head_path.unlink()
     log.run(standing="returning")
     assert problems(log) == ["record 5 reports that the head file was missing when the server started"]
 
 
-def test_what_a_snapshot_covers_is_named_with_the_roles_that_came_of_it(log: ServerLog) -> None:
-    """A learner is not told of every change; a second snapshot below what is known adds nothing."""
+def test_a_snapshot_is_recorded_with_its_range_and_the_resulting_roles(log: ServerLog) -> None:
+    """A learner does not see every change. A second snapshot at an already known position adds no record."""
     log.run(RETIRED)
     it = log.start("learning")
     it.skip_to(cell_at(500))
@@ -179,13 +179,13 @@ def test_what_a_snapshot_covers_is_named_with_the_roles_that_came_of_it(log: Ser
 
 
 def test_a_log_that_begins_later_than_the_cell_says_from_where(log: ServerLog) -> None:
-    """A deleted log, or one of an older version: the checkpoint covers what is not told again."""
+    """After a deleted log or an upgrade, the changes below the checkpoint are not replayed."""
     log.run(standing="returning", cell=cell_at(300))
     assert [(record.data["since"], record.data["through"]) for record in log.chain.records[1:2]] == [(0, 300)]
 
 
 def test_the_end_of_a_restart_has_the_position_of_its_roles(log: ServerLog) -> None:
-    """Its event names none: it comes with them."""
+    """The event has no position of its own, and arrives together with the role changes."""
     back = ("role_changed", {"domain": "s0.g1", "role": "active", "reason": "back after a restart", "sequence": 80})
     ended = ("cell_restarted", {"settled_through": 70, "cursors": {"s0.g1": 71}})
     log.run(back, ended)
@@ -197,7 +197,7 @@ def test_the_end_of_a_restart_has_the_position_of_its_roles(log: ServerLog) -> N
 
 
 def test_only_the_first_lie_of_a_domain_is_evidence(log: ServerLog) -> None:
-    """It lies in every vote until it is convicted: a log must not grow with that.  Other events are no changes."""
+    """A domain may lie in every vote until it is proven faulty, and the log must not grow with each lie."""
     lies = [("vote_contradicts", {"domain": "s0.g1", "sequence": number, "reason": "differs"}) for number in (4, 5)]
     other = ("vote_contradicts", {"domain": "s1.g1", "sequence": 5, "reason": "differs"})
     log.run(*lies, other, ("refreshed", {"updates": 3}))
@@ -206,8 +206,8 @@ def test_only_the_first_lie_of_a_domain_is_evidence(log: ServerLog) -> None:
     assert [(data["domain"], data["sequence"]) for data in told] == [("s0.g1", 4), ("s1.g1", 5)]
 
 
-def test_the_first_lie_is_evidence_again_in_a_cell_that_is_born_anew(log: ServerLog) -> None:
-    """`cell up --fresh` keeps the log, and names of domains begin anew: another domain has that name now."""
+def test_the_first_lie_is_evidence_again_after_a_new_bootstrap(log: ServerLog) -> None:
+    """`cell up --fresh` keeps the audit log but reuses domain names, so the name now means another domain."""
     lie = ("vote_contradicts", {"domain": "s0.g1", "sequence": 4, "reason": "differs"})
     for standing in (BORN, "returning", BORN):
         log.run(lie, standing=standing)
@@ -225,7 +225,7 @@ def small_disk() -> Iterator[None]:
 
 @pytest.mark.usefixtures("small_disk")
 def test_a_full_disk_loses_nothing_if_it_has_room_again_soon(log: ServerLog) -> None:
-    """The event is told once; what waited is written with the time at which it happened."""
+    """The failure is reported once, and the waiting records keep their original times."""
     it = log.start()
     resource.setrlimit(resource.RLIMIT_FSIZE, (log.path.stat().st_size + 300, resource.RLIM_INFINITY))
     for number in range(20):
@@ -242,7 +242,7 @@ def test_a_full_disk_loses_nothing_if_it_has_room_again_soon(log: ServerLog) -> 
 
 @pytest.mark.usefixtures("small_disk")
 def test_a_disk_that_refuses_for_long_loses_changes_and_the_log_says_which(log: ServerLog) -> None:
-    """Memory is bounded: the oldest go."""
+    """Memory is limited, so the oldest waiting records are dropped."""
     it = log.start()
     resource.setrlimit(resource.RLIMIT_FSIZE, (log.path.stat().st_size, resource.RLIM_INFINITY))
     for number in range(WAITING_MAX + 5):
@@ -266,8 +266,8 @@ def test_writing_costs_no_more_than_an_ordinary_log(log: ServerLog) -> None:
     assert sorted(durations_us)[250] < 500
 
 
-def test_a_sync_that_waits_for_the_disk_lets_the_loop_go_on(log: ServerLog, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The head follows the file, and never stands before it."""
+def test_a_slow_sync_does_not_block_the_event_loop(log: ServerLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The head is written after the file, and is never ahead of it."""
     order: list[str] = []
     sync = os.fdatasync
 
@@ -306,7 +306,7 @@ def test_a_log_that_is_never_synced_claims_nothing_about_the_disk(log: ServerLog
 
 
 def test_filled_after_many_changes_the_newest_are_still_known(log: ServerLog) -> None:
-    """What is too old to be compared is taken for known: nothing is recorded twice."""
+    """A change that is too old to compare counts as known, so nothing is recorded twice."""
     many = [
         ("domain_suspected", {"domain": "s0.g1", "reason": "late", "sequence": number}) for number in range(1, 6000)
     ]

@@ -1,4 +1,4 @@
-"""Whether a log counts as complete: after which ends, and whatever the configuration says by then."""
+"""Whether a log counts as complete, after each kind of shutdown and after a change of `durability`."""
 
 from pathlib import Path
 
@@ -18,23 +18,23 @@ def ended(directory: Path, durability: str, *, is_clean: bool) -> None:
 @pytest.mark.parametrize("now", ["sync", "async", "none"])
 @pytest.mark.parametrize("then", ["sync", "async", "none"])
 @pytest.mark.parametrize("is_clean", [True, False])
-def test_a_log_is_complete_after_a_clean_end_or_if_every_write_was_synced(
+def test_a_log_is_complete_after_a_clean_stop_or_if_every_write_was_synced(
     tmp_path: Path, then: str, now: str, is_clean: bool
 ) -> None:
-    """What it is written with from now on says nothing about what was written."""
+    """The current setting says nothing about how the existing log was written."""
     ended(tmp_path, then, is_clean=is_clean)
     expected = is_clean or (then == "sync" and now == "sync")
     assert LogMarks(tmp_path, now).is_log_whole is expected
 
 
-def test_a_synced_log_counts_from_a_clean_end_on(tmp_path: Path) -> None:
-    """What was written without syncs before is on the disk since."""
+def test_switching_to_sync_counts_only_after_a_clean_stop(tmp_path: Path) -> None:
+    """The clean shutdown has put all earlier unsynced writes on disk."""
     ended(tmp_path, "none", is_clean=True)
     ended(tmp_path, "sync", is_clean=False)
     assert LogMarks(tmp_path, "sync").is_log_whole
 
 
-def test_an_incomplete_log_that_is_believed_counts_from_then_on(tmp_path: Path) -> None:
+def test_an_incomplete_log_is_complete_once_it_is_trusted(tmp_path: Path) -> None:
     """The operator accepted the loss, or the log was written anew."""
     ended(tmp_path, "async", is_clean=False)
     marks = LogMarks(tmp_path, "sync")
@@ -44,7 +44,7 @@ def test_an_incomplete_log_that_is_believed_counts_from_then_on(tmp_path: Path) 
     assert LogMarks(tmp_path, "sync").is_log_whole
 
 
-def test_without_syncs_nothing_is_believed_before_a_clean_end(tmp_path: Path) -> None:
+def test_an_unsynced_log_is_incomplete_until_a_clean_stop(tmp_path: Path) -> None:
     marks = LogMarks(tmp_path, "none")
     marks.begin()
     marks.trust()
@@ -53,8 +53,8 @@ def test_without_syncs_nothing_is_believed_before_a_clean_end(tmp_path: Path) ->
     assert marks.is_log_whole
 
 
-def test_a_log_that_was_put_aside_can_be_taken_up_again(tmp_path: Path) -> None:
-    """Whatever somebody new has written meanwhile, and however often that one started."""
+def test_a_log_that_was_set_aside_can_be_used_again(tmp_path: Path) -> None:
+    """That holds whatever a new incarnation has written meanwhile, and however often it has started."""
     marks = LogMarks(tmp_path, "async")
     (tmp_path / LOG).write_text("former")
     for life in ("first", "second"):
@@ -69,7 +69,7 @@ def test_a_log_that_was_put_aside_can_be_taken_up_again(tmp_path: Path) -> None:
     assert not marks.is_log_whole, "whoever is refused before it writes changes nothing about that"
 
 
-def test_a_log_that_was_put_aside_is_not_taken_up_any_more_when_the_cell_went_on(tmp_path: Path) -> None:
+def test_a_log_that_was_set_aside_is_not_used_after_the_cell_continued(tmp_path: Path) -> None:
     marks = LogMarks(tmp_path, "sync")
     (tmp_path / LOG).write_text("former")
     marks.put_aside()
@@ -79,8 +79,8 @@ def test_a_log_that_was_put_aside_is_not_taken_up_any_more_when_the_cell_went_on
     assert len(list(tmp_path.glob("former-log.aside-*/agreement.db"))) == 1, "it is kept until it may be deleted"
 
 
-def test_who_is_refused_before_it_writes_changes_nothing(tmp_path: Path) -> None:
-    """It looks, and ends."""
+def test_a_refused_start_changes_no_marker(tmp_path: Path) -> None:
+    """The process only reads the markers and exits."""
     ended(tmp_path, "async", is_clean=True)
     refused = LogMarks(tmp_path, "async")
     assert refused.is_log_whole
@@ -92,6 +92,6 @@ def test_who_is_refused_before_it_writes_changes_nothing(tmp_path: Path) -> None
 
 
 def test_marks_are_private(tmp_path: Path) -> None:
-    """Nothing of a cell's state is for others."""
+    """Other users cannot read any of a cell's state."""
     ended(tmp_path, "none", is_clean=True)
     assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}

@@ -1,4 +1,4 @@
-"""A log is cut at a written cell state, and only as far as every disk that it could have to feed.
+"""A log is compacted only up to a durable checkpoint that every domain's disk covers.
 
 Source: docs/protocol.md, L4.
 """
@@ -27,7 +27,7 @@ def cell_at(sequence: int, durable: int) -> CellState:
 
 
 def written(cell: CellState, member_state: MemberState = MemberState.SERVING) -> LogCompactor:
-    """Return what keeps a log whose first checkpoint is on the disk."""
+    """Return a compactor whose first checkpoint is on disk."""
     keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
     step = keeping.next_step(cell, member_state, cell.sequence, 0)
     assert step is not None
@@ -46,12 +46,12 @@ def test_a_log_is_not_cut_before_every_disk_of_the_cell_covers_it() -> None:
 
 
 def test_a_log_is_not_cut_before_the_disks_of_this_server_cover_it() -> None:
-    """One that has just joined counts as far as the cell, but its domains come back by its own log alone."""
+    """A server that has just joined counts as current in the cell state, but its domains restart from its own log."""
     keeping = written(cell_at(12, durable=5))
     assert keeping.next_step(cell_at(16, durable=12), MemberState.SERVING, 11, 0) is None
 
 
-def test_a_learner_cuts_at_its_snapshot_and_not_above_what_its_domains_have_on_their_disks() -> None:
+def test_a_learner_compacts_only_what_the_disks_of_its_domains_cover() -> None:
     keeping = written(cell_at(12, durable=0), MemberState.LEARNING)
     step = keeping.next_step(cell_at(12, durable=0), MemberState.LEARNING, 12, 0)
     assert step is not None
@@ -69,7 +69,7 @@ def test_nothing_is_written_while_a_checkpoint_is_on_its_way_to_the_disk() -> No
 
 
 def test_a_log_of_few_large_entries_is_cut_too() -> None:
-    """Requests may have a megabyte each: counted in entries alone, a log would fill every disk at once."""
+    """A request may have a megabyte, so a limit on entries alone would let the log fill every disk at once."""
     keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
     assert keeping.next_step(cell_at(3, durable=0), MemberState.SERVING, 3, INTERVAL_BYTES - 1) is None
     step = keeping.next_step(cell_at(4, durable=0), MemberState.SERVING, 4, INTERVAL_BYTES)
@@ -82,8 +82,8 @@ def test_a_log_of_few_large_entries_is_cut_too() -> None:
     assert keeping.next_step(cell_at(8, durable=4), MemberState.SERVING, 8, 2 * INTERVAL_BYTES) is not None
 
 
-def test_disks_that_keep_a_log_from_being_cut_may_take_their_time_until_it_is_twice_as_long() -> None:
-    """Then nobody waits for the next refresh of a sleeper, which may be hours away."""
+def test_lagging_disks_must_sync_once_the_log_is_twice_its_limit() -> None:
+    """At that length, passive replicas must sync at once: their next refresh may be hours away."""
     keeping = LogCompactor(INTERVAL, INTERVAL_BYTES)
     step = keeping.next_step(cell_at(4, durable=0), MemberState.SERVING, 0, INTERVAL_BYTES)
     assert step is not None

@@ -1,4 +1,4 @@
-"""A log that does not hold what was written to it is never taken for complete."""
+"""A log that does not hold what was written to it never counts as complete."""
 
 import errno
 import os
@@ -97,7 +97,7 @@ def test_deleting_the_newest_records_is_no_damage(tmp_path: Path, last: Write) -
 
 @pytest.mark.parametrize("count", [40, pytest.param(1500, marks=pytest.mark.long)])
 def test_no_flipped_bit_in_the_database_changes_what_is_read(tmp_path: Path, count: int) -> None:
-    """Wherever it is: in the header, the schema, the index, a key or a value."""
+    """The bit may be in the header, the schema, the index, a key or a value."""
     (tmp_path / "good").mkdir()
     with closing(SqliteStableStorage(tmp_path / "good" / "log", "none")) as storage:
         storage.write([Put(*record) for record in RECORDS])
@@ -116,7 +116,7 @@ def test_no_flipped_bit_in_the_database_changes_what_is_read(tmp_path: Path, cou
 
 
 def write_as_first_release(log: Path, key: bytes) -> None:
-    """Its table and statements; it deletes the newest record too."""
+    """Write as release 0.1.0 does, with its table and statements, and delete the newest record."""
     with closing(sqlite3.connect(log, isolation_level=None)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute('CREATE TABLE IF NOT EXISTS record ("key" BLOB NOT NULL, value BLOB NOT NULL, PRIMARY KEY ("key"))')  # fmt: skip  # noqa: E501
@@ -125,7 +125,7 @@ def write_as_first_release(log: Path, key: bytes) -> None:
 
 
 def test_the_first_release_and_this_one_may_take_turns(tmp_path: Path) -> None:
-    """Neither the log itself nor a peer that remembers its progress takes that for a loss."""
+    """Neither the log itself nor a peer that remembers its progress mistakes that for a loss."""
     log = tmp_path / "log"
     write_as_first_release(log, b"a")
     with closing(SqliteStableStorage(log)) as storage:

@@ -1,4 +1,4 @@
-"""Without its complete memory a server takes part as somebody new, or not at all.
+"""A server without its complete log takes part only as a new incarnation.
 
 Source: docs/protocol.md, S4.
 """
@@ -27,39 +27,39 @@ MEMBERS = [OWN, Identity(MemberId.server(1), 1), Identity(MemberId.witness(0), 1
 
 
 def storage_of_a_newborn() -> FakeStableStorage:
-    """Return what a server has written that was born and has done nothing."""
+    """Return the log of a server that was bootstrapped and has done nothing since."""
     storage = FakeStableStorage()
     storage.write(Node.bootstrap(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
     return storage
 
 
-def test_an_empty_storage_is_no_memory() -> None:
+def test_a_server_with_an_empty_log_starts_as_a_learner() -> None:
     assert recall(FakeStableStorage(), MemberState.RETURNING, is_complete=True).member_state is MemberState.LEARNING
 
 
-def test_a_storage_of_which_the_newest_may_be_missing_is_no_memory() -> None:
+def test_a_server_with_a_possibly_incomplete_log_starts_as_a_learner() -> None:
     memory = recall(storage_of_a_newborn(), MemberState.RETURNING, is_complete=False)
     assert memory.member_state is MemberState.LEARNING
     assert memory.identity is None
     assert memory.objection == "the log is not synced"
 
 
-def test_a_complete_storage_is_taken_up_again_with_its_identity() -> None:
+def test_a_server_with_a_complete_log_resumes_with_its_identity() -> None:
     memory = recall(storage_of_a_newborn(), MemberState.RETURNING, is_complete=True)
     assert memory.member_state is MemberState.RETURNING
     assert memory.identity == OWN
     assert memory.cell is None, "the log begins with the cell"
 
 
-def test_who_is_to_learn_uses_nothing_of_what_is_there() -> None:
+def test_a_learner_ignores_the_existing_log() -> None:
     storage = storage_of_a_newborn()
     storage.write([put_checkpoint(0, CellState(1, 10))])
     memory = recall(storage, MemberState.LEARNING, is_complete=True)
     assert (memory.member_state, memory.identity, memory.cell) == (MemberState.LEARNING, None, None)
 
 
-def test_a_large_log_is_not_read_to_know_whose_it_is() -> None:
-    """Agreement reads it when it starts; a second copy beside that one may be more than the machine has memory for."""
+def test_finding_the_owner_of_a_log_does_not_read_all_of_it() -> None:
+    """Agreement reads the log at startup, and a second copy might not fit in memory."""
     storage = storage_of_a_newborn()
     storage.write([put_slot(1, slot, None, slot, bytes(100_000)) for slot in range(50)])
     tracemalloc.start()

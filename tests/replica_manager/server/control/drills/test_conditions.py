@@ -1,4 +1,4 @@
-"""When a server refuses a drill, and what it takes for another fault."""
+"""When a server refuses a drill, and what it counts as another fault."""
 
 from collections.abc import Callable
 
