@@ -1,18 +1,24 @@
-"""The trusted base: which of our modules a server and a witness load, and how many lines they have.
+"""The trusted base: which modules and libraries a server and a witness load, and how many code lines they have.
 
-`python -m tests.test_trusted_base` prints the figures by package; with `-v` it prints them by module.
+`python -m tests.test_trusted_base` prints the table of docs/threat-model.md. With `-v`, it lists every module instead.
 
 The witness and the server with child processes run as real processes. For the other two drivers, which need an image
 and a hypervisor, a process runs the same entry points up to the point where it would connect to libvirt.
 """
 
+import ast
 import json
+import re
 import subprocess
 import sys
 import tempfile
 import time
+import tokenize
 from collections import Counter
 from collections.abc import Iterable
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,28 +27,36 @@ import pytest
 from replica_manager.config.paths import CellPaths
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
 from tests.replica_manager.server.test_server_failure import make_config
-from tests.upgrade.python_names import PACKAGES
+from tests.upgrade.python_names import PACKAGES, ROOT
 
 pytestmark = pytest.mark.slow
 TIMEOUT_S = 120.0
+TOLERANCE = 0.1
+"""The share by which a figure in the threat model may differ from the measured one."""
+LIBRARY_TOLERANCE = 0.5
+"""The same for a library, whose size depends on the installed version."""
 
 _LIST_MODULES_AT_EXIT = """
 import atexit, json, pathlib, sys
-def write(path=pathlib.Path(sys.argv.pop(1))):
-    files = {one.__name__: getattr(one, "__file__", None) for one in list(sys.modules.values()) if one is not None}
+def write(path=pathlib.Path(sys.argv.pop(1)), at_start=set(sys.modules)):
+    modules = [one for name, one in list(sys.modules.items()) if one is not None and name not in at_start]
+    files = {one.__name__: one.__file__ for one in modules if getattr(one, "__file__", None)}
     path.write_text(json.dumps(files))
 atexit.register(write)
 """
 _RUN_COMMAND = "from replica_manager.cli import main; main()"
 _PREPARE_DRIVER = """
+import asyncio
 from msgspec.structs import replace
 import images.catalog, replica_manager.cli.root, replica_manager.cli.run, replica_manager.server.main
 from replica_manager.config.loader import load
 from replica_manager.hypervisor.selection import open_hypervisor, preload_hypervisor
+from replica_manager.system import event_loop
 config = load(pathlib.Path(sys.argv[1]))
 config = replace(config, hypervisor=replace(config.hypervisor, driver=sys.argv[2]))
 preload_hypervisor(config)
 open_hypervisor(config, 0)
+event_loop.run(asyncio.sleep(0))
 if sys.argv[2] == "lxc":
     import images.container_root  # loaded by the first boot
 """
@@ -62,7 +76,7 @@ def _of_manager(*names: str) -> tuple[str, ...]:
 _EVERY_MEMBER = (
     "agreement",
     *(f"images.{name}" for name in ("errors", "image_names", "manifest", "typed_text")),
-    *_of_manager("config", "moved_names", "protocol", "system", "records.events"),
+    *_of_manager("config", "protocol", "system", "records.events"),
     *_of_manager("cli.exit_codes", "cli.options", "cli.root", "cli.run", "cli.streams"),
 )
 _SERVER = (
@@ -90,7 +104,7 @@ _WITNESS = (
     *_EVERY_MEMBER,
     *_of_manager("records.audit", "server.ordering", "server.peers", "server.storage", "server.witness"),
     *_of_manager(*(f"server.control.{name}" for name in ("access", "control_socket", "key_store", "management_port"))),
-    *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "log_files", "member_status"))),
+    *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "member_status"))),
     *_of_manager("records.replacement", "server.control.revocations", "server.replaced_member"),
 )
 MEMBERS = {
@@ -104,10 +118,24 @@ MEMBERS = {
     ),
 }
 """A witness, a server for each driver, and a server with `rebft` and child processes."""
+TITLES = {
+    "libvirt": "Server with virtual machines",
+    "lxc": "Server with containers",
+    "subprocess": "Server with child processes",
+    "rebft": "Server of `rebft` with child processes",
+    "witness": "Witness",
+}
+CLASSES = {
+    "Liveness": _of_manager("core.faults", "core.health", "core.recovery"),
+    "Safety": ("agreement", *_of_manager("byzantine", "core", "protocol")),
+    "I/O": PACKAGES,
+}
+"""A module belongs to the first class that lists a package above it."""
 
 
-def loaded_lines(member: str) -> dict[str, int]:
-    """Return the line count of each of our modules that a member of this kind loads."""
+@cache
+def loaded_files(member: str) -> dict[str, str]:
+    """Return the file of each module that a member of this kind loads, apart from the standard library."""
     with tempfile.TemporaryDirectory(prefix="spare-") as name:
         if member == "rebft":
             config = keyed_config(Path(name), mode=member)
@@ -127,8 +155,41 @@ def loaded_lines(member: str) -> dict[str, int]:
         else:
             subprocess.run(command(_PREPARE_DRIVER, str(config.path), member), check=True, timeout=TIMEOUT_S)
         files = json.loads(listing.read_text())
-    ours = {module: file for module, file in files.items() if file and module.partition(".")[0] in PACKAGES}
-    return {module: len(Path(file).read_text().splitlines()) for module, file in ours.items()}
+    return {
+        module: file
+        for module, file in files.items()
+        if module.partition(".")[0] not in sys.stdlib_module_names and not module.startswith("_sysconfigdata")
+    }
+
+
+def our_modules(member: str) -> set[str]:
+    """Return the modules of SPARE that a member of this kind loads."""
+    return {module for module in loaded_files(member) if _is_below(module, PACKAGES)}
+
+
+@cache
+def code_lines(file: str) -> int:
+    """Return the number of lines that are not blank, a comment or a docstring; 0 for a compiled module."""
+    if not file.endswith(".py"):
+        return 0
+    with tokenize.open(file) as source:
+        text = source.read()
+    lines = {number for number, line in enumerate(text.split("\n"), 1) if line.strip()[:1] not in ("", "#")}
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            lines -= set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return len(lines)
+
+
+def figures(member: str) -> tuple[list[int], Counter[str]]:
+    """Return the code lines of a member for safety, liveness and I/O, and those of each library."""
+    ours, libraries = Counter[str](), Counter[str]()
+    for module, file in loaded_files(member).items():
+        if kind := next((kind for kind, names in CLASSES.items() if _is_below(module, names)), None):
+            ours[kind] += code_lines(file)
+        else:
+            libraries[module.partition(".")[0]] += code_lines(file)
+    return [ours[kind] for kind in ("Safety", "Liveness", "I/O")], libraries
 
 
 def _run_until(command: list[str], event_file: Path, kind: str) -> None:
@@ -151,23 +212,73 @@ def _is_below(module: str, names: Iterable[str]) -> bool:
 @pytest.mark.parametrize("member", MEMBERS)
 def test_a_member_loads_only_its_trusted_base(member: str) -> None:
     """No lab, operator tool, benchmark, other command, fault injection, image builder or unused driver."""
-    lines, allowed = loaded_lines(member), MEMBERS[member]
-    assert "replica_manager.server." + {"witness": "witness", "rebft": "byzantine.main"}.get(member, "main") in lines
-    packages = {module for module in lines if any(name.startswith(f"{module}.") for name in allowed.names)}
-    assert sorted(module for module in lines.keys() - packages if not _is_below(module, allowed.names)) == []
-    assert sorted(module for module in lines if _is_below(module, allowed.excepted)) == []
+    modules, allowed = our_modules(member), MEMBERS[member]
+    assert "replica_manager.server." + {"witness": "witness", "rebft": "byzantine.main"}.get(member, "main") in modules
+    packages = {module for module in modules if any(name.startswith(f"{module}.") for name in allowed.names)}
+    assert sorted(module for module in modules - packages if not _is_below(module, allowed.names)) == []
+    assert sorted(module for module in modules if _is_below(module, allowed.excepted)) == []
+
+
+@pytest.mark.parametrize("member", MEMBERS)
+@pytest.mark.parametrize(
+    "unwanted",
+    [
+        pytest.param(("sqlalchemy",), id="SQLAlchemy"),
+        pytest.param(tuple(f"{package}.moved_names" for package in PACKAGES), id="alias tables"),
+        pytest.param(_of_manager("config.hints", "config.syntax"), id="configuration hints"),
+        pytest.param((*_of_manager("admin.evidence", "admin.masking"), "exec_wrapper.adapters.stores"), id="masking"),
+    ],
+)
+def test_a_member_does_not_load(member: str, unwanted: tuple[str, ...]) -> None:
+    assert any(find_spec(name) for name in unwanted), "the code has moved, so this test would check nothing"
+    assert [module for module in loaded_files(member) if _is_below(module, unwanted)] == []
+
+
+def test_the_alias_tables_are_loaded_by_the_first_import_of_a_former_path() -> None:
+    program = """
+import sys, replica_manager.system.clock as current
+assert "replica_manager.moved_names" not in sys.modules
+import replica_manager.clock
+assert replica_manager.clock is current and "agreement.moved_names" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-P", "-c", program], check=True, timeout=TIMEOUT_S)
+
+
+def test_no_source_file_has_a_former_path() -> None:
+    """Such a path would mean the file before the tables are loaded, and the alias afterwards."""
+    for table in ROOT.glob("*/moved_names.py"):
+        for former in import_module(f"{table.parent.name}.moved_names").MODULES:
+            path = table.parent.joinpath(*former.split("."))
+            assert not path.with_suffix(".py").exists(), former
+            assert not (path / "__init__.py").exists(), former
+
+
+@pytest.mark.parametrize("member", MEMBERS)
+def test_the_threat_model_has_the_current_figures(member: str) -> None:
+    """If this fails, copy the output of `python -m tests.test_trusted_base` to docs/threat-model.md."""
+    page = (ROOT / "docs/threat-model.md").read_text()
+    (row,) = re.findall(rf"(?m)^\| {TITLES[member]} \|(.*)\|$", page)
+    *counts, listed = row.replace(",", "").split("|")
+    ours, libraries = figures(member)
+    assert list(map(int, counts)) == pytest.approx([*ours, sum(ours)], rel=TOLERANCE, abs=50)
+    stated = {name: int(count) for name, count in re.findall(r"(\w+) \((\d+)\)", listed)}
+    assert stated == pytest.approx({name: n for name, n in libraries.items() if n}, rel=LIBRARY_TOLERANCE, abs=50)
 
 
 def main() -> None:
-    """Print the lines that each kind of member loads."""
-    for member in MEMBERS:
-        lines, parts = loaded_lines(member), Counter[str]()
-        for module, count in lines.items():
-            depth = None if "-v" in sys.argv else 2 if module.startswith("replica_manager") else 1
-            parts[".".join(module.split(".")[:depth])] += count
-        title = member if member in ("witness", "rebft") else f"server, driver {member}"
-        sys.stdout.write(f"{title}: {parts.total():,} lines in {len(lines)} modules\n")
-        sys.stdout.writelines(f"{count:8,}  {part}\n" for part, count in sorted(parts.items()))
+    """Print the table of the threat model, or with `-v` the code lines of every module."""
+    if "-v" in sys.argv:
+        for member, title in TITLES.items():
+            sys.stdout.write(f"{title}:\n")
+            files = sorted(loaded_files(member).items())
+            sys.stdout.writelines(f"{code_lines(file):8,}  {module}\n" for module, file in files)
+        return
+    sys.stdout.write("| Process | Safety | Liveness | I/O | Total | Libraries |\n| --- |" + " ---: |" * 4 + " --- |\n")
+    for member, title in TITLES.items():
+        ours, libraries = figures(member)
+        rounded = [round(count, -2) for count in ours]
+        listed = ", ".join(f"{name} ({round(count, -1):,})" for name, count in sorted(libraries.items()) if count)
+        sys.stdout.write(f"| {' | '.join([title, *(f'{count:,}' for count in (*rounded, sum(rounded))), listed])} |\n")
 
 
 if __name__ == "__main__":
