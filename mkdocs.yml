@@ -22,8 +22,9 @@ theme:
     - navigation.tabs
     - navigation.sections
     - navigation.footer
-    - content.code.copy
     - search.highlight
+extra_css:
+  - theme.css
 plugins:
   - search
 # Use only Markdown that GitHub renders too.

@@ -46,11 +46,12 @@ VARYING = {
 
 SESSION = f"""
 ip link set lo up
-mount --rbind "$1" "$2/checkout"
+cd "$2"
+mount --rbind "$1" checkout
 for directory in /home /dev/shm "${{@:3}}"; do mount -t tmpfs tmpfs "$directory"; done
 mkdir -p "$1" /home/you
-mount --rbind "$2/checkout" "$1"
-mount --bind "$2/home" /home/you
+mount --no-canonicalize --rbind checkout "$1"
+mount --no-canonicalize --bind home /home/you
 chown {NOBODY} /home/you
 cd "$1"
 exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups \
