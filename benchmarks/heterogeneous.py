@@ -22,7 +22,7 @@ from benchmarks.harness.report import print_line, write_report
 from images.build import build
 from images.catalog import Catalog, Image
 from replica_manager.admin.cell_view import look
-from replica_manager.admin.rollout import roll_and_wait
+from replica_manager.admin.operations import roll_and_wait
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.identifiers import DomainId, generation_of

@@ -29,7 +29,8 @@ from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
-from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.commands import Checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.client.failover_values import Noted
 from replica_manager.config.member_addresses import framed_address
 from replica_manager.lab.cell import wait_for

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from agreement.pbft.voting import OPEN_SLOTS_MAX
-from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones
+from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones, Scenario
 from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
 from benchmarks.harness.report import Report
@@ -105,3 +105,23 @@ def fault_lines(document: Mapping[str, Any]) -> Iterator[str]:
     yield f"    {load['requests']} requests meanwhile, {load['failed_requests']} failed"
     view_changes = max(counters["view_changes"] for counters in document["counters"].values())
     yield f"  view changes        {view_changes:.0f} in the session"
+
+
+def _outcome_lines(document: Mapping[str, Any]) -> Iterator[str]:
+    yield f"  disagreements       {len(document['disputed_requests'])}"
+    if document["mode"] == "rebft":
+        yield f"  passive replica     used {100 * document['passive_cpu_share']:.1f} % of the CPU time of an active one"
+
+
+SCENARIO = Scenario(
+    cell_text=cell_text,
+    show_faults=show_freeze,
+    await_rest=await_normal_case,
+    unplanned_faults=lambda cell, _drill: unplanned_faults(cell),
+    fault_checks=lambda _document: {},  # `show_freeze` fails by itself
+    session_checks=role_checks,
+    fault_lines=fault_lines,
+    outcome_lines=_outcome_lines,
+    members="4 {mode} servers",
+    during_faults="around the frozen server",
+)

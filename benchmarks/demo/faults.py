@@ -1,15 +1,18 @@
-"""The part of the demo in which a replica lies and the cell renews its domains, and the search for other faults."""
+"""The demo of mode `spare`: its cell, a replica that lies, a proactive recovery, and the search for other faults."""
 
 import time
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 import msgspec
 
+from benchmarks.demo.settings import RUBIS, DemoSettings
+from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.report import Report
+from benchmarks.sites import demo_site
 from replica_manager.admin.disputes import Dispute, list_disputes, read_dispute
 from replica_manager.admin.drills import plan_drill, run_drill, summary_lines
-from replica_manager.admin.recovery import recover_and_wait
+from replica_manager.admin.operations import recover_and_wait
 from replica_manager.lab.cell import LocalCell, wait_for
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.events.alarms import alarm_of
@@ -20,6 +23,36 @@ REQUEST_WAIT_S = 600.0
 """A wrapped site on an emulated machine can take minutes for its first request."""
 BEFORE_CHARACTERS, AFTER_CHARACTERS, LINE_CHARACTERS = 24, 20, 54
 """How much of a reply is shown around the difference, and of the request line, so that a line fits 80 columns."""
+
+IMAGE = "rubis-mariadb"
+_CELL_FILE = """[cell]
+name = "%(name)s"
+f = 1
+state_dir = "cell"
+
+[service]
+listen = "http"
+%(service)s
+[hypervisor]
+driver = "%(driver)s"
+image_dir = "%(images)s"
+
+[updates]
+refresh_updates_max = %(refresh_updates_max)d
+
+[drills]
+enabled = true
+
+[[server]]
+id = 0
+%(publish)s
+[[server]]
+id = 1
+"""
+CELL_FILE = _CELL_FILE.replace("%(service)s", f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n')
+
+Document = dict[str, Any]
+"""The figures of a demo, as they are written to `report.json`."""
 
 
 class Milestones:
@@ -33,6 +66,49 @@ class Milestones:
     def note(self, name: str) -> None:
         """Record that the step `name` is reached now."""
         self.times_s[name] = round(time.monotonic() - self._started_s, 1)
+
+
+class Scenario(NamedTuple):
+    """The parts of a demo that depend on its mode. This module and `byzantine` each define one."""
+
+    cell_text: Callable[[DemoSettings, str], str]
+    """Returns the cell file for an image."""
+    show_faults: Callable[[LocalCell, Milestones, Report], Document]
+    await_rest: Callable[[LocalCell], None]
+    unplanned_faults: Callable[[LocalCell, str | None], dict[str, list[str]]]
+    """Is given the id of the planned drill, or None if every drill is planned."""
+    fault_checks: Callable[[Document], dict[str, bool]]
+    """Maps the message of each check to whether it passed."""
+    session_checks: Callable[[Document], dict[str, bool]]
+    fault_lines: Callable[[Document], Iterable[str]]
+    """Returns the lines of the summary about the planned faults."""
+    outcome_lines: Callable[[Document], Iterable[str]]
+    """Returns the lines about other faults, and about passive replicas."""
+    members: str
+    """How the summary names the members; `{mode}` stands for the mode."""
+    during_faults: str
+    """How a message names the time of the planned faults."""
+
+
+def _cell_text(settings: DemoSettings, image: str) -> str:
+    values = {
+        "name": settings.cell_name,
+        "images": settings.images,
+        "driver": settings.driver,
+        "refresh_updates_max": settings.refresh_updates_max,
+        "publish": f'publish = "{settings.publish}"\n',
+    }
+    hypervisor = 'isolation = "none"\n' if settings.driver == "subprocess" else ""
+    if settings.service == RUBIS:
+        text = CELL_FILE % values
+    else:
+        text = _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
+        hypervisor += demo_site.HYPERVISOR_KEYS
+    return text.replace("[hypervisor]\n", f"[hypervisor]\n{hypervisor}")
+
+
+def _show_faults(cell: LocalCell, milestones: Milestones, report: Report) -> Document:
+    return show_lie(cell, milestones, report) | show_recovery(cell, milestones, report)
 
 
 def show_lie(cell: LocalCell, milestones: Milestones, report: Report) -> dict[str, Any]:
@@ -82,6 +158,7 @@ def show_recovery(cell: LocalCell, milestones: Milestones, report: Report) -> di
     await_redundancy(cell)
     report("proactive recovery: each server replaces its oldest domain")
     outcome = recover_and_wait(cell.config, is_resilient=False, report=report, limit_s=_boot_s(cell), is_fixed=False)
+    report("waiting until the new passive replicas are at rest")
     await_redundancy(cell)
     milestones.note("recovered")
     return {"recovery": dict(outcome)}
@@ -125,3 +202,46 @@ def unplanned_faults(cell: LocalCell, drill: str | None) -> dict[str, list[str]]
     # A drill's lie is always ordered, so no disputed read is planned.
     texts = [*disputed.values(), *(event["text"] for event in cell.events("read_disputed"))]
     return {"convictions": sorted(convicted - set(lies.values())), "disputed_requests": texts}
+
+
+def _drill_checks(document: Document) -> dict[str, bool]:
+    skipped = document["recovery"]["given_up"]
+    return {
+        f"the lie was not masked: {', '.join(document['drill']['problems'])}": document["drill"]["is_masked"],
+        "the servers have no evidence of the lie": document["lie"] is not None,
+        f"the recovery skipped servers: {skipped}": not skipped,
+    }
+
+
+def _fault_lines(document: Document) -> list[str]:
+    drill, times_s, load = document["drill"], document["times_s"], document["other_loads"]["faults"]
+    restored_s, recovery_s = (drill["restored_ms"] or 0) / 1000, times_s["recovered"] - times_s["restored"]
+    outcome = f"was outvoted, and replaced within {restored_s:.0f} s" if drill["is_masked"] else "was NOT MASKED"
+    lines = [f"  lie                 {drill['domain']} {outcome}"]
+    if document["lie"] is not None:
+        lines.append(f"    visible in the dashboard {times_s['lie_visible']:.0f} s after the start of the demo")
+    return [
+        *lines,
+        f"  recovery            renewed {len(document['recovery']['renewed'])} servers in {recovery_s:.0f} s",
+        f"    {load['requests']} requests during the lie and the recovery, {load['failed_requests']} failed",
+    ]
+
+
+def _outcome_lines(document: Document) -> Iterator[str]:
+    yield f"  faulty domains      {len(document['convictions'])} outside drills"
+    yield f"  disputed requests   {len(document['disputed_requests'])} outside drills"
+    yield f"  passive replicas    used {100 * document['passive_cpu_share']:.1f} % of the CPU time of the active ones"
+
+
+SCENARIO = Scenario(
+    cell_text=_cell_text,
+    show_faults=_show_faults,
+    await_rest=await_redundancy,
+    unplanned_faults=unplanned_faults,
+    fault_checks=_drill_checks,
+    session_checks=lambda _document: {},
+    fault_lines=_fault_lines,
+    outcome_lines=_outcome_lines,
+    members="2 servers, 1 witness",
+    during_faults="during the lie and the recovery",
+)

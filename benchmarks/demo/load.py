@@ -9,6 +9,7 @@ from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.harness.report import Report
 from benchmarks.sites import demo_site
 from benchmarks.sites.users import UserSettings, run_users
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.lab.cell import LocalCell
 from replica_manager.system.event_loop import run as run_event_loop
 from replica_manager.system.host_load import slowdown
@@ -57,7 +58,8 @@ class Load:
 
     def _run(self) -> None:
         try:
-            self._result = self._emulate() if self._settings.is_byzantine else self._cell.among_clients(self._emulate)
+            has_proxy = fault_model(self._cell.config.cell).has_proxy  # it listens outside the cell's networks
+            self._result = self._emulate() if has_proxy else self._cell.among_clients(self._emulate)
         finally:
             for event in (self.session_began, self.session_ended, self._has_finished):
                 event.set()

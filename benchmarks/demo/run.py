@@ -23,26 +23,28 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.demo import byzantine
-from benchmarks.demo.faults import Milestones, await_redundancy, show_lie, show_recovery, unplanned_faults
+from benchmarks.demo.faults import CELL_FILE, IMAGE, Milestones
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures
 from benchmarks.demo.session_window import look_now, window_figures
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
-from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes
-from benchmarks.harness.cell import DATA_SET_START_US, build_image
+from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes, scenario_of
+from benchmarks.harness.cell import build_image
 from benchmarks.harness.environment import environment
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
 from benchmarks.sites import demo_site
-from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.commands import Checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.api.process import running_dashboard
+from replica_manager.cli.streams import silence
 from replica_manager.lab.cell import LocalCell, ignore
 from replica_manager.lab.loopback_ports import free_port
 
-__all__ = ["POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo"]
+__all__ = [
+    "CELL_FILE", "POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo",
+]  # fmt: skip
 
-IMAGE = "rubis-mariadb"
 CHECKPOINT_TIMEOUT_S = 600.0
 OPEN_ENDED_S = 86_400.0
 """The session length of users that the demo stops itself."""
@@ -54,31 +56,6 @@ DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "gr
 """How the report names the domains of each driver."""
 
 _HEADER = "# Written by `spare demo`. If it crashes, `spare cell down -c` with this file stops the cell.\n"
-_CELL_FILE = f"""{_HEADER}[cell]
-name = "%(name)s"
-f = 1
-state_dir = "cell"
-
-[service]
-listen = "http"
-%(service)s
-[hypervisor]
-driver = "%(driver)s"
-image_dir = "%(images)s"
-
-[updates]
-refresh_updates_max = %(refresh_updates_max)d
-
-[drills]
-enabled = true
-
-[[server]]
-id = 0
-%(publish)s
-[[server]]
-id = 1
-"""
-CELL_FILE = _CELL_FILE.replace("%(service)s", f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n')
 
 
 def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
@@ -102,7 +79,8 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
 
 
 def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Report) -> dict[str, Any]:
-    cell = LocalCell(replace_cell(settings.directory, _cell_text(settings, image), report))
+    text = _HEADER + scenario_of(settings.mode).cell_text(settings, image)
+    cell = LocalCell(replace_cell(settings.directory, text, report))
     traces = machine_traces(str(settings.directory), settings.cell_name)
     try:
         # The dashboard starts first, so that a visitor can open it while the domains boot.
@@ -135,25 +113,6 @@ def _dashboard(cell: LocalCell, settings: DemoSettings) -> Iterator[tuple[str, s
         yield url, login_url if sys.stderr.isatty() else f"{url} (the token is in {tokens}/admin.token)"
 
 
-def _cell_text(settings: DemoSettings, image: str) -> str:
-    if settings.is_byzantine:
-        return _HEADER + byzantine.cell_text(settings, image)
-    values = {
-        "name": settings.cell_name,
-        "images": settings.images,
-        "driver": settings.driver,
-        "refresh_updates_max": settings.refresh_updates_max,
-        "publish": f'publish = "{settings.publish}"\n',
-    }
-    hypervisor = 'isolation = "none"\n' if settings.driver == "subprocess" else ""
-    if settings.service == RUBIS:
-        text = CELL_FILE % values
-    else:
-        text = _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
-        hypervisor += demo_site.HYPERVISOR_KEYS
-    return text.replace("[hypervisor]\n", f"[hypervisor]\n{hypervisor}")
-
-
 # -- under load ------------------------------------------------------------------------------------------------
 
 
@@ -162,22 +121,17 @@ def _serve(
 ) -> dict[str, Any]:
     for line in urls:
         report(line)
+    scenario = scenario_of(settings.mode)
     before, first = environment(), _compare_states(cell, report)
     # Half of the users leave enough processor time for the replacements to boot.
     with _background_users(settings, cell, settings.clients // 2, FAULTS_SEED).running() as load:
-        if settings.is_byzantine:
-            faults = byzantine.show_freeze(cell, milestones, report)
-        else:
-            faults = show_lie(cell, milestones, report) | show_recovery(cell, milestones, report)
+        faults = scenario.show_faults(cell, milestones, report)
         other_loads = {"faults": failure_figures(load.result(stop=True))}
     session, is_interrupted = _measure(settings, cell, report)
     if settings.stays_up:
         other_loads["afterwards"] = _stay_up(settings, cell, [] if is_interrupted else urls, report)
     last = _compare_states(cell, report)
-    if settings.is_byzantine:
-        unplanned = byzantine.unplanned_faults(cell)
-    else:
-        unplanned = unplanned_faults(cell, None if settings.stays_up else faults["drill"]["id"])
+    unplanned = scenario.unplanned_faults(cell, None if settings.stays_up else faults.get("drill", {}).get("id"))
     return {
         **before,
         **session,
@@ -196,6 +150,7 @@ def _serve(
 
 
 def _compare_states(cell: LocalCell, report: Report) -> Checkpoint:
+    report("comparing the states of all domains")
     found = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at position {found.point}: {'all states are identical' if found.is_equal else 'STATES DIFFER'}")
     return found
@@ -258,6 +213,7 @@ def _stay_up(settings: DemoSettings, cell: LocalCell, urls: list[str], report: R
             if urls:
                 for line in (*urls, "the cell keeps serving; press Ctrl-C to stop it and see the report"):
                     report(line)
-                await_event(threading.Event())
-        (byzantine.await_normal_case if settings.is_byzantine else await_redundancy)(cell)
+                with silence():
+                    await_event(threading.Event())
+        scenario_of(settings.mode).await_rest(cell)
         return failure_figures(load.result(stop=True))

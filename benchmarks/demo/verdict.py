@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from benchmarks.demo import byzantine
+from benchmarks.demo import byzantine, faults
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.harness.report import write_report
 from benchmarks.sites import demo_site
@@ -10,7 +10,7 @@ from benchmarks.sites import demo_site
 FULL_SESSION_S = 120
 WRITES_MIN, REFRESHES_MIN = 100, 3
 """A full-length session must have this many writes, and this many refreshes of each passive replica."""
-OTHER_LOADS = {"faults": "during the lie and the recovery", "afterwards": "after the session"}
+OTHER_LOADS = {"afterwards": "after the session"}
 
 
 def conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]:
@@ -55,31 +55,27 @@ def has_enough_refreshes(figures: dict[str, Any]) -> bool:
     return all(count >= REFRESHES_MIN for count in figures["refreshes"].values())
 
 
-def _is_byzantine(document: dict[str, Any]) -> bool:
-    return bool(document.get("mode", "spare") != "spare")
+def scenario_of(mode: str) -> faults.Scenario:
+    """Return the parts of the demo that depend on its mode."""
+    return faults.SCENARIO if mode == "spare" else byzantine.SCENARIO
+
+
+def _scenario(document: dict[str, Any]) -> faults.Scenario:
+    return scenario_of(document.get("mode", "spare"))
 
 
 def _fault_checks(document: dict[str, Any]) -> dict[str, bool]:
-    checks = {} if _is_byzantine(document) else _drill_checks(document)
-    phases = OTHER_LOADS | ({"faults": "around the frozen server"} if _is_byzantine(document) else {})
+    checks = _scenario(document).fault_checks(document)
+    phases = OTHER_LOADS | {"faults": _scenario(document).during_faults}
     for name, load in document["other_loads"].items():
         failed = load["failed_requests"]
         checks[f"{failed} requests failed {phases[name]}: {load['failures']}"] = failed == 0
     return checks
 
 
-def _drill_checks(document: dict[str, Any]) -> dict[str, bool]:
-    skipped = document["recovery"]["given_up"]
-    return {
-        f"the lie was not masked: {', '.join(document['drill']['problems'])}": document["drill"]["is_masked"],
-        "the servers have no evidence of the lie": document["lie"] is not None,
-        f"the recovery skipped servers: {skipped}": not skipped,
-    }
-
-
 def _session_checks(document: dict[str, Any]) -> dict[str, bool]:
     """Return the checks that the session was a representative load."""
-    checks = byzantine.role_checks(document) if _is_byzantine(document) else {}
+    checks = _scenario(document).session_checks(document)
     if document["service"] != RUBIS:
         return checks | demo_site.checks(document)
     return checks | (_load_checks(document) if document["settings"]["session_s"] >= FULL_SESSION_S else {})
@@ -111,47 +107,25 @@ def _rubis_lines(document: dict[str, Any]) -> list[str]:
     ]
 
 
-def _fault_lines(document: dict[str, Any]) -> list[str]:
-    drill, times_s, load = document["drill"], document["times_s"], document["other_loads"]["faults"]
-    restored_s, recovery_s = (drill["restored_ms"] or 0) / 1000, times_s["recovered"] - times_s["restored"]
-    outcome = f"was outvoted, and replaced within {restored_s:.0f} s" if drill["is_masked"] else "was NOT MASKED"
-    lines = [f"  lie                 {drill['domain']} {outcome}"]
-    if document["lie"] is not None:
-        lines.append(f"    visible in the dashboard {times_s['lie_visible']:.0f} s after the start of the demo")
-    return [
-        *lines,
-        f"  recovery            renewed {len(document['recovery']['renewed'])} servers in {recovery_s:.0f} s",
-        f"    {load['requests']} requests during the lie and the recovery, {load['failed_requests']} failed",
-    ]
-
-
 def _summary_lines(document: dict[str, Any]) -> list[str]:
     is_rubis, users = document["service"] == RUBIS, document["settings"]["clients"]
     title = "RUBiS" if is_rubis else demo_site.TITLES[document["service"]]
     digests = sorted(set(document["replica_state_digests"].values()))
     equality = f"identical (digest {digests[0][:16]})" if len(digests) == 1 else "DIFFERENT"
     percentiles = ", ".join(f"{name} {document['latency_ms'][name]:.0f} ms" for name in ("p50", "p90", "p99"))
-    members = f"4 {document['mode']} servers" if _is_byzantine(document) else "2 servers, 1 witness"
+    scenario = _scenario(document)
+    members = scenario.members.format_map(document)
     lines = [
         f"{title} on a cell of {members} and 4 domains ({document['domains']}), with {users} emulated users",
-        *(byzantine.fault_lines(document) if _is_byzantine(document) else _fault_lines(document)),
+        *scenario.fault_lines(document),
         *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
         f"  latency             {percentiles}",
         (
             f"  {'databases' if is_rubis else 'states':<20}{len(document['replica_state_digests'])} domains compared, "
             f"{equality}"
         ),
+        *scenario.outcome_lines(document),
     ]
-    if _is_byzantine(document):
-        lines.append(f"  disagreements       {len(document['disputed_requests'])}")
-    else:
-        lines.append(f"  faulty domains      {len(document['convictions'])} outside drills")
-        lines.append(f"  disputed requests   {len(document['disputed_requests'])} outside drills")
-    share = f"{100 * document['passive_cpu_share']:.1f} % of the CPU time"
-    if document.get("mode") == "rebft":
-        lines.append(f"  passive replica     used {share} of an active one")
-    elif not _is_byzantine(document):
-        lines.append(f"  passive replicas    used {share} of the active ones")
     for name, role in sorted(document["roles"].items()):
         paused_s = document["suspended_seconds"].get(name)
         paused = f", paused for {paused_s:.0f} of {document['window_s']:.0f} s" if paused_s is not None else ""

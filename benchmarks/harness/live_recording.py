@@ -11,7 +11,8 @@ from typing import Any
 from benchmarks.harness.cell import HEADER, PassiveMode
 from benchmarks.harness.native_rubis import START_TIME_US, NativeRubis
 from benchmarks.harness.report import Report
-from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.commands import Checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.schema import Config, TimeoutsSection
 from replica_manager.lab.cell import LocalCell, config_text, loopback_members, write_config
 from replica_manager.server.storage.recorder import recording_path

@@ -18,7 +18,7 @@ from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.session import AFTER_S, CHECKPOINT_TIMEOUT_S, run_for, series
 from benchmarks.recovery.single import run_recovery, serving_domains, wait_until_at_rest
 from benchmarks.recovery.targets import DATA_SET_KINDS
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 
 SEED = 1
 

@@ -26,7 +26,7 @@ from benchmarks.recovery.generated_store import VALUE_BYTES, encode_generate, ke
 from benchmarks.recovery.single import run_recovery, wait_until_at_rest
 from benchmarks.recovery.targets import MIB
 from exec_wrapper.examples.key_value_commands import encode_set
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.lab.cell import wait_until
 

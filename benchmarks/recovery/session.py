@@ -17,7 +17,7 @@ from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.report import Report
 from benchmarks.recovery.phases import RecoverySteps
 from benchmarks.recovery.single import remains_of, run_recovery, serving_domains, wait_until_at_rest
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 
 CHECKPOINT_TIMEOUT_S = 600.0
 AFTER_S = 10.0

@@ -14,6 +14,7 @@ import msgspec
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect, is_local, members_of
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.members import in_parallel, servers_of, witnesses_of
 from replica_manager.admin.wording import without_error_codes
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
@@ -69,13 +70,21 @@ class CellView:
     witness_errors: Mapping[int, ControlError] = field(default_factory=dict)
     """The error for each witness that did not respond, by witness id."""
     verdict: "Verdict | None" = None
-    """With `pbft` and `rebft`: what `f + 1` servers confirm. Each of `answers` is then only one server's claim."""
+    """Set in a `ConfirmedView`."""
+
+    @property
+    def mode(self) -> str:
+        """The mode in which the cell runs."""
+        return self.config.cell.mode
+
+    @property
+    def f(self) -> int:
+        """How many faults the cell tolerates when its redundancy is whole."""
+        return self.config.cell.f
 
     @property
     def state(self) -> str:
         """The cell's state as a client sees it: `serving`, `degraded`, one of `COMING`, `not_serving` or `unknown`."""
-        if self.verdict:
-            return self.verdict.state
         states = [str(answer.get("state")) for answer in self.answers.values()]
         members = [*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()]
         is_whole = not {"no answer", "ended", NOT_LIVE, REPLACED}.intersection(members)
@@ -94,18 +103,17 @@ class CellView:
         The value is 0 if no server is serving. It is None if the cell's state is unknown, or if the serving servers run
         a release that does not report it.
         """
-        if self.verdict:
-            return None if self.state == UNKNOWN else int(min(self.newest.get("faults_tolerated", {"": 0}).values()))
         serving = [answer for answer in self.answers.values() if answer.get("state") in SERVES]
         figures: list[int] = [answer["faults_tolerated_now"] for answer in serving if "faults_tolerated_now" in answer]
         return min(figures, default=None if serving or self.state == UNKNOWN else 0)
 
     def conditions(self) -> list[Mapping[str, str]]:
         """Return the health conditions that the servers report, without duplicates, most severe first."""
-        found = {one["text"]: one for answer in self.answers.values() for one in answer.get("conditions", ())}
-        if self.verdict:
-            found = {one.text: one._asdict() for one in self.verdict.conditions}
+        found = {one["text"]: one for one in self._reported_conditions()}
         return [one for effect in Effect for one in found.values() if one["effect"] == effect]
+
+    def _reported_conditions(self) -> Iterable[Mapping[str, str]]:
+        return (one for answer in self.answers.values() for one in answer.get("conditions", ()))
 
     def state_of(self, server: int) -> str:
         """Return the state that a server reports, or `no answer` or `replaced`; on another host, `not live` or
@@ -113,8 +121,6 @@ class CellView:
         """
         if isinstance(self.silent.get(server), MemberReplaced):
             return REPLACED
-        if self.verdict:
-            return self.verdict.states.get(server, UNKNOWN)
         if server in self.elsewhere:
             return _reported_state(MemberId.server(server), self.answers.values())
         return str(self.answers.get(server, {}).get("state", "no answer"))
@@ -167,8 +173,6 @@ class CellView:
     @property
     def newest(self) -> Mapping[str, Any]:
         """The status of the server that has delivered the most log entries; empty if no server responded."""
-        if self.verdict:
-            return self.verdict.facts
         return max(self.answers.values(), key=lambda answer: int(answer.get("delivered") or 0), default={})
 
     def domains(self) -> Sequence[Mapping[str, Any]]:
@@ -179,6 +183,46 @@ class CellView:
                 if row["domain"] not in rows or row.get("server") == server:
                     rows[row["domain"]] = row
         return [rows[domain] for domain in sorted(rows)]
+
+
+@dataclass(frozen=True, slots=True)
+class ConfirmedView(CellView):
+    """The status of a cell whose servers may lie: what `f + 1` confirm. Each of `answers` is one server's claim."""
+
+    verdict: "Verdict" = field(kw_only=True)
+
+    @property
+    def mode(self) -> str:
+        """The mode of the membership, which may differ from the cell file until a reconfiguration."""
+        return str(self.newest.get("mode", self.config.cell.mode))
+
+    @property
+    def f(self) -> int:
+        """The `f` of the membership."""
+        return int(self.newest.get("f", self.config.cell.f))
+
+    @property
+    def state(self) -> str:
+        """The confirmed state."""
+        return self.verdict.state
+
+    @property
+    def faults_tolerated_now(self) -> int | None:
+        """The lower of the figures for safety and for liveness."""
+        return None if self.state == UNKNOWN else int(min(self.newest.get("faults_tolerated", {"": 0}).values()))
+
+    @property
+    def newest(self) -> Mapping[str, Any]:
+        """The confirmed facts."""
+        return self.verdict.facts
+
+    def state_of(self, server: int) -> str:
+        """Return the state of a server as the verdict has it, or `replaced`."""
+        is_replaced = isinstance(self.silent.get(server), MemberReplaced)
+        return REPLACED if is_replaced else self.verdict.states.get(server, UNKNOWN)
+
+    def _reported_conditions(self) -> Iterable[Mapping[str, str]]:
+        return (one._asdict() for one in self.verdict.conditions)
 
 
 def _is_in_quorum(answer: Status) -> bool:
@@ -234,8 +278,8 @@ def ask_status(config: Config, member: MemberId, timeout_s: float = ASK_TIMEOUT_
 
 def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -> CellView:
     """Merge results of `ask_status`. A member without a result counts as one that did not respond."""
-    if config.cell.is_byzantine:
-        return _byzantine_view(config, {member.number: result for member, result in results.items()})
+    if fault_model(config.cell).liars_max:
+        return _confirmed_view(config, {member.number: result for member, result in results.items()})
     answers = {member: result for member, result in results.items() if not isinstance(result, ControlError)}
     errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
     return CellView(
@@ -250,7 +294,7 @@ def view_of(config: Config, results: Mapping[MemberId, Status | ControlError]) -
     )
 
 
-def _byzantine_view(config: Config, results: Mapping[int, object]) -> CellView:
+def _confirmed_view(config: Config, results: Mapping[int, object]) -> CellView:
     from replica_manager.admin.byzantine.verdict import judge_answers
     from replica_manager.config.signing_files import trusted_membership
 
@@ -263,7 +307,8 @@ def _byzantine_view(config: Config, results: Mapping[int, object]) -> CellView:
         for server, report in reports.items()
     }
     keeper = "running" if find_supervisor(CellPaths.of(config)) is not None else "none"
-    return CellView(config, answers, errors, {}, [one for one in remote if one not in reports], keeper, verdict=verdict)
+    elsewhere = [one for one in remote if one not in reports]
+    return ConfirmedView(config, answers, errors, {}, elsewhere, keeper, verdict=verdict)
 
 
 def _witness_state(config: Config, witness: MemberId, answers: Mapping[MemberId, Status]) -> str:

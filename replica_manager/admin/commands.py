@@ -1,6 +1,7 @@
 """Sends operator commands to a cell, either to any server that is ready or to one particular server."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from agreement.identifiers import MemberId
@@ -12,6 +13,32 @@ from replica_manager.protocol.control_errors import ControlError, ControlUnavail
 TIMEOUT_S = 30.0
 TOLD_EVERY = 100
 """`resolve_all` reports its progress after this many requests."""
+
+Confirm = Callable[[Sequence[str]], bool]
+"""Shows the steps of a plan, and returns whether to execute it."""
+
+
+class UnknownDomain(ControlError):
+    """Raised when no server reports the domain that a command names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The state digests of all domains at one log position."""
+
+    point: int
+    """The snapshot position: the checkpoint entry's sequence number. The states include all earlier entries."""
+    digests: Mapping[str, str]
+    """The hexadecimal state digest, by domain id."""
+    missing: Mapping[int, str] = field(default_factory=dict)
+    """The servers that have sent fewer digests than they should have domains, each with the reason."""
+    lost: Mapping[str, str] = field(default_factory=dict)
+    """The domains that ran at the start, but have failed or have sent no digest, each with the reason."""
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether there is at least one digest and all digests are equal."""
+        return len(set(self.digests.values())) == 1
 
 
 def order(

@@ -19,6 +19,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import no_server_responds
 from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.member_logs import fetch_log, read_local_log
 from replica_manager.admin.members import OnMissing, ignore_missing, in_parallel
 from replica_manager.config.paths import CellPaths
@@ -79,7 +80,7 @@ def valid_events(answer: object) -> list[Event]:
 
 def newest_of(config: Config, rows: Sequence[RowT], limit: int, source: Callable[[RowT], str]) -> list[RowT]:
     """Return the last `limit` rows. Where servers may lie, sources get equal shares, so that none can hide another."""
-    if not config.cell.is_byzantine:
+    if not fault_model(config.cell).liars_max:
         return list(rows[-limit:])
     counts: Counter[str] = Counter()
     ranks = []
@@ -104,11 +105,12 @@ def read_events(
     Raises:
         ControlError: none of the members can be read, or a server on this machine is down and has no event file.
     """
-    limit_s = UNTRUSTED_LIMIT_S if config.cell.is_byzantine else None
+    liars_max = fault_model(config.cell).liars_max
+    limit_s = UNTRUSTED_LIMIT_S if liars_max else None
     results = in_parallel(_members(servers, witnesses), lambda member: _from_member(config, member, query), limit_s)
     errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
     for member, error in errors.items():
-        if member.is_server and is_local(config, member) and not config.cell.is_byzantine:
+        if member.is_server and is_local(config, member) and not liars_max:
             raise error
     if errors and len(errors) == len(results):
         raise _nobody_responds(config, errors)

@@ -15,6 +15,8 @@ import msgspec
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import UNKNOWN, look_at_servers, no_server_responds
 from replica_manager.admin.connections import connect, is_local
+from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.operations import operations_of
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES as SERVES
@@ -49,7 +51,7 @@ def export_state(
         RequestRefused: the file was not written; the error has the reason.
         ControlUnavailable: no server is serving, or the server exited during the export.
     """
-    if config.cell.kind != "one-machine" or config.cell.is_byzantine:
+    if config.cell.kind != "one-machine" or fault_model(config.cell).liars_max:
         return fetch_state(config, path, report, server=server, may_overwrite=may_overwrite)
     return _export_on_server(config, serving_server(config) if server is None else server, path, report, may_overwrite)
 
@@ -77,7 +79,7 @@ def fetch_state(
         # The error may name the temporary file, which is gone.
         raise OSError(error.errno, error.strerror, str(path if path.parent.is_dir() else path.parent)) from error
     except RequestRefused as error:
-        if error.code != "not_found" or config.cell.is_byzantine:
+        if error.code != "not_found" or fault_model(config.cell).liars_max:
             raise
         if not is_local(config, member):
             message = f"server {member.number} runs a release that cannot send its state"
@@ -88,18 +90,10 @@ def fetch_state(
 
 
 def _state_items(config: Config, member: MemberId, report: Reporter) -> Generator[Mapping[str, Any]]:
-    """Yield the items of `send_state`. Where servers may lie, `member` is only the first source of parts."""
+    """Yield the items of `send_state`."""
     # A server makes two attempts, and ends each after `state_ms` without progress.
     limit_s = 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
-    if config.cell.is_byzantine:
-        from replica_manager.admin.byzantine.snapshots import Snapshot
-
-        yield from Snapshot(config, limit_s, keeps_parts=True).items(report, member.number)
-        return
-    with connect(config, member, TIMEOUT_S) as client:
-        client.stream_timeout_s = limit_s
-        report(f"server {member.number} is sending the state")
-        yield from client.stream("send_state")
+    yield from operations_of(config).state_items(config, member.number, report, limit_s)
 
 
 def _reserve_bytes(config: Config, directory: Path) -> int:

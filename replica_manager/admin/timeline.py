@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from replica_manager.admin.event_reader import TEXT_LENGTH_MAX, EventQuery, newest_of, read_events
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.members import OnMissing, ignore_missing
 from replica_manager.admin.wording import event_text
@@ -109,7 +110,8 @@ def condense(events: Iterable[Event], timeline: "Timeline | ConfirmedTimeline | 
 
 def timeline_of(config: Config) -> "Timeline | ConfirmedTimeline":
     """Return an empty timeline that suits the cell's mode."""
-    return ConfirmedTimeline(config.cell.f + 1) if config.cell.is_byzantine else Timeline()
+    needed = fault_model(config.cell).confirmations
+    return ConfirmedTimeline(needed) if needed > 1 else Timeline()
 
 
 def member_of(event: Event) -> str:

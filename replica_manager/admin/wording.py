@@ -297,12 +297,17 @@ def counted(count: int | str, noun: str) -> str:
     return f"{count} {noun}" + ("" if str(count) == "1" else "es" if noun.endswith("s") else "s")
 
 
-def step_text(server: int, domain: str | None, step: str) -> str:
-    """Return the sentence for a step of a repair or recovery. `domain` is the new one, if it has a name yet."""
+def step_text(domain: str, step: str) -> str:
+    """Return the sentence for a step of a repair or recovery. `domain` is the new one."""
     if " takes over from " in step:
         return step
     action, comma, parts = step.partition(",")
-    return f"{domain or f'the new domain of server {server}'} {_STEPS.get(action, action)}{comma}{parts}"
+    return f"{domain} {_STEPS.get(action, action)}{comma}{parts}"
+
+
+def renewal_text(row: Mapping[str, Any]) -> str:
+    """Return the sentence for one server's row in the status of a recovery."""
+    return step_text(row["next"] or f"the new domain of server {row['server']}", row["step"])
 
 
 def without_error_codes(text: str) -> str:

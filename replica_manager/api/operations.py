@@ -10,7 +10,7 @@ from replica_manager.admin.connections import via
 from replica_manager.admin.drill_report import summary_rows
 from replica_manager.admin.drills import run_drill
 from replica_manager.admin.hostile_text import masked_text
-from replica_manager.admin.recovery import recover_and_wait
+from replica_manager.admin.operations import recover_and_wait
 from replica_manager.api.models import DrillRequest, Finding, Operation, RecoveryRequest
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, RequestRefused

@@ -8,9 +8,8 @@ import msgspec
 from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
 from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
-from replica_manager.admin.recovery import merged_recovery
-from replica_manager.admin.rollout import roll_out_text
-from replica_manager.admin.wording import step_text
+from replica_manager.admin.trusted import merged_recovery, roll_out_text
+from replica_manager.admin.wording import renewal_text, step_text
 from replica_manager.api.models import (
     Cell,
     Condition,
@@ -31,11 +30,11 @@ from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reaso
 
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
     """Return the API's document for `view`. `cores` has the CPU use by name of member or domain."""
-    config, facts = view.config, view.newest if view.verdict else {}
+    config, facts = view.config, view.verdict.facts if view.verdict else {}
     return Cell(
         name=config.cell.name,
-        mode=facts.get("mode", config.cell.mode),
-        f=facts.get("f", config.cell.f),
+        mode=view.mode,
+        f=view.f,
         observed_at_us=at_us,
         age_s=0.0,
         state=view.state,
@@ -158,7 +157,7 @@ def _tasks(view: CellView) -> Iterator[Task]:
     recovery = merged_recovery(view)
     for server, answer in sorted(view.answers.items()):
         if repair := answer.get("repair"):
-            text = step_text(server, repair["domain"], repair["step"])
+            text = step_text(repair["domain"], repair["step"])
             step = Step(text=text, done=repair.get("parts") or 0, total=repair.get("parts_total") or 0)
             yield Task(title=f"Fresh replica for server {server}", steps=[step])
         drill = (answer.get("drills") or {}).get("latest")
@@ -177,7 +176,7 @@ def _tasks(view: CellView) -> Iterator[Task]:
 
 def _recovery_steps(recovery: Mapping[str, Any]) -> Iterator[Step]:
     for row in recovery["servers"]:
-        yield Step(text=step_text(row["server"], row["next"], row["step"]))
+        yield Step(text=renewal_text(row))
     for server, reason in recovery["given_up"].items():
         yield Step(text=f"Server {server} is skipped: {_reason(reason)}")
     done = len(recovery["renewed"])

@@ -17,6 +17,7 @@ from replica_manager.admin.cell_view import ask_status, view_of
 from replica_manager.admin.connections import connect, members_of, own_role
 from replica_manager.admin.disputes import list_disputes, read_dispute
 from replica_manager.admin.event_reader import EventQuery, in_order_of_time, newest_of, read_events, valid_events
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.members import in_parallel
 from replica_manager.admin.pki.errors import KeysError
@@ -65,7 +66,8 @@ class Watcher:
         self._config_text = b""
         self._members = members_of(config)
         self._stopped = threading.Event()
-        self._meter = Meter(len(config.server), config.cell.f + 1 if config.cell.is_byzantine else 0)
+        model = fault_model(config.cell)
+        self._meter = Meter(len(config.server), model.confirmations if model.has_proxy else 0)
         self._latest: dict[MemberId, Reading | ControlError] = {}
         self._observed: tuple[float, Cell]
         self._reports: dict[tuple[int, str, int], Mapping[str, Any]] = {}
@@ -110,7 +112,7 @@ class Watcher:
                 changed = load(self.config.path)
                 if (changed.cell.name, members_of(changed)) == (self.config.cell.name, self._members):
                     self.config = changed
-                elif changed.cell.name == self.config.cell.name and changed.cell.is_byzantine:
+                elif changed.cell.name == self.config.cell.name and fault_model(changed.cell).has_membership:
                     self._follow_members(changed)
 
     def _follow_members(self, changed: Config) -> None:

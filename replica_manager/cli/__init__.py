@@ -12,8 +12,9 @@ from typing import NoReturn
 def main() -> NoReturn:
     """Run this process's command line and exit."""
     from replica_manager.cli.root import spare
-    from replica_manager.cli.streams import prepare_streams
+    from replica_manager.cli.streams import prepare_streams, start_heartbeat
 
     prepare_streams()
+    start_heartbeat()
     spare.main(prog_name="spare")
     raise AssertionError("the command group always exits")

@@ -9,6 +9,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, load_option, output_option
 from replica_manager.cli.output import bytes_text, console, inert, print_json, progress, table
+from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.admin.backups.directory import Backup
@@ -121,6 +122,7 @@ def _run_schedule(config: "Config", rules: "BackupSection", output: str, *, may_
     from replica_manager.protocol.control_errors import ControlError
     from replica_manager.records.state_files.errors import StateFileError
 
+    stop_heartbeat()
     click.echo(f"writing a backup to {rules.directory} every {rules.interval_s} s; Ctrl-C stops", err=True)
     try:
         while True:

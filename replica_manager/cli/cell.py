@@ -12,6 +12,7 @@ from replica_manager.cli.options import Settings, config_option, output_option, 
 from replica_manager.cli.output import print_json, progress
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.reconfigure import reconfigure
+from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.config.findings import Finding
@@ -35,12 +36,14 @@ def check(settings: Settings, output: str) -> int:
     Reports all errors and warnings with line numbers. Warnings do not affect the exit code. A valid configuration also
     gets a diversity score, which is higher the less its replicas have in common.
     """
+    from replica_manager.admin.fault_model import fault_model
+
     findings = _findings(settings.path)
     errors = sum(finding.severity == "error" for finding in findings)
     config = None if errors else settings.load()
     diversity = None if config is None else diversity_of(config)
     tolerance = None
-    if config is not None and config.cell.is_byzantine:
+    if config is not None and fault_model(config.cell).has_membership:
         from replica_manager.config.byzantine_rules import tolerance_of
 
         tolerance = tolerance_of(config)
@@ -228,6 +231,7 @@ def supervise(runtime_dir: Path) -> int:
     config = stored_config(runtime_dir.absolute())
     if config is None:
         raise click.BadParameter(f"no cell was started with {runtime_dir}", param_hint="--runtime-dir")
+    stop_heartbeat()
     return event_loop.run(run_supervisor(config))
 
 
@@ -316,7 +320,9 @@ def _checked_import(config: "Config", file: Path | None, digest: str, *, fresh: 
 
 
 def _risk_lines(config: "Config", restart: "Restart") -> list[str]:
-    if config.cell.is_byzantine:
+    from replica_manager.admin.fault_model import fault_model
+
+    if fault_model(config.cell).has_membership:
         return []  # the absent server stays a member, and catches up when it is started
     lines = [
         (
@@ -395,8 +401,10 @@ def _require_one_machine(config: "Config") -> None:
 
 
 def _up_lines(config: "Config") -> list[str]:
+    from replica_manager.admin.fault_model import fault_model
+
     members = [f"server {server.id}" for server in config.server] + [f"witness {one.id}" for one in config.witness]
-    members += ["the proxy"] if config.cell.is_byzantine else []
+    members += ["the proxy"] if fault_model(config.cell).has_proxy else []
     networks = ["create the cell's network namespaces"] if config.cell.network == "namespaces" else []
     size_mib = config.cell.state_disk_mib
     disks = [f"mount a disk of {size_mib} MiB for server {server.id}" for server in config.server if size_mib]
@@ -404,9 +412,10 @@ def _up_lines(config: "Config") -> list[str]:
 
 
 def _client_addresses(config: "Config") -> list[str]:
-    if config.cell.is_byzantine:
-        from replica_manager.config.byzantine_rules import proxy_address
+    from replica_manager.admin.fault_model import fault_model
+    from replica_manager.config.byzantine_rules import proxy_address
 
+    if fault_model(config.cell).has_proxy:
         return [f"the proxy at {proxy_address(config)[0].text}"]
     return [server.publish or server.public_address for server in config.server]
 

@@ -18,7 +18,7 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
     differ. It is 3 if they are equal, but a domain was lost on the way, or a server lacks one.
     """
-    from replica_manager.admin.checkpoint import take_checkpoint
+    from replica_manager.admin.operations import take_checkpoint
 
     taken = take_checkpoint(settings.load(), timeout_s)
     is_incomplete = bool(taken.lost or taken.missing)

@@ -26,7 +26,8 @@ def accept(settings: Settings, output: str, yes: bool, dry_run: bool) -> int:
     not respond.
     """
     from replica_manager.admin.cell_view import look_at_servers, no_server_responds
-    from replica_manager.admin.commands import send_command
+    from replica_manager.admin.fault_model import fault_model
+    from replica_manager.admin.operations import operations_of
     from replica_manager.protocol.control_errors import RequestRefused
     from replica_manager.protocol.health import SERVES, Kind, span_text
 
@@ -43,28 +44,20 @@ def accept(settings: Settings, output: str, yes: bool, dry_run: bool) -> int:
         f"trust the clock of server {server}, which shows {time_text(one['now_us'])}" for server, one in clocks.items()
     ]
     ahead_us = max(one["service_ahead_us"] for one in clocks.values())
-    if ahead_us > config.cell.max_clock_skew_ms * 1000 and not config.cell.is_byzantine:
+    if ahead_us > config.cell.max_clock_skew_ms * 1000 and fault_model(config.cell).has_cell_state:
         step = f"set the service's time back by {span_text(ahead_us)}, so that it sees those times a second time"
         plan.append("let the service's time continue" if config.service.clock_start_us else step)
     # The question is asked in any case: the service's time can get ahead while the operator reads the plan.
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
     serving_first = sorted(clocks, key=lambda server: view.state_of(server) not in SERVES)
-    if config.cell.is_byzantine:
-        from replica_manager.admin.byzantine.operations import accept_clocks
-
-        accept_clocks(config, clocks)
-        released_s = 0
-    else:
-        answers = [send_command(config, server, "accept_clock") for server in serving_first]
-        released_s = max(answer.get("released_s", 0) for answer in answers)
+    released_s = operations_of(config).accept_clocks(config, serving_first)
     for server, error in view.silent.items():
         click.echo(inert(f"warning: server {server} was not told: {error}"), err=True)
     if output == "json":
         print_json({"servers": list(clocks), "released_s": released_s})
     else:
-        released = (
-            f"; the service's time was {span_text(released_s * 1_000_000)} ahead, and runs again" if released_s else ""
-        )
+        ahead = span_text(round(released_s * 1_000_000))
+        released = f"; the service's time was {ahead} ahead, and runs again" if released_s else ""
         click.echo(f"the clocks are accepted{released}")
     return ExitCode.DEGRADED if view.silent else ExitCode.OK

@@ -1,6 +1,7 @@
 """`spare resolve`, `spare activate`, `spare retire`, and `spare server leave`, `spare server join`."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 RESOLVED_MAX = 10_000
 """Maximum number of requests per `resolve`, so that a typo cannot keep the cell busy for hours."""
+_IS_FINAL = {"skip": True, "retry": False}
+"""Whether an action of `resolve` cannot be undone, and so needs a confirmation."""
 JOIN_MARGIN_S = 120.0
 """Time allowed in addition to `boot_ms`, for contacting the cell and transferring the service state."""
 
@@ -60,36 +63,18 @@ def resolve(
         raise click.UsageError(f"--through must be from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
     config = settings.load()
     what = f"request {sequence}" if through is None else f"the open requests from {sequence} to {through}"
-    plan = {
-        "skip": [
-            f"answer {what} with an error",
-            "replace every domain that received a skipped request, unless too few would be left",
-            "risk losing an acknowledged write if the cell lost power, or a server left, after it was ordered",
-        ],
-        "retry": [
-            f"send {what} to domains again",
-            (
-                "risk crashing these domains too; their disks are kept, and the cell restarts from them if too few "
-                "are left"
-            ),
-        ],
-    }[action]
-    if config.cell.is_byzantine:
-        plan = [f"tell every server to {action} {what}, if its domain fails on it"]
-        if action == "skip":
-            plan.append(f"risk losing an acknowledged write if any server has executed {what}; see `spare explain`")
-    if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=action == "skip"):
-        return ExitCode.OK
-    if config.cell.is_byzantine:
-        from replica_manager.admin.byzantine import operations
+    from replica_manager.admin.operations import operations_of
 
-        told = operations.resolve(config, sequence, action)
-        _print_result(output, f"{what}: {action} on servers {', '.join(map(str, told['servers']))}", told)
+    operations = operations_of(config)
+    if not confirm_plan(
+        operations.resolve_plan(action, what), yes=yes, dry_run=dry_run, needs_answer=_IS_FINAL[action]
+    ):
         return ExitCode.OK
     if through is None:
-        return _run_command(
-            config, output, f"request {sequence}: {action}", "resolve", sequence=sequence, action=action
-        )
+        result = operations.resolve(config, sequence, action)
+        where = f" on servers {', '.join(map(str, result['servers']))}" if "servers" in result else ""
+        _print_result(output, f"{what}: {action}{where}", result)
+        return ExitCode.OK
     from replica_manager.admin.commands import resolve_all
 
     resolved = resolve_all(config, sequence, through, action, progress())
@@ -112,7 +97,10 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
     config = settings.load()
     if not confirm_plan([f"make {domain} active"], yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
-    return _run_command(config, output, f"{domain} is active", "activate", domain=domain)
+    from replica_manager.admin.commands import order
+
+    _print_result(output, f"{domain} is active", order(config, "activate", domain=domain))
+    return ExitCode.OK
 
 
 @click.command()
@@ -124,31 +112,16 @@ def activate(settings: Settings, domain: str, output: str, yes: bool, dry_run: b
 @click.pass_obj
 def retire(settings: Settings, domain: str, reason: str, output: str, yes: bool, dry_run: bool) -> int:
     """Destroy DOMAIN and replace it with a new domain."""
-    config = settings.load()
-    if config.cell.is_byzantine:
-        return _retire_by_transfer(config, domain, output, yes=yes, dry_run=dry_run)
-    plan = [
-        f"destroy {domain}, unless too few domains would be left to answer",
-        "delete its disk as soon as enough other domains hold the state",
-        "boot a new domain and load the agreed state into it",
-        "risk an outage if another fault occurs before that",
-    ]
-    if not confirm_plan(plan, yes=yes, dry_run=dry_run):
-        return ExitCode.OK
-    return _run_command(config, output, f"{domain} is retired", "retire", domain=domain, reason=reason)
+    from replica_manager.admin.commands import UnknownDomain
+    from replica_manager.admin.operations import operations_of
 
-
-def _retire_by_transfer(config: "Config", domain: str, output: str, *, yes: bool, dry_run: bool) -> int:
-    from replica_manager.admin.byzantine.operations import replace_domain
-    from replica_manager.admin.cell_view import look_at_servers
-
-    servers = {row["domain"]: row["server"] for row in look_at_servers(config).domains()}
-    if domain not in servers:
-        raise click.BadParameter(f"no server reports {domain!r}; see `spare replicas`", param_hint="DOMAIN")
-    if confirm_plan([f"load the agreed state into a new domain, and then destroy {domain}"], yes=yes, dry_run=dry_run):
-        limit_s = (config.timeouts.boot_ms + config.timeouts.state_ms) / 1000 + JOIN_MARGIN_S
-        replace_domain(config, servers[domain], progress(), limit_s)
-        _print_result(output, f"{domain} is retired", {"domain": domain})
+    config, confirm = settings.load(), partial(confirm_plan, yes=yes, dry_run=dry_run)
+    try:
+        result = operations_of(config).retire(config, domain, reason, confirm, progress())
+    except UnknownDomain as error:
+        raise click.BadParameter(str(error), param_hint="DOMAIN") from error
+    if result is not None:
+        _print_result(output, f"{domain} is retired", result)
     return ExitCode.OK
 
 
@@ -247,13 +220,6 @@ def require_server(config: "Config", server: int) -> None:
     if server not in known:
         there = ", ".join(map(str, known))
         raise click.BadParameter(f"the cell has no server {server}; it has {there}", param_hint="N")
-
-
-def _run_command(config: "Config", output: str, done: str, method: str, **parameters: Any) -> int:
-    from replica_manager.admin.commands import order
-
-    _print_result(output, done, order(config, method, **parameters))
-    return ExitCode.OK
 
 
 def _print_result(output: str, sentence: str, document: Mapping[str, Any]) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from replica_manager.cli.options import Settings, config_option
+from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.protocol.addresses import Address
@@ -58,6 +59,7 @@ def dashboard(
                 # Output that is not a terminal may be a log, which must not contain a token.
                 file = tokens.token_file(directory, role)
                 click.echo(f"{role + ':':7} {tokens.login_url(url, token) if sys.stdout.isatty() else file}")
+            stop_heartbeat()
             serving.serve(app, listening, tls, exits_with_stdin=exit_with_stdin)
 
 

@@ -16,6 +16,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
 from replica_manager.cli.output import inert
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.hosts.deployment import Options
@@ -42,6 +43,8 @@ def host_options(function: Callable[..., int]) -> Callable[..., int]:
     def collect(*arguments: Any, **values: Any) -> int:
         from replica_manager.hosts.deployment import Options
 
+        if values["asks_sudo_password"]:
+            stop_heartbeat()  # Ansible prompts on the terminal, and does not say when it has the answer
         own = [values.pop(name) for name in ("package", "images", "ssh_user", "ssh_config", "asks_sudo_password")]
         options = Options(*own, timeout_s=values.pop("wait_s") or 0)  # type: ignore[misc]
         return function(*arguments, options=options, **values)
@@ -80,6 +83,7 @@ def deploy(
     from replica_manager.hosts import controller, deployment
 
     if role_step:
+        stop_heartbeat()  # the role would take the lines for a part of an error message
         click.echo(json.dumps(controller.answer(role_step, sys.stdin.buffer.read())))
         return ExitCode.OK
     if stop and fresh:

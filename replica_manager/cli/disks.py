@@ -67,6 +67,7 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
     state for the cell to serve.
     """
     from replica_manager.admin.commands import send_command
+    from replica_manager.admin.fault_model import fault_model
 
     if force and not paths:
         raise click.UsageError("--force needs the paths to delete; `spare disks list` shows them")
@@ -78,7 +79,7 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
     chosen = [one for one in found if not one["kept_because"] or (force and one["kept_because"] != NOT_RUNNING)]
     if chosen and not confirm_plan([_step(one) for one in chosen], yes=yes, dry_run=dry_run):
         return ExitCode.OK
-    if chosen and config.cell.is_byzantine:
+    if chosen and fault_model(config.cell).liars_max:
         from replica_manager.admin.byzantine.operations import require_service
 
         require_service(config)  # otherwise these disks may be the last copies of the state
@@ -113,6 +114,7 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
     from replica_manager.admin.cell_view import no_server_responds
     from replica_manager.admin.commands import TIMEOUT_S
     from replica_manager.admin.connections import is_local
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.admin.members import ask_members, servers_of
     from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
     from replica_manager.server.domains.disks import bytes_of, find_unused
@@ -125,7 +127,7 @@ def _find(config: "Config") -> tuple[list[dict[str, Any]], list[int]]:
     for server, result in results.items():
         if not isinstance(result, ControlError):
             found += [{"server": server.number, **row} for row in result["set_aside"]]
-        elif not isinstance(result, ControlUnavailable) and not config.cell.is_byzantine:
+        elif not isinstance(result, ControlUnavailable) and not fault_model(config.cell).liars_max:
             raise result
         elif isinstance(result, ControlUnavailable) and is_local(config, server):
             found += [

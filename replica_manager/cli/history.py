@@ -10,7 +10,7 @@ from replica_manager.admin.wording import counted
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, is_wide, print_json, report_missing, state_text, table, time_text
-from replica_manager.cli.streams import end_with_reader
+from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
@@ -87,6 +87,7 @@ def events(
         listing.show()
         return ExitCode.OK
     end_with_reader()
+    stop_heartbeat()
     with contextlib.suppress(KeyboardInterrupt):  # the normal way to stop --follow
         listing.follow()
     return ExitCode.OK
@@ -119,6 +120,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     from replica_manager.admin.audit.commands import commands_of
     from replica_manager.admin.audit.verification import read_chains, read_witness_chains
     from replica_manager.admin.event_reader import newest_of
+    from replica_manager.admin.fault_model import fault_model
 
     config = settings.load()
     if is_verified:
@@ -127,14 +129,15 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     witnesses = read_witness_chains(config, report_missing)
     commands = [one for one in commands_of(chains, witnesses) if is_all or not one.is_routine]
     commands = newest_of(config, commands, limit, lambda one: one.member)
-    needed = config.cell.f + 1 if config.cell.is_byzantine else 1
+    model = fault_model(config.cell)
+    needed = model.confirmations
     changes = newest_of(config, changes_of(chains, needed), limit, lambda one: _claimed_by(one.servers, needed))
-    generations = {} if config.cell.is_byzantine else generations_of(chains)  # such servers agree on no roles
+    generations = generations_of(chains) if model.has_cell_state else {}
     if output == "json":
         _print_history(changes, generations, commands)
     else:
         _show_history(changes, generations, needed)
-        _show_commands(_merged(commands) if config.cell.is_byzantine else commands)
+        _show_commands(_merged(commands) if model.liars_max else commands)
     logs = (("server", chains), ("witness", witnesses))
     if broken := [f"{kind} {number}" for kind, some in logs for number, chain in some.items() if chain.first_break]:
         click.echo(f"the audit log of {', '.join(broken)} is broken; run spare history --verify", err=True)
@@ -155,13 +158,14 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     from dataclasses import asdict
 
     from replica_manager.admin.disputes import read_dispute
-    from replica_manager.admin.explanation import explain_sequence, has_differing_votes, latest_dispute
+    from replica_manager.admin.fault_model import fault_model
+    from replica_manager.admin.operations import explain_sequence, has_differing_votes, latest_dispute
     from replica_manager.cli.explain_view import print_explanation
 
     config = settings.load()
     sequence = sequence or latest_dispute(config, ANSWER_TIMEOUT_S)
     found = explain_sequence(config, sequence, ANSWER_TIMEOUT_S)
-    is_disputed = has_differing_votes(found) and not config.cell.is_byzantine  # no evidence is kept there
+    is_disputed = has_differing_votes(found) and fault_model(config.cell).has_cell_state
     dispute = read_dispute(config, sequence) if is_disputed else None
     if output == "json":
         print_json({**found, "dispute": asdict(dispute) if dispute else None})

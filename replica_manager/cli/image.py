@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 DEFAULT_DIRECTORY = LOCAL / "images"
 """The image directory of a checkout. See `data_directory` for other places."""
-SILENCE_MS_MAX = 15_000
+SILENCE_MS_MAX = 10_000
 """Interval of progress lines for a running build step when standard error is not a terminal."""
 
 directory_option = click.option(

@@ -107,7 +107,7 @@ def history(settings: Settings, output: str) -> int:
     approval record is missing or was tampered with; no image boots in that case.
     """
     from replica_manager.admin.cell_view import look_at_servers, no_server_responds
-    from replica_manager.admin.rollout import roll_outs_of
+    from replica_manager.admin.trusted import roll_outs_of
     from replica_manager.protocol.control_errors import ControlUnavailable
 
     config = settings.load()

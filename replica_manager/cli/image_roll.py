@@ -58,7 +58,8 @@ def roll(
     _require_servers(config, servers)
     if halt and (wanted or servers):
         raise click.UsageError("--halt applies to the whole roll-out and cannot be combined with --image or --server")
-    from replica_manager.admin.rollout import halt_and_wait, images_to_roll, roll_and_wait
+    from replica_manager.admin.operations import images_to_roll, roll_and_wait
+    from replica_manager.admin.trusted import halt_and_wait
 
     limit_s = timeout_s or 2 * config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     if halt:

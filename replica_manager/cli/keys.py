@@ -44,12 +44,13 @@ def init(settings: Settings) -> int:
 
     With `pbft` and `rebft`, also create the first membership and the missing signing keys.
     """
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.admin.pki.cell_keys import ensure_authorities
 
     config = settings.load()
     made = ensure_authorities(config, _directory(config))
     click.echo(f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {_directory(config)}")
-    if config.cell.is_byzantine:
+    if fault_model(config.cell).has_membership:
         from replica_manager.admin.pki.signing_keys import ensure_membership
 
         click.echo(f"cell id {ensure_membership(config, _directory(config)).cell_id.hex()}")

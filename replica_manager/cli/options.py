@@ -9,6 +9,7 @@ import click
 
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
+    from replica_manager.protocol.modes import ModeName
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 DEFAULT_FILE = "spare.toml"
@@ -26,7 +27,7 @@ class Settings:
         return self.config_path or Path(DEFAULT_FILE)
 
     def load(self, *, suits_every_mode: bool = False) -> "Config":
-        """Return the configuration. A server passes `suits_every_mode`, so that it does not load the check.
+        """Return the configuration. A member passes `suits_every_mode`, so that it does not load the check.
 
         Raises:
             ConfigError: the file has errors.
@@ -35,11 +36,25 @@ class Settings:
         from replica_manager.config.loader import load
 
         config = load(self.path)
-        if config.cell.is_byzantine and not suits_every_mode:
-            from replica_manager.cli.applicability import require_applicable
-
+        if not suits_every_mode:
             require_applicable(config.cell.mode)
         return config
+
+
+def require_applicable(mode: "ModeName") -> None:
+    """Raise a usage error if the running command, or one of its options, does not apply in this mode."""
+    from replica_manager.admin.fault_model import fault_model
+    from replica_manager.config.schema import CellSection
+
+    context = click.get_current_context(silent=True)
+    if context is None:
+        return
+    refused = fault_model(CellSection(name="", mode=mode)).refused_commands
+    name = context.command_path.removeprefix(context.find_root().command_path).strip()
+    options = [one.opts[-1] for one in context.command.params if context.params.get(one.name or "")]
+    for words in (name, *(f"{name} {option}" for option in options)):
+        if words in refused:
+            raise click.UsageError(f'`spare {words}` does not apply with mode = "{mode}": {refused[words]}')
 
 
 def config_option(function: FunctionT) -> FunctionT:

@@ -10,6 +10,7 @@ import click
 
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.output import progress
+from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system import event_loop
 
 if TYPE_CHECKING:
@@ -118,6 +119,9 @@ def proxy(
     Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
     states whether the request was executed. 504 means that the outcome is unknown.
     """
+    from replica_manager.admin.fault_model import fault_model
+
+    stop_heartbeat()
     if listen is None and framed_listen is None:
         raise click.UsageError("Missing option '--listen'.")
     config, state_dir = _with_http_options(settings.load(), **http_options), state_dir or _default_state_dir()
@@ -125,7 +129,7 @@ def proxy(
     addresses = (_parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen"))
     if addresses[0] == addresses[1]:
         raise click.UsageError("--listen and --framed-listen need different ports")
-    if config.cell.is_byzantine:
+    if fault_model(config.cell).has_proxy:
         from replica_manager.cli.unit_keys import client_keys
         from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
         from replica_manager.config.paths import key_directory

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import click
 
+from replica_manager.cli.streams import silence
 from replica_manager.protocol.control_errors import RefusedByOperator
 
 
@@ -34,6 +35,8 @@ def confirm_plan(lines: Sequence[str], *, yes: bool, dry_run: bool, needs_answer
         return True
     for line in lines:
         click.echo(f"  {line}", err=True)
-    if not click.confirm("Continue?", err=True):
+    with silence():
+        is_confirmed = click.confirm("Continue?", err=True)
+    if not is_confirmed:
         raise RefusedByOperator("nothing was done")
     return True

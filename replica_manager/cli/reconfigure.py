@@ -38,7 +38,7 @@ def reconfigure(settings: Settings, timeout_s: float, output: str, yes: bool, dr
     """
     from replica_manager.admin.byzantine import reconfiguration
 
-    config, report = _byzantine(settings), progress()
+    config, report = _load_with_membership(settings), progress()
     change = partial(reconfiguration.reconfigure, config, report, timeout_s)
     steps = change(dry_run=True)
     if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
@@ -68,7 +68,7 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
     """
     from replica_manager.admin.byzantine.reconfiguration import refresh_keys
 
-    config = _byzantine(settings)
+    config = _load_with_membership(settings)
     change = partial(refresh_keys, config, names, progress(), timeout_s)
     steps = change(dry_run=True)
     if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
@@ -87,12 +87,13 @@ def _advise(config: "Config", names: Sequence[str]) -> None:
         click.echo(f"the new key is in {party_directory(key_directory(config), name)}: {step}", err=True)
 
 
-def _byzantine(settings: Settings) -> "Config":
+def _load_with_membership(settings: Settings) -> "Config":
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.lab.mode_change import require_compatible_mode
 
     config = settings.load()
     require_compatible_mode(config)
-    if not config.cell.is_byzantine:
+    if not fault_model(config.cell).has_membership:
         raise click.UsageError(f'this command applies only to pbft and rebft, and the mode is "{config.cell.mode}"')
     return config
 

@@ -29,7 +29,7 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
     With pbft and rebft, this command has one server after the other replace its domain, and Ctrl-C stops it.
     """
     config = settings.load()
-    from replica_manager.admin.recovery import recover_and_wait
+    from replica_manager.admin.operations import recover_and_wait
 
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     outcome = recover_and_wait(

@@ -12,6 +12,7 @@ import click
 
 from agreement.identifiers import MemberId
 from replica_manager.cli.options import Settings, config_option
+from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system import event_loop
 
 
@@ -107,6 +108,7 @@ def run_server_command(
         )
     if import_file is not None and not bootstrap:
         raise click.UsageError("--import requires --bootstrap: a server of an existing cell already has a state")
+    stop_heartbeat()
     config = settings.load(suits_every_mode=True)
     _require_member([one.id for one in config.server], "server", server_id)
     for lost in vouched:
@@ -150,7 +152,10 @@ def run_server_command(
 @click.pass_obj
 def run_witness_command(settings: Settings, witness_id: int, bootstrap: bool, accept_loss: bool) -> int:
     """Run one witness in the foreground until SIGTERM."""
-    config = settings.load()
+    stop_heartbeat()
+    config = settings.load(suits_every_mode=True)
+    if not config.witness:
+        settings.load()  # says so if the mode has no witnesses
     _require_member([one.id for one in config.witness], "witness", witness_id)
     from replica_manager.server.replaced_member import run_unless_replaced
     from replica_manager.server.witness import run_witness_process

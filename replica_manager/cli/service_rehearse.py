@@ -10,6 +10,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image import ProgressLine, directory_option, site_catalog
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.streams import stop_heartbeat
 
 CRAWL_COUNT: Final = 100
 _FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
@@ -76,6 +77,8 @@ def rehearse(
     with ExitStack() as stack:
         initial = None if state is None else InitialState.of(stack.enter_context(OpenStateFile(state)).verify())
         image = site.build(catalog, ProgressLine().show)
+        if address is not None:
+            stop_heartbeat()  # it serves the user's browser until Ctrl-C
         result = Rehearsal(lambda: Instance(catalog, image), progress()).run(traffic, initial)
     if output == "json":
         print_json(to_document(result))

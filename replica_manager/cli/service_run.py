@@ -7,6 +7,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, print_service_output
+from replica_manager.cli.streams import silence
 
 COMMAND_BYTES_MAX = 48 * 1024
 """Limit for arguments and input together, encoded as JSON. A control socket request may have at most 64 KiB."""
@@ -39,7 +40,8 @@ def run(
     from replica_manager.admin.commands import order
     from replica_manager.protocol.control_errors import ControlTimeout
 
-    text = sys.stdin.buffer.read(COMMAND_BYTES_MAX + 1).decode(errors="surrogateescape") if has_input else ""
+    with silence():
+        text = sys.stdin.buffer.read(COMMAND_BYTES_MAX + 1).decode(errors="surrogateescape") if has_input else ""
     _require_sendable([name, *arguments, text])
     try:
         result = order(settings.load(), "run_command", timeout_s=timeout_s, name=name, arguments=arguments, input=text)

@@ -13,6 +13,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image import ProgressLine, directory_option, site_catalog
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.output import print_service_output
+from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.admin.services.instance import Instance
@@ -79,6 +80,7 @@ def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: P
     with _instance(settings, place, directory) as (_, instance):
         if not no_start:
             instance.start().connect()
+        stop_heartbeat()
         done = instance.run(command or ["bash"], check=False, timeout_s=None, stdin=None, stdout=None, stderr=None)
     return done.returncode
 

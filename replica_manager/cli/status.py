@@ -10,7 +10,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, all_option, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json
-from replica_manager.cli.streams import end_with_reader
+from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.admin.cell_view import CellView
@@ -46,6 +46,7 @@ def status(settings: Settings, output: str, watch: float | None, is_all: bool = 
         view = look(config)
         _show_status(view, output, is_all, indent=2)
         return _exit_code(view)
+    stop_heartbeat()
     with contextlib.suppress(KeyboardInterrupt):  # the normal way to stop --watch
         _redraw(lambda: look(config), output, watch, is_all)
     return ExitCode.OK

@@ -1,12 +1,22 @@
-"""Standard streams that cope with closed descriptors, broken pipes, full disks and limited encodings."""
+"""Standard streams that cope with closed descriptors, broken pipes, full disks and limited encodings.
+
+They also know when a command has last written, so that one mechanism keeps every command from being silent for long.
+"""
 
 import codecs
+import contextlib
 import io
 import os
 import select
+import signal
 import sys
+import threading
+import time
+from collections.abc import Iterator
 from typing import Any, TextIO
 
+SILENCE_S_MAX = 12.0
+"""A command that has written nothing for this long says that it is still working."""
 _ERRORS = "spare-transliterate"
 _PLAIN = {"…": "...", "→": "->", "←": "<-", "≤": "<=", "≥": ">=", "µ": "u", "·": "-", "±": "+-", "─": "-"}
 _PLAIN |= {"\N{MULTIPLICATION SIGN}": "x", "\N{EN DASH}": "-", "\N{EM DASH}": "-"}
@@ -24,6 +34,57 @@ class OutputFailed(OSError):
         self.is_reader_gone = isinstance(cause, BrokenPipeError)
 
 
+class _Heartbeat(threading.Thread):
+    """Writes a line to standard error whenever the command has been silent for `SILENCE_S_MAX`."""
+
+    def __init__(self) -> None:
+        super().__init__(name="heartbeat", daemon=True)
+        self.stopped = threading.Event()
+        self.pauses: list[object] = []
+        """One element for each `silence` in effect. Unlike a counter, a list is safe to change from any thread."""
+        self.written_s = time.monotonic()
+        self.is_line_open = False
+        """Whether the last output on standard error, such as a progress bar, has left the cursor within a line."""
+
+    def run(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they must interrupt the main thread
+        beat_s = 0.0
+        while not self.stopped.wait(SILENCE_S_MAX / 12):
+            now_s = time.monotonic()
+            if not self.pauses and now_s - max(self.written_s, beat_s) >= SILENCE_S_MAX:
+                line = "\n" * self.is_line_open + f"{'':11}still working, {now_s - self.written_s:.0f} s on this step\n"
+                beat_s, self.is_line_open = now_s, False
+                # This bypasses `sys.stderr`, whose lock a daemon thread must not hold when the process exits.
+                with contextlib.suppress(OSError):
+                    os.write(2, line.encode())
+
+
+_HEARTBEAT = _Heartbeat()
+
+
+def start_heartbeat() -> None:
+    """From now on, report on standard error that the command is still working whenever it is silent for long."""
+    _HEARTBEAT.start()
+
+
+def stop_heartbeat() -> None:
+    """Let the command be silent from now on. For one that serves or streams, silence is normal."""
+    _HEARTBEAT.stopped.set()
+    if _HEARTBEAT.is_alive():
+        _HEARTBEAT.join()  # only a process with one thread can enter a network namespace
+
+
+@contextlib.contextmanager
+def silence() -> Iterator[None]:
+    """Let the command be silent during the block, as it must be while it waits for the user."""
+    _HEARTBEAT.pauses.append(None)
+    try:
+        yield
+    finally:
+        _HEARTBEAT.written_s, _HEARTBEAT.is_line_open = time.monotonic(), False
+        _HEARTBEAT.pauses.pop()
+
+
 class _Descriptor(io.FileIO):
     """A standard stream that discards output that it cannot write.
 
@@ -36,8 +97,11 @@ class _Descriptor(io.FileIO):
 
     def write(self, data: Any) -> int:
         try:
-            while (count := super().write(data)) is None:  # another process has made the pipe non-blocking
-                select.select([], [self], [])
+            with silence():  # a pager may block the write for as long as the user reads
+                while (count := super().write(data)) is None:  # another process has made the pipe non-blocking
+                    select.select([], [self], [])
+            if self.fileno() == 2 and count:
+                _HEARTBEAT.is_line_open = data[count - 1] != ord("\n")
         except OSError as error:
             is_ignored = self.fileno() == 2 or (isinstance(error, BrokenPipeError) and not self.needs_reader)
             if not is_ignored and not self._has_failed:

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from replica_manager.admin.cell_view import CellView
-from replica_manager.admin.recovery import merged_recovery, recovery_text
-from replica_manager.admin.rollout import roll_out_text
+from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.trusted import merged_recovery, recovery_text, roll_out_text
 from replica_manager.admin.version_view import version_lines, version_of
 from replica_manager.admin.wording import step_text
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
@@ -106,7 +106,7 @@ def _confirmed_lines(facts: Mapping[str, Any]) -> list[str]:
 def _kind_text(view: CellView) -> str:
     """Return the mode, unless it is `spare`, and the number of faults that the cell tolerates."""
     if view.verdict:
-        return f"{view.newest.get('mode', view.config.cell.mode)}, f = {view.newest.get('f', view.config.cell.f)}"
+        return f"{view.mode}, f = {view.f}"
     mode = mode_of(view.config.cell.mode, view.config.cell.f)
     return f"{mode.name} (baseline), f = {mode.f}" if mode.is_baseline else f"f = {mode.f}"
 
@@ -134,7 +134,7 @@ def trouble_lines(view: CellView) -> list[str]:
         if (clock := answer.get("clock")) and abs(lead_us := clock["now_us"] - now_us) > OWN_CLOCK_TOLERANCE_US:
             lines.append(f"warning: the clock of server {server} is {offset_text(lead_us)} that of this machine")
         if answer.get("repair"):
-            lines.append(f"server {server} repairs: {repair_text(server, answer['repair'])}")
+            lines.append(f"server {server} repairs: {repair_text(answer['repair'])}")
         if answer.get("export"):
             lines.append(f"server {server} exports: {export_text(answer['export'])}")
     lines += [f"warning: {line}" for line in versions]
@@ -169,10 +169,10 @@ def _domains(view: CellView, is_all: bool) -> list[Any]:
     return sorted(rows, key=lambda row: _place(row["domain"]))
 
 
-def repair_text(server: int, repair: Any) -> str:
+def repair_text(repair: Any) -> str:
     """Describe the progress of a repair."""
     parts = f", {repair['parts']} of {repair['parts_total']} parts" if repair.get("parts_total") else ""
-    return step_text(server, repair["domain"], repair["step"]) + parts
+    return step_text(repair["domain"], repair["step"]) + parts
 
 
 def export_text(export: Any) -> str:
@@ -308,7 +308,7 @@ def topology_tree(view: CellView, *, is_all: bool = False) -> Any:
 
     cell = view.config.cell
     lines = [_titled(f"cell {cell.name}", f"{cell.kind}, {_kind_text(view)}  ", view.state, "")]
-    if cell.is_byzantine:
+    if fault_model(cell).has_proxy:
         lines.append(paragraph(f"clients connect only to {_proxy_text(view)}", "  "))
     for document in topology_document(view)["servers"]:
         lines.append(_titled(f"server {document['server']}", "", str(document["state"]), "  "))

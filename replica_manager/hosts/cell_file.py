@@ -12,9 +12,10 @@ import tomlkit
 
 from agreement.identifiers import MemberId
 from images.typed_text import decode_text
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.loader import examine
 from replica_manager.config.member_rules import OWN_ADDRESSES
-from replica_manager.config.schema import Config, ServerSection, WitnessSection
+from replica_manager.config.schema import CellSection, Config, ServerSection, WitnessSection
 from replica_manager.hosts.errors import DeployError
 from replica_manager.protocol.addresses import parse_address
 
@@ -80,24 +81,26 @@ def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> s
     if repeated := next((name for name in names if names.count(name) > 1), None):
         raise DeployError(f"the host {repeated} is listed twice", "each member needs a host of its own")
     values = tomlkit.parse(text).unwrap()
-    is_byzantine = values["cell"].get("mode") in ("pbft", "rebft")
-    if is_byzantine and len(hosts) < 4:
-        hint = "list 4 hosts to tolerate one fault, 7 for two, and so on"
-        raise DeployError(f"a cell in this mode needs at least 4 hosts; got {len(hosts)}", hint)
-    if not is_byzantine and (len(hosts) < 3 or len(hosts) % 2 == 0):
-        hint = "list 3 hosts to tolerate one fault, 5 for two, and so on"
-        raise DeployError(f"a cell needs an odd number of hosts, at least 3; got {len(hosts)}", hint)
-    f = (len(hosts) - 1) // (3 if is_byzantine else 2)
-    count = len(hosts) if is_byzantine else f + 1
-    name, is_http = values["cell"]["name"], values["service"].get("listen") == "http" and not is_byzantine
-    size = f"\nf = {f}\nservers = {count}" if is_byzantine else f" It cannot change later.\nf = {f}"
+    name = values["cell"]["name"]
+    model = fault_model(CellSection(name=name, mode=values["cell"].get("mode", "spare")))
+    step = model.members_per_fault
+    f, extra = divmod(len(hosts) - 1, step)
+    hint = f"list {step + 1} hosts to tolerate one fault, {2 * step + 1} for two, and so on"
+    if model.has_membership:  # it may have any number of servers, and a reconfiguration can change `f`
+        if f < 1:
+            raise DeployError(f"a cell in this mode needs at least {step + 1} hosts; got {len(hosts)}", hint)
+        count, size = len(hosts), f"\nf = {f}\nservers = {len(hosts)}"
+    else:
+        if f < 1 or extra:
+            raise DeployError(f"a cell needs an odd number of hosts, at least {step + 1}; got {len(hosts)}", hint)
+        count, size = f + 1, f" It cannot change later.\nf = {f}"
+    is_http = values["service"].get("listen") == "http" and not model.has_proxy
     cell = f'name = "{name}"\nkind = "hosts"\n# Simultaneous faults to tolerate.{size}\n'
     text = text.replace(f'name = "{name}"\n', f'{cell}state_dir = "{DATA_DIRECTORY}/{name}"\n', 1)
     text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{DATA_DIRECTORY}/images"\n', 1)
     text = f"# A cell on {len(hosts)} hosts. Run `spare deploy` after each change.\n" + text.partition("\n")[2]
-    text += (
-        f"\n# {'Proxies' if is_byzantine else 'Clients'} connect to public_address, and members to private_address.\n"
-    )
+    callers = "Proxies" if model.has_proxy else "Clients"
+    text += f"\n# {callers} connect to public_address, and members to private_address.\n"
     text += "# admin_address serves /metrics and /healthz, without authentication."
     text += (
         "" if exposes_metrics else "\n# To scrape it from another machine, replace 127.0.0.1 with the host's address."

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.hosts import workstation
@@ -50,17 +51,18 @@ def answer(step: str, question: bytes) -> Any:
     request, local = asked.request, load(Path(asked.request.cell_file))
     catalog = workstation.catalog_directory(request, local)
     survey = _survey(request, {name: _facts(raw) for name, raw in asked.hosts.items()}, catalog)
+    hosts_may_lie = fault_model(local.cell).liars_max > 0
     if step == "layout":
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
         timeout_s = request.timeout_s or 2 * survey.config.timeouts.boot_ms // 1000
-        return {"hosts": hosts, "text": survey.text, "timeout_s": timeout_s, "hosts_may_lie": local.cell.is_byzantine}
+        return {"hosts": hosts, "text": survey.text, "timeout_s": timeout_s, "hosts_may_lie": hosts_may_lie}
     if step == "finish":
         if missing := [name for name in survey.hosts if name not in survey.reachable]:
             raise unreachable_error(survey, missing)
         return {}
     survey = leaving_out(survey, request.left_out, "a step of the deployment has failed there")
-    if local.cell.is_byzantine:
+    if hosts_may_lie:
         survey = without_faulty_hosts(survey, lambda one: _first_plan(one, local, catalog))
     return _plan(survey, local, catalog)
 

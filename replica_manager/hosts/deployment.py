@@ -10,6 +10,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.orders import current_membership
 from replica_manager.admin.byzantine.reconfiguration import reconfigure, refresh_keys, wait_until_whole
 from replica_manager.admin.connections import key_directory
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
@@ -49,9 +50,10 @@ def deploy(
     """
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
     has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
-    if config.cell.is_byzantine and dry_run:
+    has_membership = fault_model(config.cell).has_membership
+    if has_membership and dry_run:
         report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")
-    elif config.cell.is_byzantine:
+    elif has_membership:
         erase_server_keys(config, key_directory(config))
         has_steps |= _admit(config, options, report)
         if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
@@ -109,7 +111,7 @@ def replace_member(
     assert moved is not None
     change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
     _run_role(config, moved, _request(config, options, dry_run=dry_run, **change), options, report)
-    if config.cell.is_byzantine and not dry_run:
+    if fault_model(config.cell).has_membership and not dry_run:
         _admit(load(config.path), options, report, str(member))
 
 
@@ -120,7 +122,8 @@ def _run(config: Config, options: Options, report: Report, **fields: Any) -> boo
 
 def _run_role(config: Config, target: Config, request: Request, options: Options, report: Report) -> bool:
     """Run the role for the hosts in `target`. If up to `f` hosts that may lie fail a step, repeat it without them."""
-    if not config.cell.is_byzantine or request.action not in ("deploy", "replace") or request.dry_run:
+    liars_max = fault_model(config.cell).liars_max
+    if not liars_max or request.action not in ("deploy", "replace") or request.dry_run:
         return run_role(target, request, options, report)
     with contextlib.suppress(ControlError):  # A new host gets the newest epoch, if there is a cell that can name it.
         current_membership(config)
@@ -130,7 +133,7 @@ def _run_role(config: Config, target: Config, request: Request, options: Options
             return run_role(target, request, options, report)
         except HostsFailed as error:
             failure, left_out = failure or error, sorted({*request.left_out, *error.hosts})
-            if left_out == request.left_out or len(left_out) > config.cell.f:
+            if left_out == request.left_out or len(left_out) > liars_max:
                 raise failure from None
             report(f"warning: {error}\ntrying again without {', '.join(left_out)}")
             request = replace(request, left_out=left_out)

@@ -8,6 +8,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.verdict import Verdict, judge_answers
+from replica_manager.admin.fault_model import FaultModel, fault_model
 from replica_manager.config.key_files import member_name
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections
@@ -139,6 +140,11 @@ class Survey:
     """Each cell file in `hosts`, by its text. Files that cannot be read are left out."""
 
     @property
+    def model(self) -> FaultModel:
+        """What may be believed of the hosts."""
+        return fault_model(self.config.cell)
+
+    @property
     def members(self) -> Sequence[MemberId]:
         """The members on hosts that could be inspected, witnesses first."""
         return [member for member, section in sections(self.config).items() if not self.hosts[section.host].error]
@@ -162,7 +168,7 @@ class Survey:
     @property
     def serving(self) -> Mapping[MemberId, Mapping[str, Any]]:
         """The status of each server that answers clients."""
-        if self.config.cell.is_byzantine:
+        if self.model.liars_max:
             verdict = self.verdict
             return {
                 MemberId.server(one): {"state": verdict.state, "is_leader": verdict.facts["leader"] == f"s{one}"}
@@ -181,7 +187,7 @@ class Survey:
 
     def is_confirmed(self, by_host: Iterable[bool]) -> bool:
         """Return whether enough hosts state something: one, or `f + 1` if hosts may lie."""
-        return sum(by_host) > (self.config.cell.f if self.config.cell.is_byzantine else 0)
+        return sum(by_host) > self.model.liars_max
 
     def is_moved(self, member: MemberId) -> bool:
         """Return whether the installed cell files place `member` elsewhere."""
@@ -192,7 +198,7 @@ class Survey:
     def may_be_left_out(self, member: MemberId) -> bool:
         """Return whether a deployment can do without the host of `member`, as it must if that host lies."""
         request = self.request
-        if not self.config.cell.is_byzantine or request.action not in ("deploy", "replace") or request.discard_state:
+        if not self.model.liars_max or request.action not in ("deploy", "replace") or request.discard_state:
             return False
         is_member = str(member.number) in self.verdict.facts.get("weights", ())
         return is_member and member != self.subject and not self.is_moved(member)

@@ -50,14 +50,14 @@ class HostKeys:
         self._survey, found = survey, key_directory(local)
         self._directory = found if (found / AUTHORITIES[0]).exists() else local.path.parent / "keys"
         self._to_revoke = self._displaced()
-        self._is_new_membership = survey.config.cell.is_byzantine and needs_bootstrap(survey)
+        self._is_new_membership = survey.model.has_membership and needs_bootstrap(survey)
 
     def _displaced(self) -> list[MemberId]:
         """Return the members whose former hosts must be kept out of the cell, should they come back."""
         survey = self._survey
         if survey.request.discard_state:
             return [member for member in survey.members if survey.is_moved(member)]
-        if survey.config.cell.is_byzantine and survey.request.action == "deploy" and not needs_bootstrap(survey):
+        if survey.model.has_membership and survey.request.action == "deploy" and not needs_bootstrap(survey):
             own = {member: member_files(self._directory, member) for member in survey.members}
             return [one for one in own if own[one].certificate.exists() and own[one].key.name not in self._there(one)]
         return (
@@ -96,7 +96,7 @@ class HostKeys:
                     raise DeployError(f"{name} has keys of this cell, but {file} does not exist", hint)
                 if not _is_same_key(_certificate(file.read_text()), _certificate(host.keys[file.name])):
                     raise DeployError(f"{name} trusts another certificate authority than {file}", hint)
-        if self._survey.config.cell.is_byzantine:
+        if self._survey.model.has_membership:
             self._require_membership(hint)
 
     def _require_membership(self, hint: str) -> None:
@@ -176,7 +176,7 @@ class HostKeys:
             yield from (MEMBERSHIP, HANDOVERS, *(str(path.relative_to(self._directory)) for path in keys))
         for path in host_files(self._directory, member):
             name = str(path.relative_to(self._directory))
-            if name == AUTHORITY_KEY and self._survey.config.cell.is_byzantine:
+            if name == AUTHORITY_KEY and self._survey.model.liars_max:
                 continue  # listed until the membership exists
             # A server with a log has the handovers there. One without must not begin with keys that were replaced.
             is_outdated = (

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete, with_image_defaults
 from replica_manager.config.findings import Report
@@ -79,7 +80,7 @@ def referenced_files(config: Config) -> Sequence[Path]:
     """Return the files, relative to the cell file, that servers need. Absolute paths are the operator's to provide."""
     commands = (config.alarm.command, config.service.command)
     # With `pbft` and `rebft`, only proxies serve HTTPS. A server with the site's key could pose as one.
-    site = () if config.cell.is_byzantine else (config.http.tls_certificate, config.http.tls_key)
+    site = () if fault_model(config.cell).has_proxy else (config.http.tls_certificate, config.http.tls_key)
     paths = map(Path, (*site, *(one[0] for one in commands if one)))
     return list(dict.fromkeys(path.relative_to(_ETC) for path in paths if path.is_relative_to(_ETC)))
 
@@ -97,7 +98,7 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
     backups = [config.backup.directory] if is_server and config.backup.directory else []
     private = [*map(str, (paths.state_dir, paths.keys, paths.keys / REVOKED)), *backups]
     # Servers that may lie get neither the authority's key nor the operator's, so they cannot renew or back up.
-    is_trusted = not config.cell.is_byzantine
+    is_trusted = not fault_model(config.cell).liars_max
     signing = [] if is_trusted else [party_directory(paths.keys, str(member)) for member in members]
     private += [str(directory) for own in signing for directory in (own.parent, own)]
     shared = [*(str(file.parent) for file in files), *(_catalog_directories(config) if is_server else ())]

@@ -119,7 +119,7 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     waiting = [member for member in survey.members if _plan_member(survey, plan, member)]
     _plan_turns(survey, plan, waiting)
     missing = [name for name in survey.hosts if name not in plan.hosts]
-    if missing and plan.turns and survey.config.cell.is_byzantine:
+    if missing and plan.turns and survey.model.liars_max:
         error = unreachable_error(survey, missing)
         raise DeployError(
             f"{error}\nno other server is restarted meanwhile, since that would be one more fault", error.hint
@@ -128,14 +128,14 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
         # With `pbft` and `rebft`, a server that has missed the bootstrap gets its key only after the role, and the cell
         # is degraded until then.
-        is_final = not survey.config.cell.is_byzantine or plan.bootstrap
+        is_final = not survey.model.has_membership or plan.bootstrap
         plan.goal = "serving" if is_final and _is_complete(survey, plan) else "joined"
     is_installed = any(one.package for one in plan.hosts.values()) or any(one.package for one in plan.turns)
     if is_installed and supplies.package and not survey.request.package:
         plan.notes.append(f"the package is {supplies.package.path}")
     if supplies.is_description_newer:
         plan.notes.append("service.toml is newer than its image; run `spare image build .`, and deploy again")
-    if survey.config.cell.is_byzantine:
+    if survey.model.liars_max:
         reasons = {name: survey.hosts[name].error.strip().rpartition("\n")[2][:ERROR_LENGTH_MAX] for name in missing}
         plan.notes += [f"{name} was left out, and may be faulty: {reason}" for name, reason in reasons.items()]
     else:

@@ -69,7 +69,7 @@ def needs_bootstrap(survey: Survey) -> bool:
 def _is_bootstrap_unfinished(survey: Survey) -> bool:
     hosts = [survey.hosts[server.host] for server in survey.config.server]
     is_marked = all(host.bootstrap_mark is not None and not host.has_served for host in hosts)
-    return is_marked and not survey.serving and not survey.config.cell.is_byzantine
+    return is_marked and not survey.serving and not survey.model.liars_max
 
 
 def check(survey: Survey) -> None:
@@ -205,12 +205,12 @@ def _check_replacement(survey: Survey, member: MemberId) -> None:
     if not set(survey.serving) - {member}:
         message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
         raise DeployError(message, "bring its host back if you can; otherwise see docs/runbook.md")
-    if survey.config.cell.is_byzantine:
+    if survey.model.has_membership:
         _check_quorum_without(survey, member)
     found, is_first_attempt = survey.of(member), bool(survey.request.cell_text)
     is_resumed = found.is_running and not is_first_attempt
     # A server that may lie could stay alive on purpose. Its key is replaced, so it cannot run twice.
-    is_alive = not survey.config.cell.is_byzantine and (survey.is_linked(member) or survey.is_counted(member))
+    is_alive = not survey.model.liars_max and (survey.is_linked(member) or survey.is_counted(member))
     if is_alive and not is_resumed:
         stop = f"run `spare server leave {member.number}`" if member.is_server else "stop its unit"
         raise DeployError(f"{title(member)} is still alive", f"{stop}, or power its host off")

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections
 
@@ -14,8 +15,6 @@ _AGREED = ("cell.mode", "cell.f", "cell.witnesses", "service.determinism", "serv
 _PLACES = ("cell.state_dir", "cell.runtime_dir", "hypervisor.image_dir", "hypervisor.driver")
 """After a change of these, a member would not find its log, its disks, or the images that the disks are based on."""
 FIXED = (*_AGREED, "limits.client_table_entries_max", *_PLACES)
-_MEMBERSHIP = ("cell.mode", "cell.f", "cell.servers", "byzantine.weights", "byzantine.clients")
-"""With `pbft` and `rebft`, a reconfiguration changes these, and servers follow it without a restart."""
 _UNREAD = ("service.image", "image", "host", "ssh", "rack")
 ALL_AT_ONCE = "limits.state_part_bytes_max"
 """It affects digests, so servers with different values must never run together."""
@@ -29,12 +28,12 @@ def value_of(config: Config, key: str) -> Any:
 
 def is_fencing(config: Config) -> bool:
     """Return whether servers fence a silent server."""
-    return not config.cell.witnesses and not config.cell.is_byzantine
+    return not config.cell.witnesses and not fault_model(config.cell).liars_max
 
 
 def fixed_changes(former: Config, wanted: Config) -> Iterator[tuple[str, Any, Any]]:
     """Yield the key, the former value and the wanted value of each setting that differs but cannot change."""
-    changeable = _MEMBERSHIP if former.cell.is_byzantine and wanted.cell.is_byzantine else ()
+    changeable = fault_model(former.cell).membership_keys & fault_model(wanted.cell).membership_keys
     for key in FIXED:
         if value_of(former, key) != value_of(wanted, key) and key not in changeable:
             yield key, value_of(former, key), value_of(wanted, key)
@@ -58,9 +57,8 @@ def _read_at_start(config: Config, member: MemberId) -> Mapping[str, Any]:
         values |= {section: content} if isinstance(content, bool) else {}
     if own := sections(config).get(member):
         values |= msgspec.structs.asdict(own)
-    if config.cell.is_byzantine:
-        values = {key: value for key, value in values.items() if key not in _MEMBERSHIP}
     if is_fencing(config):
         # A server that still had the former name would fence the wrong machine.
         values["hosts to fence"] = [server.host for server in config.server]
-    return {key: value for key, value in values.items() if key not in _UNREAD and not key.startswith("backup.")}
+    unread = {*_UNREAD, *fault_model(config.cell).membership_keys}
+    return {key: value for key, value in values.items() if key not in unread and not key.startswith("backup.")}

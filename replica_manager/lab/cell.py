@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar
 
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.byzantine_rules import proxy_address
 from replica_manager.config.loader import load
@@ -151,7 +152,7 @@ class LocalCell:
     @property
     def addresses(self) -> list[str]:
         """Where clients connect, as `host:port`: the public address of each server, or that of the cell's proxy."""
-        if self.config.cell.is_byzantine:
+        if fault_model(self.config.cell).has_proxy:
             return [proxy_address(self.config)[0].text]
         return [server.public_address for server in self.config.server]
 
@@ -240,9 +241,7 @@ class LocalCell:
 
     def leader(self) -> int:
         """Return the server that leads the agreement. Its clients save one network hop."""
-        if self.config.cell.is_byzantine:
-            return next(int(one["server"]) for one in self.statuses() if one["leader"] == f"s{one['server']}")
-        return next(int(status["server"]) for status in self.statuses() if status["is_leader"])
+        return next(int(one["server"]) for one in self.statuses() if _leads(one))
 
     def counters(self) -> dict[str, float]:
         """Return the status counters, summed over all servers."""
@@ -273,7 +272,7 @@ class LocalCell:
             statuses = self.statuses()
         except ControlError:
             return False
-        if self.config.cell.is_byzantine:
+        if not fault_model(self.config.cell).has_cell_state:
             return all(status["state"] == "serving" and len(status["domains"]) == 1 for status in statuses)
         roles = ("active", "passive") if self.config.cell.mode == "spare" else ("active",)
         found = [(row["server"], row["role"]) for row in own_domains(statuses).values() if row["role"] != "retired"]
@@ -359,6 +358,10 @@ class LocalCell:
         for name in names:
             if not send(self.record(name).identity, number):
                 raise ProcessLookupError(f"{name} is not running")
+
+
+def _leads(status: Mapping[str, Any]) -> bool:
+    return bool(status.get("is_leader", status.get("leader") == f"s{status['server']}"))
 
 
 def own_domains(statuses: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -5,7 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from replica_manager.admin.cell_view import look
-from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.commands import Checkpoint
+from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.wording import counted
 from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
@@ -70,7 +72,7 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
         raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then retry with {again}")
     if taken.lost:
         words = "; ".join(f"{domain} was lost during the comparison: {reason}" for domain, reason in taken.lost.items())
-        if not config.cell.is_byzantine:  # One server of such a cell must not be able to fail the import.
+        if not fault_model(config.cell).liars_max:  # A server that may lie must not be able to fail the import.
             raise ImportFailed(words, "see spare events; the other domains hold the imported state")
         report(words)
     is_changed = imported.digest not in taken.digests.values()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
@@ -38,8 +39,9 @@ def member_command(kind: MemberKind, member: int, config_file: Path) -> Sequence
 
 
 def published_addresses(config: Config) -> Mapping[tuple[MemberKind, int], str]:
-    """Return the `publish` address of each server. With `pbft` and `rebft`, clients reach only the proxy."""
-    return {("server", server.id): server.publish for server in config.server if not config.cell.is_byzantine}
+    """Return the `publish` address of each server. In a cell with a proxy, clients reach only that."""
+    servers = () if fault_model(config.cell).has_proxy else config.server
+    return {("server", server.id): server.publish for server in servers}
 
 
 def start_member(

@@ -1,5 +1,6 @@
 """Explains a change of `mode` to or from `pbft` and `rebft`, whose state the other modes cannot read."""
 
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
@@ -14,7 +15,7 @@ def require_compatible_mode(config: Config) -> None:
         recorded = (CellPaths.of(config).state("server", 0) / MODE_FILE).read_text(errors="replace").strip()
     except OSError:
         return  # a new cell, or a disk that is not mounted; each server checks again when it starts
-    if recorded and ('"pbft"' in recorded) != config.cell.is_byzantine:
+    if recorded and ('"pbft"' in recorded) != fault_model(config.cell).has_membership:
         raise ProcessError(
             f'the cell {config.cell.name} was created with {recorded}, and cannot change to "{config.cell.mode}"',
             "to keep its data, run `spare backup DIR` with the former mode, and `spare restore DIR --fresh` with the "

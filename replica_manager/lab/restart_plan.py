@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import tolerance_of
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
@@ -45,7 +46,7 @@ def require_complete_logs(config: Config, restart: Restart) -> None:
     durability = config.cell.durability
     unclean = [server for server in wanted if LogMarks(paths.state("server", server), durability).is_unsynced]
     # With `pbft` and `rebft`, such a server does not vote. If the others form a quorum, they have every request.
-    spare = tolerance_of(config).liveness - len(restart.without) if config.cell.is_byzantine else 0
+    spare = tolerance_of(config).liveness - len(restart.without) if fault_model(config.cell).has_membership else 0
     if len(unclean) > max(0, spare):
         raise LogsIncomplete(unclean)
 

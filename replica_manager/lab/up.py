@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.paths import SERVED_MARK, CellPaths, MemberKind, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
@@ -99,13 +100,14 @@ def bring_up(
         if imported is not None:
             confirm_import(config, imported, report)
         mark_served(paths.state_dir)
-        if config.cell.is_byzantine:
+        model = fault_model(config.cell)
+        if not model.has_membership:  # there, an absent server stays a member
+            set_absent_aside(config, restart, report)
+        if model.has_proxy:
             # Start it last, so that the first request finds every server, and none precedes the check of an import.
             proxy = start_member(paths, network, "proxy", 0, proxy_command(config))
             report(f"proxy: process {proxy.identity.pid}, log {proxy.log}")
             wait_until_listening(proxy)
-        else:
-            set_absent_aside(config, restart, report)
         if config.cell.restart == "always":
             ensure_supervisor(paths, report)
         return state
@@ -174,7 +176,8 @@ def _start(
         if server.id not in restart.without:  # before a revoked key is exchanged for a new one
             Replacement(config, MemberId.server(server.id)).require_current_state()
     issue_keys(config, paths.keys)
-    if is_new and config.cell.is_byzantine:
+    has_membership = fault_model(config.cell).has_membership
+    if is_new and has_membership:
         from replica_manager.admin.pki.signing_keys import ensure_membership
 
         ensure_membership(config, paths.keys, is_new_cell=True)
@@ -186,7 +189,7 @@ def _start(
         report("restarting the cell from its disks")
     network.up(report)
     publish = published_addresses(config)
-    options = Restart((), restart.accepts_loss) if config.cell.is_byzantine else restart
+    options = Restart((), restart.accepts_loss) if has_membership else restart
     records: list[ProcessRecord] = []
     for kind, member in _members(config, restart):
         # Members cannot tell a new cell from a lost log, so they are told explicitly.

@@ -12,6 +12,7 @@ from agreement.errors import StorageError
 from agreement.interface import scan_log, writes_to_decide_votes
 from exec_wrapper.adapters.stores.journal import Journal
 from exec_wrapper.service_adapter import SequencedUpdate
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.copies import copies
@@ -36,7 +37,7 @@ def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch
     Raises:
         StorageError, LookupError, OSError: the log cannot be read.
     """
-    if config.cell.is_byzantine:
+    if not fault_model(config.cell).has_cell_state:
         return True
     server = int(server_of(domain))
     for file in CellPaths.of(config).state("server", server).glob(f"{LOG}*"):

@@ -98,7 +98,7 @@ def test_a_log_file_gets_a_line_now_and_then_and_every_announcement(capsys: pyte
         log.note("")
 
     details = [line.partition("1/1 packages")[2] for line in capsys.readouterr().err.splitlines()]
-    assert details == ["", ": second 15", ": second 30", ": installing", " done"]
+    assert details == ["", *(f": second {second}" for second in (10, 20, 30, 40)), ": installing", " done"]
 
 
 def test_a_cached_shim_does_not_make_new_packages_look_cached(tmp_path: Path) -> None:

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks.chaos.disk_faults import cut_off, fill
-from replica_manager.admin.checkpoint import Checkpoint, take_checkpoint
+from replica_manager.admin.commands import Checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.loader import load
 from replica_manager.config.paths import MemberKind
 from replica_manager.lab.cell import LocalCell, ignore, kill_and_wait, loopback_members, spare_command, wait_for

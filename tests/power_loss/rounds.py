@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Literal
 
-from replica_manager.admin.checkpoint import Checkpoint
+from replica_manager.admin.commands import Checkpoint
 from tests.power_loss.cell import BOOT_S, PowerCell
 from tests.power_loss.tokens import Judgement, Ledger, judge
 from tests.power_loss.users import Users, read_everything, repeat_open

@@ -15,8 +15,7 @@ from benchmarks.harness.live_recording import native_cell
 from benchmarks.harness.load.rubis import MixLoad
 from benchmarks.harness.native_rubis import NativeRubis, native_rubis
 from benchmarks.recovery.single import remains_of, serving_domains, wait_until_at_rest
-from replica_manager.admin.checkpoint import take_checkpoint
-from replica_manager.admin.recovery import recover_and_wait
+from replica_manager.admin.operations import recover_and_wait, take_checkpoint
 from rubis_adapter.databases import open_engine
 from rubis_adapter.tiers.service_processes import DatabaseKind
 

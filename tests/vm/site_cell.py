@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from images.catalog import Catalog
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import Site
 from replica_manager.lab.cell import LocalCell, byzantine_members, loopback_members, spare_command, write_config
 from tests.vm.waiting import BOOT_TIMEOUT_S

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.sites.client import Client, Send, send_to
 from benchmarks.sites.flows import DokuWiki, run_flow
 from images.catalog import Catalog
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell, kill_and_wait
 from tests.vm.probe_cell import PROBE_SITE, ProbeCell, Writers, repeating

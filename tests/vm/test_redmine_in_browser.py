@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from benchmarks.sites.article import Article
 from images.catalog import Catalog
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell
 from tests.vm.site_cell import address_of, site_cell, spare

@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
 from benchmarks.sites import demo_site
 from benchmarks.sites.article import PICTURE_SIZE, Article
 from images.catalog import Catalog
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.loopback_ports import free_port
 from tests.replica_manager.intake.certificates import issue

@@ -23,7 +23,7 @@ from benchmarks.linearizability.checker import check
 from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
 from exec_wrapper.examples.key_value_commands import SCAN_ENTRIES_MAX, decode_reply, encode_echo, encode_scan
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.client.voting_client import VotingClient
 from replica_manager.config.schema import Config
 from replica_manager.lab.cell import NotInTime, ignore, wait_until

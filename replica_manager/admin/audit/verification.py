@@ -10,6 +10,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.audit.comparison import compare
 from replica_manager.admin.cell_view import no_server_responds
 from replica_manager.admin.connections import connect, is_local, members_of
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.member_logs import fetch_log, read_local_log
 from replica_manager.admin.members import OnMissing, ignore_missing, in_parallel, servers_of, witnesses_of
 from replica_manager.config.paths import CellPaths
@@ -123,7 +124,7 @@ def verify(config: Config, now_us: int) -> Verification:
     return Verification(
         [log for member, log in logs.items() if member.is_server],
         # Servers that may lie record no positions. One that invented some could make the others' logs look truncated.
-        () if config.cell.is_byzantine else compare(chains, now_us),
+        compare(chains, now_us) if fault_model(config.cell).has_cell_state else (),
         {member.number: error for member, error in unknown.items() if member.is_server},
         [log for member, log in logs.items() if not member.is_server],
         {member.number: error for member, error in unknown.items() if not member.is_server},
@@ -138,7 +139,7 @@ def _read_all(
     config: Config, members: Sequence[MemberId]
 ) -> tuple[dict[MemberId, _Files], dict[MemberId, ControlError]]:
     # A server that may lie could send its log byte by byte.
-    limit_s = 10 * FETCH_TIMEOUT_S if config.cell.is_byzantine else None
+    limit_s = 10 * FETCH_TIMEOUT_S if fault_model(config.cell).liars_max else None
     results = in_parallel(members, lambda member: _read(config, member), limit_s)
     unknown = {member: one for member, one in results.items() if isinstance(one, ControlError)}
     if len(unknown) == len(results) and any(member.is_server for member in members):

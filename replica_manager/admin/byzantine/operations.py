@@ -1,19 +1,26 @@
-"""The commands that each server carries out for itself: replacing its domain, and resolving or explaining a request."""
+"""The operator's commands for a cell whose servers may lie. Each server carries out a command for itself.
+
+This module implements `admin.operations.Operations`. That module documents the results and errors.
+"""
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from replica_manager.admin.byzantine.orders import ask_servers, call_server, polls
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened
 from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.admin.commands import Checkpoint, Confirm, UnknownDomain
+from replica_manager.admin.wording import step_text
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.records.processes import Reporter
 
+RETIRE_MARGIN_S = 120.0
+"""Time allowed in addition to `boot_ms` and `state_ms`."""
 _LOST = "reply_lost"
 """The outcome on a server that has restarted or loaded its state since. It is no vote."""
 
@@ -32,14 +39,28 @@ def replace_domain(config: Config, server: int, tell: Reporter, limit_s: float, 
             return tell(f"server {server} has replaced its domain")
         if now.repair is None:
             raise RequestRefused("failed", f"server {server} has given up: {now.last_failure or 'it has restarted'}")
-        if (text := f"{now.repair.domain} {now.repair.step}") != shown and time.monotonic() > shown_s + 1:
+        if (text := step_text(now.repair.domain, now.repair.step)) != shown and time.monotonic() > shown_s + 1:
             tell(text)
             shown, shown_s = text, time.monotonic()
     return None
 
 
-def recover(config: Config, tell: Reporter, limit_s: float, *, is_resilient: bool) -> Mapping[str, Any]:
-    """Replace the domains of all servers, one at a time. See `recovery.recover_and_wait`."""
+def retire(config: Config, domain: str, _reason: str, confirm: Confirm, tell: Reporter) -> Mapping[str, Any] | None:
+    """Have the server of `domain` replace it. Raises `UnknownDomain` if no server reports it."""
+    servers = {row["domain"]: row["server"] for row in look_at_servers(config).domains()}
+    if domain not in servers:
+        raise UnknownDomain(f"no server reports {domain!r}; see `spare replicas`")
+    if not confirm([f"load the agreed state into a new domain, and then destroy {domain}"]):
+        return None
+    limit_s = (config.timeouts.boot_ms + config.timeouts.state_ms) / 1000 + RETIRE_MARGIN_S
+    replace_domain(config, servers[domain], tell, limit_s)
+    return {"domain": domain}
+
+
+def recover(
+    config: Config, tell: Reporter, limit_s: float, *, is_resilient: bool, is_fixed: bool = True
+) -> Mapping[str, Any]:
+    """Replace the domains of all servers, one at a time. Each has `limit_s`, whatever `is_fixed` says."""
     require_service(config)
     for server in _outvoted(config, limit_s) if is_resilient else ():
         tell(f"server {server} does not have the state that the others confirm")
@@ -54,8 +75,10 @@ def recover(config: Config, tell: Reporter, limit_s: float, *, is_resilient: boo
     return {"number": 0, "recovery": kind, "renewed": renewed, "given_up": given_up}
 
 
-def roll(config: Config, images: Mapping[int, str], tell: Reporter, limit_s: float) -> Mapping[str, Any]:
-    """Change the image of one server after the other. See `rollout.roll_and_wait`.
+def roll(
+    config: Config, images: Mapping[int, str], tell: Reporter, limit_s: float, *, is_fixed: bool = True
+) -> Mapping[str, Any]:
+    """Change the image of one server after the other. Each has `limit_s`, whatever `is_fixed` says.
 
     The roll-out halts at the first server that fails. If its new domain has another state than the others or fails its
     warm-up, that server goes back to its former image.
@@ -84,19 +107,31 @@ def _roll_back(config: Config, server: int, image: str, tell: Reporter, limit_s:
     return "so it has gone back"
 
 
+def resolve_plan(action: str, what: str) -> list[str]:
+    """Return the steps and risks of `resolve`."""
+    risk = f"risk losing an acknowledged write if any server has executed {what}; see `spare explain`"
+    return [f"tell every server to {action} {what}, if its domain fails on it", *[risk] * (action == "skip")]
+
+
 def resolve(config: Config, sequence: int, action: str) -> Mapping[str, Any]:
     """Tell every server to skip or retry an operation that stops its domain. Raises `ControlError` if none does."""
     told = ask_servers(config, lambda _, client: client.call("resolve", sequence=sequence, action=action))
     return {"sequence": sequence, "action": action, "servers": sorted(told)}
 
 
-def accept_clocks(config: Config, servers: Iterable[int]) -> None:
+def accept_clocks(config: Config, servers: Iterable[int]) -> float:
     """Have these servers trust their clocks. Raises `ControlError` if all refuse, as while the service is ahead."""
     ask_servers(config, lambda _, client: client.call("accept_clock"), servers)
+    return 0
 
 
-def explain(config: Config, sequence: int) -> dict[str, Any]:
-    """Return each server's result of an operation, and what `f + 1` confirm. See `explanation.explain_sequence`."""
+def latest_dispute(_config: Config, _timeout_s: float) -> int:
+    """Raise `ControlError`, because these servers keep no disputes."""
+    raise ControlError("servers keep no disputes in this mode", "give a sequence number, or see `spare events`")
+
+
+def explain(config: Config, sequence: int, _timeout_s: float = 0) -> dict[str, Any]:
+    """Return each server's result of an operation, and what `f + 1` confirm."""
     found = ask_servers(
         config, lambda server, client: checked(client.call("explain", sequence=sequence), Explanation, server)
     )
@@ -132,6 +167,31 @@ def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
     if not one.outcome or result is None:
         return "unconfirmed" if one.outcome else "waiting"
     return "agrees" if (one.outcome, one.digest) == result else "differs"
+
+
+def checkpoint(config: Config, timeout_s: float) -> Checkpoint:
+    """Collect each server's offer of a snapshot at one position."""
+    # A server speaks only for its own domains.
+    before = {
+        server: {row["domain"]: row["role"] for row in answer["domains"] if row["domain"].startswith(f"s{server}.")}
+        for server, answer in look_at_servers(config).answers.items()
+    }
+    snapshot = Snapshot.compared(config, timeout_s)
+    digests = {one.domain: one.digest for one in snapshot.offers.values()}
+    missing = {server: str(error) for server, error in snapshot.errors.items()}
+    lost: dict[str, str] = {}
+    for server, roles in before.items():
+        offer = snapshot.offers.get(server)
+        # A domain that was already starting is a planned replacement.
+        if offer is None or offer.domain not in roles:
+            reason = f"it was replaced by {offer.domain}" if offer else missing.get(server)
+            lost |= {domain: reason for domain, role in roles.items() if reason and role != "starting"}
+    return Checkpoint(snapshot.point, digests, missing, lost)
+
+
+def state_items(config: Config, server: int, tell: Reporter, limit_s: float) -> Iterator[Mapping[str, Any]]:
+    """Yield the state that `f + 1` servers offer. `server` is only the first source of its parts."""
+    return Snapshot(config, limit_s, keeps_parts=True).items(tell, server)
 
 
 def _defect_of_image(config: Config, server: int, limit_s: float) -> str:

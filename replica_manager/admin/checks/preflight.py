@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from replica_manager.admin.checks.host_rules import check_host
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.findings import Finding, Report
 from replica_manager.config.hints import command_hint
 from replica_manager.config.loader import examine
@@ -142,7 +143,7 @@ def check_certificate(config: Config, report: Report) -> None:
     http = config.http
     if not http.tls_certificate or not http.tls_key:
         return
-    if config.cell.is_byzantine and config.cell.kind == "hosts" and not os.path.exists(http.tls_key):
+    if fault_model(config.cell).has_proxy and config.cell.kind == "hosts" and not os.path.exists(http.tls_key):
         return  # only the machines of the proxies have it
     try:
         SiteCertificate(Path(http.tls_certificate), Path(http.tls_key))

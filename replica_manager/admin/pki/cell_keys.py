@@ -7,6 +7,7 @@ from pathlib import Path
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import members_of
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, key_id_of
 from replica_manager.admin.pki.pem_files import load_certificate
@@ -75,7 +76,7 @@ def host_files(directory: Path, member: MemberId) -> list[Path]:
 
 def _issue(config: Config, directory: Path, member: MemberId, *, always: bool) -> bool:
     # Servers that may lie do not get the authority's key, so they cannot renew. Their signing keys identify them.
-    days = AUTHORITY_DAYS if config.cell.is_byzantine else keys.MEMBER_DAYS
+    days = AUTHORITY_DAYS if fault_model(config.cell).liars_max else keys.MEMBER_DAYS
     addresses = member_hosts(config, member)
     return keys.issue(directory, config.cell.name, member, addresses=addresses, days=days, always=always)
 

@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple
 from exec_wrapper.protocol.wire import StatePart
 from images.errors import ImageError
 from replica_manager.admin.commands import order
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.services.errors import InstanceFailed, ServiceError
 from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.config.schema import Config
@@ -113,7 +114,7 @@ def running_images(config: Config) -> list[str]:
     Raises:
         ControlError: the cell does not answer.
     """
-    if config.cell.is_byzantine:  # one server must not choose what this machine runs
+    if fault_model(config.cell).liars_max:  # one server must not choose what this machine runs
         return [config.service.image]
     domains = order(config, "status").get("domains", ())
     return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import replica_manager
-from replica_manager.admin.recovery import recovery_text
+from replica_manager.admin.trusted import recovery_text
 from replica_manager.admin.wording import SENTENCES, counted, event_text, without_error_codes
 from replica_manager.core.voting.disputes import CASES
 from replica_manager.records.events.catalog import EVENT_KINDS

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agreement.identifiers import MemberId
 from images.approval_files import APPROVALS
 from images.errors import ImageNotApproved
-from replica_manager.admin import cell_view, members, rollout
+from replica_manager.admin import cell_view, members, operations
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
@@ -65,7 +65,7 @@ class Hosts(Desk):
 @pytest.fixture
 def hosts(tmp_path: Path, loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
     it = Hosts(tmp_path, loop_thread)
-    for module in (cell_view, members, rollout):
+    for module in (cell_view, members, operations):
         monkeypatch.setattr(module, "connect", it.connect)
     yield it
     for socket in it.sockets:

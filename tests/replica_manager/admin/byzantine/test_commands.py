@@ -13,8 +13,8 @@ from agreement.pbft.messages import AgreementState, Certificate, Handover
 from replica_manager.admin.byzantine import operations
 from replica_manager.admin.byzantine.orders import current_membership
 from replica_manager.admin.byzantine.reconfiguration import _erase_retired
+from replica_manager.admin.fault_model import INSTEAD
 from replica_manager.admin.pki.signing_keys import create_key
-from replica_manager.cli.applicability import INSTEAD
 from replica_manager.cli.root import COMMANDS, spare
 from replica_manager.config.signing_files import read_secrets
 from replica_manager.records.audit.record import GENESIS, AuditRecord, encode

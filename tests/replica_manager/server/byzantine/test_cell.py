@@ -15,7 +15,7 @@ import pytest
 from agreement.pbft.messages import Fetch, SignedHandover
 from benchmarks.chaos.disk_faults import cut_off
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get, encode_set
-from replica_manager.admin.checkpoint import take_checkpoint
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.byzantine.link_proof import LinkProof, prove
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config.signing_files import read_membership, read_secrets

@@ -1,0 +1,173 @@
+"""The operator's commands whose procedure depends on the mode: one interface, which two modules implement.
+
+`trusted` lets one server order a command. `byzantine.operations` asks every server, and believes what `f + 1` confirm.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+from agreement.identifiers import MemberId
+from images.errors import ImageError
+from replica_manager.admin import trusted
+from replica_manager.admin.commands import TIMEOUT_S, Checkpoint, Confirm
+from replica_manager.admin.connections import connect, is_local
+from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.boot_image import image_name
+from replica_manager.protocol.control_errors import ControlError, RequestRefused
+from replica_manager.records.processes import Reporter
+
+Result = Mapping[str, Any]
+
+
+class Operations(Protocol):
+    """What each mode does in its own way. Every command raises `ControlError` if it is refused or nobody responds."""
+
+    def explain(self, config: Config, sequence: int, timeout_s: float, /) -> dict[str, Any]:
+        """See `explain_sequence`."""
+
+    def latest_dispute(self, config: Config, timeout_s: float, /) -> int:
+        """See `latest_dispute`."""
+
+    def resolve_plan(self, action: str, what: str, /) -> list[str]:
+        """Return the steps and risks of `resolve` for the requests that `what` names."""
+
+    def resolve(self, config: Config, sequence: int, action: str, /) -> Result:
+        """Skip or retry a request. The result has the key `servers` if each of these was told by itself."""
+
+    def retire(self, config: Config, domain: str, reason: str, confirm: Confirm, report: Reporter, /) -> Result | None:
+        """Replace a domain with a fresh one. Return None if the plan is not confirmed."""
+
+    def accept_clocks(self, config: Config, servers: Iterable[int], /) -> float:
+        """Have these servers trust their clocks. Return by how many seconds the service's time was set back."""
+
+    def checkpoint(self, config: Config, timeout_s: float, /) -> Checkpoint:
+        """See `take_checkpoint`."""
+
+    def state_items(self, config: Config, server: int, report: Reporter, limit_s: float, /) -> Iterator[Result]:
+        """Yield the agreed state as the items of the method `send_state`. `server` is asked first."""
+
+    def recover(
+        self, config: Config, report: Reporter, limit_s: float, /, *, is_resilient: bool, is_fixed: bool
+    ) -> Result:
+        """See `recover_and_wait`."""
+
+    def roll(
+        self, config: Config, images: Mapping[int, str], report: Reporter, limit_s: float, /, *, is_fixed: bool
+    ) -> Result:
+        """See `roll_and_wait`."""
+
+
+def operations_of(config: Config) -> Operations:
+    """Return the implementation for a cell."""
+    if not fault_model(config.cell).liars_max:
+        return trusted
+    from replica_manager.admin.byzantine import operations
+
+    return operations
+
+
+def explain_sequence(config: Config, sequence: int, timeout_s: float) -> dict[str, Any]:
+    """Return what the servers know about `sequence`, including each domain's vote.
+
+    Raises:
+        RequestRefused: no server knows the sequence number; it is too old or has not been reached.
+        ControlUnavailable: no server responds.
+    """
+    return operations_of(config).explain(config, sequence, timeout_s)
+
+
+def has_differing_votes(found: Mapping[str, Any]) -> bool:
+    """Return whether a result of `explain_sequence` describes a dispute."""
+    return len({vote.get("digest") for vote in found.get("votes", ())} - {None}) > 1
+
+
+def latest_dispute(config: Config, timeout_s: float) -> int:
+    """Return the highest sequence number that a running server knows to be disputed.
+
+    Raises:
+        ControlError: there is none, or no server responds.
+    """
+    return operations_of(config).latest_dispute(config, timeout_s)
+
+
+def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
+    """Make every domain take a snapshot at the same agreed position, and return the digests.
+
+    Raises:
+        ControlTimeout: a domain did not send its snapshot in time.
+        ControlUnavailable: no server responds.
+        RequestRefused: the cell cannot take a checkpoint now, for example because it is still starting.
+    """
+    return operations_of(config).checkpoint(config, timeout_s)
+
+
+def recover_and_wait(
+    config: Config, *, is_resilient: bool, report: Reporter, limit_s: float, is_fixed: bool = True
+) -> Result:
+    """Make the cell replace its domains. The result has the keys `number`, `recovery`, `renewed` and `given_up`.
+
+    Unless `is_fixed` is set, progress restarts the timeout `limit_s`, and an overloaded host extends it. With `pbft`
+    and `rebft`, it applies to each server, and `number` is 0.
+
+    Raises:
+        ControlTimeout: the recovery did not finish in time. It continues in the cell.
+        ControlUnavailable: no server responds.
+        RequestRefused: another recovery is in progress.
+    """
+    return operations_of(config).recover(config, report, limit_s, is_resilient=is_resilient, is_fixed=is_fixed)
+
+
+def roll_and_wait(
+    config: Config, images: Mapping[int, str], report: Reporter, limit_s: float, *, is_fixed: bool = True
+) -> Result:
+    """Roll out `images` and return the result, which is a row of `roll_outs` in the status.
+
+    Raises:
+        ControlTimeout: the roll-out did not finish in time. It continues in the cell.
+        ControlUnavailable: no server responds.
+        RequestRefused: the roll-out did not start; the error has the reason.
+    """
+    return operations_of(config).roll(config, images, report, limit_s, is_fixed=is_fixed)
+
+
+def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mapping[int, str]:
+    """Return the target image for each server, according to that server's catalog and approvals.
+
+    Args:
+        config: the cell's configuration.
+        wanted: `NAME-DIGEST`, a digest, or a name, which selects its newest (approved) image. If empty, each server
+            gets the image that the configuration names for it.
+        servers: the servers to update; empty means all.
+
+    Raises:
+        ImageError: the image does not exist, or is not approved for one of the servers.
+        ControlError: the same, on another host; or such a server cannot be asked.
+    """
+    chosen = [one for one in config.server if not servers or one.id in servers]
+    return {one.id: _image_for(config, MemberId.server(one.id), wanted or one.image) for one in chosen}
+
+
+def _image_for(config: Config, server: MemberId, wanted: str) -> str:
+    if is_local(config, server):
+        return image_name(config, server.number, wanted)
+    try:
+        with connect(config, server, TIMEOUT_S) as client:
+            # The operator expects a name to mean the image just built here, so do not quietly roll out an older one.
+            if not config.approval.public_key and (built := _image_here(config, server, wanted)):
+                client.call("image", wanted=built)
+            return str(client.call("image", wanted=wanted))
+    except ControlError as error:
+        if isinstance(error, RequestRefused) and error.code == "image_error":
+            hint = f"`spare deploy` copies images from this machine. {error.hint}".rstrip()
+            raise RequestRefused(error.code, f"server {server.number}: {error}", hint) from error
+        if built := _image_here(config, server, wanted):
+            return built  # the server is down or runs release 0.1.0
+        raise
+
+
+def _image_here(config: Config, server: MemberId, wanted: str) -> str:
+    try:
+        return image_name(config, server.number, wanted)
+    except ImageError:
+        return ""

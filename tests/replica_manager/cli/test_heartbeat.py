@@ -1,0 +1,105 @@
+"""A command that is silent for long says on standard error that it is still working."""
+
+import json
+import os
+import pty
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from replica_manager.cli.streams import SILENCE_S_MAX
+from tests.replica_manager.conftest import LoopThread
+from tests.replica_manager.fake_cell import FakeCell
+
+BEAT = "still working"
+PROGRAM = """
+import sys, threading, time
+import click
+from replica_manager.cli import main, root, streams
+from replica_manager.cli.output import print_json
+from replica_manager.cli.questions import confirm_plan
+
+streams.SILENCE_S_MAX = float(sys.argv.pop(1))
+script = sys.argv.pop(1)
+if script:
+    root.spare.resolve_command = lambda *_: ("work", click.Command("work", callback=lambda: exec(script)), [])
+main()
+"""
+
+
+def _start(script: str, *words: str, limit_s: float = 0.3, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
+    """Run `script` as the body of a command, or else the command `words`."""
+    command = [sys.executable, "-c", PROGRAM, str(limit_s), script, *(words or ["work"])]
+    return subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def test_the_limit_leaves_a_margin_below_15_seconds() -> None:
+    assert SILENCE_S_MAX * 13 / 12 < 15
+
+
+def test_a_silent_command_keeps_reporting_and_its_json_stays_intact() -> None:
+    out, err = _start("time.sleep(2); print_json({'done': True})").communicate(timeout=60)
+    assert json.loads(out)["done"]
+    assert len(err.splitlines()) == err.count(BEAT) >= 2
+
+
+def test_a_command_that_reports_by_itself_gets_no_further_line() -> None:
+    script = "for _ in range(40): click.echo('step', err=True); time.sleep(0.1)"
+    assert BEAT not in _start(script, limit_s=3).communicate(timeout=60)[1].partition("step")[2]
+
+
+def test_an_unfinished_line_is_ended_first() -> None:
+    _, err = _start("click.echo('50 %', err=True, nl=False); time.sleep(1.5)").communicate(timeout=60)
+    assert err.partition("50 %")[2].startswith("\n ")
+
+
+def test_a_prompt_is_not_interrupted_and_the_reports_resume_after_it() -> None:
+    user, terminal = pty.openpty()
+    process = _start("confirm_plan(['delete it'], yes=False, dry_run=False); time.sleep(1.5)", stdin=terminal)
+    assert process.stderr is not None
+    descriptor, shown = process.stderr.fileno(), b""
+    while b"Continue?" not in shown:
+        shown += (chunk := os.read(descriptor, 4096))
+        assert chunk
+    time.sleep(1)
+    os.set_blocking(descriptor, False)
+    shown += process.stderr.buffer.read() or b""  # type: ignore[attr-defined]
+    os.set_blocking(descriptor, True)
+    os.write(user, b"y\n")
+    _, afterwards = process.communicate(timeout=60)
+    os.close(user)
+    os.close(terminal)
+    assert BEAT not in shown.decode().partition("Continue?")[2]
+    assert BEAT in afterwards
+
+
+def test_a_command_that_serves_has_one_thread_again() -> None:
+    """`spare proxy --inside` could not enter its namespace otherwise."""
+    script = "print(threading.active_count()); streams.stop_heartbeat(); print(threading.active_count())"
+    assert _start(script).communicate(timeout=60)[0].split() == ["2", "1"]
+
+
+@pytest.fixture
+def cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
+    it = FakeCell(tmp_path, loop_thread)
+    yield it
+    it.close()
+
+
+@pytest.mark.parametrize("words", [("events", "-f"), ("status", "-w", "60")])
+def test_a_command_that_streams_stays_silent(cell: FakeCell, words: tuple[str, ...]) -> None:
+    cell.servers[0].log.record("manager_started")
+    process = _start("", *words, "-c", str(cell.file))
+    assert process.stdout is not None
+    assert process.stderr is not None
+    assert process.stdout.readline()
+    os.set_blocking(process.stderr.fileno(), False)
+    process.stderr.buffer.read()  # type: ignore[attr-defined]  # what it wrote while it was loading
+    os.set_blocking(process.stderr.fileno(), True)
+    time.sleep(1)
+    process.terminate()
+    assert BEAT not in process.communicate(timeout=60)[1]
