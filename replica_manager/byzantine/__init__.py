@@ -6,15 +6,16 @@ Owns:   execution of the slots that `agreement.pbft` delivers, replies, updates 
 Never:  believes a single other server; is loaded by a cell with `mode = "spare"`.
 
 `replica_manager.server.byzantine` is the shell, and `replica_manager.client.voting_client` the client.
+`docs/byzantine-protocol.md` has the rules.
 
-| Module | Rules |
+| Module | Job |
 | --- | --- |
-| `core`, `context`, `output`, `settings`, `status` | the interface, `core.ByzantineCore`, and when the log is cut |
+| `core`, `context`, `output`, `settings` | the interface, `core.ByzantineCore`, and when the log is cut |
 | `journal`, `feed`, `domains` | what a domain is sent, and what happens when it stops |
-| `execution`, `replies`, `outcomes` | results, and their comparison between servers |
+| `execution`, `replies` | results, and their comparison between servers |
 | `passive` | verified updates for passive servers |
 | `skipping` | operations that stop every domain |
 | `clocks`, `jobs` | wrong clocks, and periodic jobs |
-| `donor`, `transfer`, `recovery` | state transfer, and replacing the domain |
-| `settlement`, `settler`, `settled_journal`, `tentative_feed`, `best_effort` | best-effort determinism |
+| `donor`, `recovery` | state transfer, and replacing the domain |
+| `settlement`, `best_effort` | best-effort determinism |
 """

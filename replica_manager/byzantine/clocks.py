@@ -2,8 +2,8 @@
 
 A reading arrives after it was taken, so its time minus the receiver's is a lower bound on the sender's lead. Each end
 returns that bound to the other. A slow link can therefore hide a difference, but never invent one. A server doubts its
-own clock only if `f + 1` peers contradict it, so a liar can accuse only itself.
-See rule K5 in `docs/byzantine-protocol.md`.
+own clock only if `f + 1` peers contradict it, so a liar can accuse only itself. See
+`docs/byzantine-protocol.md`, K5.
 """
 
 from typing import NamedTuple
@@ -20,7 +20,7 @@ FORGET_LOOKS = 5
 
 
 class _Reading(NamedTuple):
-    look: int
+    check_count: int
     lead_us: int
     """The peer's clock is at least this far ahead of this one."""
     lag_us: int
@@ -31,7 +31,7 @@ class Clocks:
     """Compares this server's clock with those of its peers."""
 
     def __init__(self, context: Context) -> None:
-        self._context, self._look = context, 0
+        self._context, self._check_count = context, 0
         self._readings: dict[int, _Reading] = {}
         self._counts: dict[int, int] = {}
         """The number of consecutive checks that have found each server's clock wrong."""
@@ -45,16 +45,16 @@ class Clocks:
     def on_beacon(self, sender: int, beacon: Beacon) -> None:
         """Compare a peer's reading."""
         self._readings[sender] = _Reading(
-            self._look, beacon.wall_us - self._context.agreement.wall_us(), beacon.lead_us
+            self._check_count, beacon.wall_us - self._context.agreement.wall_us(), beacon.lead_us
         )
 
     def look(self) -> None:
         """Update `wrong`, and report each change. Call this whenever beacons are sent."""
-        context, self._look = self._context, self._look + 1
+        context, self._check_count = self._context, self._check_count + 1
         self._readings = {
             peer: reading
             for peer, reading in self._readings.items()
-            if self._look - reading.look <= FORGET_LOOKS and peer in context.agreement.peers
+            if self._check_count - reading.check_count <= FORGET_LOOKS and peer in context.agreement.peers
         }
         found, former = self._findings(), self.wrong
         self._counts = {server: self._counts.get(server, 0) + 1 for server in found}

@@ -20,11 +20,11 @@ Scan = Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]]
 class Context:
     """The replica, the journal, the settings and the output."""
 
-    def __init__(self, replica: Replica, settings: Settings, now_ms: int) -> None:
+    def __init__(self, replica: Replica, settings: Settings, journal: Journal, now_ms: int) -> None:
         self.replica, self.agreement, self.own = replica, replica.context, replica.context.own
         self.settings, self.application = settings, Application.of(replica.context.epochs.first)
         self.heartbeat_ms, self.election_ms = settings.agreement.heartbeat_ms, settings.agreement.election_ms
-        self.journal = Journal(self.agreement.history.base)
+        self.journal = journal
         self.restart_slot = self.agreement.delivered_slot
         """The slots up to this one were delivered by an earlier process, and come from the log."""
         self.now_ms = now_ms

@@ -7,21 +7,22 @@ import msgspec
 
 from agreement.pbft import records
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.membership import Membership
+from agreement.pbft.membership import OPERATOR, SESSIONS_PER_CLIENT, Membership
 from agreement.pbft.messages import Checkpoint, Handover, Request
 from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, SlotsSkipped, ViewBegan, VoteForgotten
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
 from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
-from replica_manager.byzantine.best_effort import BestEffort
+from replica_manager.byzantine.best_effort import BestEffort, SettledJournal, TentativeFeed
 from replica_manager.byzantine.client_messages import Recall, ToServer
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.donor import Donor, Spool
-from replica_manager.byzantine.execution import Execution
+from replica_manager.byzantine.execution import Execution, Outcomes
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.jobs import Jobs
+from replica_manager.byzantine.journal import Journal
 from replica_manager.byzantine.messages import (
     Beacon,
     Cosigned,
@@ -33,17 +34,13 @@ from replica_manager.byzantine.messages import (
     Stuck,
     Update,
 )
-from replica_manager.byzantine.outcomes import Outcomes
-from replica_manager.byzantine.output import Output
+from replica_manager.byzantine.output import CoreStatus, DomainStatus, Explanation, Output, PeerStatus
 from replica_manager.byzantine.passive import Passive
 from replica_manager.byzantine.recovery import Recovery
 from replica_manager.byzantine.replies import Replies, result_of
 from replica_manager.byzantine.settings import Application, Settings
-from replica_manager.byzantine.settled_journal import SettledJournal
 from replica_manager.byzantine.settlement import SETTLE_SESSION, ResultVote
 from replica_manager.byzantine.skipping import Skipping
-from replica_manager.byzantine.status import CoreStatus, DomainStatus, Explanation
-from replica_manager.byzantine.tentative_feed import TentativeFeed
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
@@ -58,7 +55,11 @@ _OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck, ResultVote
 
 
 class ByzantineCore:
-    """Orders and executes requests. Inputs are method calls; `take_output` returns the work."""
+    """Orders and executes requests. Inputs are method calls; `take_output` returns the work.
+
+    The constructor creates and connects all parts, for a real server and a simulated one alike. A shell uses only the
+    methods and `own`, `epochs` and `membership`. `replica` and `context` are for tests and for fault injection.
+    """
 
     def __init__(
         self,
@@ -71,35 +72,43 @@ class ByzantineCore:
         *,
         wall_us: Callable[[], int],
         random: Callable[[], bytes],
+        is_wrapped: Callable[[], bool],
         now_ms: int,
     ) -> None:
         """See `Replica`. `scan` reads the server's log, and is called only here. `spool` keeps snapshots on disk.
 
+        `is_wrapped` is called when a domain has booted, and returns whether that domain runs a wrapped service.
+
         Raises:
             StorageError: the log is damaged, or belongs to another server or cell.
         """
-        stored = scan(records.PREFIX, records.PREFIX_END)
-        parts = (own, first, signatures, settings.agreement, stored)
-        session = SETTLE_SESSION if Application.of(first).is_best_effort else None
+        application = Application.of(first)
+        is_best_effort = application.is_best_effort
         self.replica = Replica(
-            *parts,
+            own,
+            first,
+            signatures,
+            settings.agreement,
+            scan(records.PREFIX, records.PREFIX_END),
             wall_us=wall_us,
             random=random,
             now_ms=now_ms,
             trust=settings.trust,
             accepts_loss=settings.accepts_loss,
-            attaching_session=session,
+            attaching_session=SETTLE_SESSION if is_best_effort else None,
         )
-        self.context = context = Context(self.replica, settings, now_ms)
-        if is_best_effort := context.application.is_best_effort:
-            context.journal = SettledJournal(context, scan)
+        agreement = self.replica.context
+        self.own, self.epochs = own, agreement.epochs
+        """This server's id, and the verified chain of memberships, which the caller may read but not change."""
+        journal = SettledJournal(agreement, application, scan) if is_best_effort else Journal(agreement.history.base)
+        self.context = context = Context(self.replica, settings, journal, now_ms)
         self._replies, self._outcomes, self._passive = Replies(context), Outcomes(context), Passive(context)
         self._domains = Domains(context, scan, TentativeFeed if is_best_effort else Feed)
         self._skipping = Skipping(context, scan)
         self._execution = (BestEffort if is_best_effort else Execution)(context, self._replies, self._outcomes)
         self._donor = Donor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
-        self.clocks, self.jobs = Clocks(context), Jobs(context, self._replies, scan)
+        self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)
         self._tick_ms = self._heartbeat_ms = self._beacon_ms = now_ms
         self._epoch = context.agreement.epoch
         self._synced = context.journal.base
@@ -163,10 +172,10 @@ class ByzantineCore:
             case ResultVote():
                 self._execution.on_vote(sender, message)
             case Beacon():
-                self.clocks.on_beacon(sender, message)
-                self.jobs.on_beacon(sender, message)
+                self._clocks.on_beacon(sender, message)
+                self._jobs.on_beacon(sender, message)
             case Cosigned():
-                self.jobs.on_cosigned(sender, message)
+                self._jobs.on_cosigned(sender, message)
             case StateOffer() if transfer is not None:
                 transfer.on_offer(sender, message)
             case StateFetched() if transfer is not None:
@@ -203,7 +212,7 @@ class ByzantineCore:
             self._skipping.on_heartbeat(self._domains.serving, self._execution.sequence)
             self._donor.on_heartbeat()
             self._recovery.on_heartbeat()
-            self.jobs.on_heartbeat(self._domains.serving)
+            self._jobs.on_heartbeat(self._domains.serving)
             self._maintain_log()
         if now_ms >= self._beacon_ms:
             self._beacon_ms = now_ms + BEACON_MS
@@ -211,10 +220,10 @@ class ByzantineCore:
 
     def _send_beacons(self) -> None:
         context = self.context
-        self.clocks.look()
+        self._clocks.look()
         for peer in context.agreement.peers:
             context.send(
-                [peer], Beacon(context.agreement.wall_us(), self.clocks.lead_us(peer), self.jobs.are_all_upgraded)
+                [peer], Beacon(context.agreement.wall_us(), self._clocks.lead_us(peer), self._jobs.are_all_upgraded)
             )
 
     def on_persisted(self, token: int, now_ms: int) -> None:
@@ -225,6 +234,7 @@ class ByzantineCore:
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello, now_ms: int) -> None:
         """Note that a domain has booted."""
         self.context.now_ms = now_ms
+        self._jobs.on_domain_linked()
         self._domains.on_linked(domain, hello)
 
     def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:
@@ -244,7 +254,7 @@ class ByzantineCore:
             self._domains.on_gone(feed, str(misuse))
 
     def _on_other_frame(self, feed: Feed, frame: FromWrapper) -> bool:
-        """Return whether the domain lives on."""
+        """Return whether the domain is still connected."""
         transfer = self._recovery.transfer if feed is self._domains.fresh else None
         if isinstance(frame, Failed):
             self._domains.on_gone(feed, WRAPPER_ERROR.format(text=frame.text))
@@ -286,7 +296,7 @@ class ByzantineCore:
 
     def _pump(self) -> None:
         context, donor, serving = self.context, self._donor, self._domains.serving
-        self._recovery.pump(is_donating=donor.is_busy, are_all_upgraded=self.jobs.are_all_upgraded)
+        self._recovery.pump(is_donating=donor.is_busy, are_all_upgraded=self._jobs.are_all_upgraded)
         feed = self._domains.serving
         if feed is not serving:
             self._execution.advance(feed)
@@ -342,7 +352,7 @@ class ByzantineCore:
         context, head = self.context, delivery.head
         entry = context.journal.append(delivery)
         self._replies.on_delivered(delivery)
-        self.jobs.on_delivered(delivery)
+        self._jobs.on_delivered(delivery)
         is_new = delivery.slot > context.restart_slot
         if head.requests and head.passive != self._passive_set:
             self._passive_set = head.passive
@@ -358,7 +368,7 @@ class ByzantineCore:
         """Have the domain sync when that is due, and cut the log where no local domain needs it.
 
         A server that is too far behind a checkpoint which it never signed lets the log pass its domain, and then needs
-        a state transfer. No peer relies on its state, and its memory stays bounded.
+        a state transfer. No peer relies on its state, and its memory stays bounded. This is rule `X7`.
         """
         context, journal, feed = self.context, self.context.journal, self._domains.serving
         is_due = (
@@ -385,6 +395,15 @@ class ByzantineCore:
 
     # -- for the operator ------------------------------------------------------------------------------------------
 
+    @property
+    def membership(self) -> Membership:
+        """The membership of the newest known epoch."""
+        return self.context.agreement.membership
+
+    def handover(self, epoch: int) -> Handover | None:
+        """Return the handover that has ended an epoch; None if this server knows of none."""
+        return self.epochs.handovers[epoch] if epoch < len(self.epochs.handovers) else None
+
     def recover(self, image: str = "") -> str:
         """Begin to replace the domain, optionally with another image. Return why not, or an empty string."""
         return self._recovery.begin("the operator has asked for it", image)
@@ -410,17 +429,35 @@ class ByzantineCore:
         )
         if domains.fresh is not None:
             listed.append(_domain_status(domains.fresh, "starting"))
+        ledger, stable = agreement.history.ledger, agreement.stable
+        peers = {
+            peer: PeerStatus(claim.epoch, claim.executed_slot, agreement.now_ms - agreement.heard_ms[peer])
+            for peer, claim in agreement.statuses.items()
+        }
         return CoreStatus(
-            self._member_state(),
-            *(agreement.epoch, agreement.view, agreement.leader),
-            *(agreement.stable_slot, agreement.delivered_slot, agreement.executed_slot),
-            *(agreement.history.ledger.sequence, self._execution.sequence if agreement.executed_slot else 0),
-            feed.has_state,
-            self._passive_set,
-            tuple(listed),
-            self._recovery.status,
-            feed.deadly if feed.deaths > 1 else None,
-            self._outcomes.contradictions,
+            member=self._member_state(),
+            epoch=agreement.epoch,
+            view=agreement.view,
+            leader=agreement.leader,
+            stable_slot=agreement.stable_slot,
+            delivered_slot=agreement.delivered_slot,
+            executed_slot=agreement.executed_slot,
+            delivered_sequence=ledger.sequence,
+            executed_sequence=self._execution.sequence if agreement.executed_slot else 0,
+            has_state=feed.has_state,
+            passive=self._passive_set,
+            domains=tuple(listed),
+            recovery=self._recovery.status,
+            stuck_sequence=feed.deadly if feed.deaths > 1 else None,
+            contradictions=self._outcomes.contradictions,
+            has_view_begun=agreement.has_begun,
+            has_pending=bool(self.replica.pending),
+            checkpoint=(0, b"") if stable is None else (stable.slot, stable.digest),
+            time_us=ledger.time_us,
+            operator_number=max(ledger.sessions.get((OPERATOR, one), (0,))[0] for one in range(SESSIONS_PER_CLIENT)),
+            peers=peers,
+            wrong_clocks=dict(self._clocks.wrong),
+            jobs_wait_for=tuple(self._jobs.holding_back),
         )
 
     def _member_state(self) -> Literal["voter", "follower", "joining", "leaving", "removed"]:

@@ -1,7 +1,7 @@
 """The domains of one server: the one that serves, and a fresh one while that is replaced.
 
 The log records which disk has the server's state. Another disk is given up only when that record is durable, so a crash
-at any moment leaves a disk from which the log continues.
+at any moment leaves a disk from which the log continues. See `docs/byzantine-protocol.md`, X6.
 """
 
 from collections.abc import Iterable
@@ -53,7 +53,7 @@ def ends_import(writes: Iterable[Write]) -> bool:
 class Domains:
     """Boots, reboots and destroys the local domains."""
 
-    def __init__(self, context: Context, scan: Scan, feed_type: type[Feed] = Feed) -> None:
+    def __init__(self, context: Context, scan: Scan, feed_type: type[Feed]) -> None:
         self._context, self._feed_type = context, feed_type
         first = int(context.settings.is_founder)
         self.disks = Disks(first, first, is_clean=bool(first))
@@ -183,7 +183,8 @@ class Domains:
         """Let the fresh domain serve, and destroy the old one."""
         old, fresh, disks = self.serving, self.fresh, self.disks
         assert fresh is not None
-        assert fresh.durable >= 0, "the new state must be on disk"
+        assert fresh.durable >= 0, "X6: the new state must be on disk before the old one is given up"
+        assert fresh.has_state, "X6: the log must continue the new state"
         generation = generation_of(fresh.domain)
         others = [one for one in disks.others if one[0] != generation]
         if disks.serving:

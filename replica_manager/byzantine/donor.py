@@ -1,9 +1,8 @@
 """Takes snapshots for servers that need the state and for the operator, and serves their parts from disk.
 
 A snapshot may block the service, so a server that has asked for one is ignored for ten times as long as that one took.
-It may name the donors (rule B5 of `docs/byzantine-protocol.md`), but it must not block one group after the other
-that way. So a
-server that it has left out cannot be named by it for `state_ms`.
+It may name the donors, but it must not block one group after the other that way. So it cannot name a server for
+`state_ms` after it has left that server out. See `docs/byzantine-protocol.md`, X5 and B5.
 """
 
 from collections import deque
@@ -86,7 +85,7 @@ class Donor:
         self._fetches: dict[int, deque[FetchState]] = {}
         self._spent: dict[int, int] = {}
         self._key = 0
-        self._standing = (0, 0)
+        self._last_progress = (0, 0)
         """The executed slot, and since when it has been that."""
 
     # -- taking ----------------------------------------------------------------------------------------------------
@@ -155,6 +154,7 @@ class Donor:
         # Like a reply, a snapshot shows results, so its slot must be in the log (rule B1).
         if snapshot.position.slot > context.agreement.history.logged_slot or not feed.drop_tentative():
             return False
+        assert feed.sent == feed.confirmed == limit, "X5: every donor takes its snapshot at the same position"
         self._waiting.popleft()
         # A format that the service does not support stops the domain, so a server's wish alone does not suffice.
         newest, wished = feed.hello.state_format, snapshot.wanted.state_format
@@ -219,8 +219,8 @@ class Donor:
         The window moves only when a quorum has the state, and that may need the very server that asks for it.
         """
         context, slot = self._context, self._context.agreement.executed_slot
-        if slot != self._standing[0]:
-            self._standing = (slot, context.now_ms)
+        if slot != self._last_progress[0]:
+            self._last_progress = (slot, context.now_ms)
         elif slot == context.agreement.limit == context.journal.end.slot:
             for request in context.replica.pending:
                 snapshot = self.snapshots.get(request.client)
@@ -228,7 +228,7 @@ class Donor:
                     continue
                 if snapshot is not None and snapshot.position.slot == slot:
                     snapshot.used_ms = context.now_ms
-                elif context.now_ms - self._standing[1] >= context.settings.agreement.stall_ms:
+                elif context.now_ms - self._last_progress[1] >= context.settings.agreement.stall_ms:
                     self.want(request)
 
     # -- giving ----------------------------------------------------------------------------------------------------

@@ -221,7 +221,7 @@ class Feed:
 
     def _execute(self, entry: Entry, limit: int) -> None:
         """Send the operations of an entry up to `limit`."""
-        context, domain, skipped = self._context, self.domain, self._journal.skipped
+        context, domain, skipped, barred = self._context, self.domain, self._journal.skipped, self._journal.barred
         frames, seed, offset_us = context.output.frames, entry.delivery.head.seed, context.clock_offset_us
         for summary, request, first, time_us, _ in entry.requests:
             assert request is not None, "an entry without updates has its batch"
@@ -232,6 +232,7 @@ class Feed:
                     frame = ApplyUpdates(sequence - 1, sequence, ())
                     self._owed.append((sequence, 0, Outcome.SKIPPED if sequence in skipped else Outcome.MALFORMED))
                 else:
+                    assert sequence not in barred, f"B1: this server has promised never to execute {sequence}"
                     timestamp_us = time_us + sequence - first + offset_us
                     frame = new_tuple(Execute, (sequence - 1, sequence, timestamp_us, seed(sequence), payload))
                     self._owed.append((sequence, len(payload), _ANSWERED))

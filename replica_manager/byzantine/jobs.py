@@ -11,6 +11,7 @@ The schedule comes from the service, as the reply to a request that is signed in
 import contextlib
 import re
 from collections import deque
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -51,10 +52,10 @@ _decode_schedule = msgspec.json.Decoder(dict[str, Annotated[int, msgspec.Meta(ge
 class Jobs:
     """Signs the requests that are due, and submits those that have enough signatures."""
 
-    def __init__(self, context: Context, replies: Replies, scan: Scan) -> None:
-        self._context, self._replies = context, replies
-        self.is_wrapped = False
-        """Whether the service runs under the generic adapter, which alone has jobs. The shell sets this."""
+    def __init__(self, context: Context, replies: Replies, scan: Scan, is_wrapped: Callable[[], bool]) -> None:
+        self._context, self._replies, self._is_newest_domain_wrapped = context, replies, is_wrapped
+        self._is_wrapped = False
+        """Whether the service runs under the generic adapter, which alone has jobs."""
         self._image = ""
         self._schedule: dict[str, int] | None = None
         self._after_us = 0
@@ -67,19 +68,23 @@ class Jobs:
         if context.settings.is_founder:
             self._note_upgraded()
 
+    def on_domain_linked(self) -> None:
+        """Note whether the newest domain runs a wrapped service. A roll-out can change that."""
+        self._is_wrapped = self._is_newest_domain_wrapped()
+
     # -- upgrades --------------------------------------------------------------------------------------------------
 
     @property
     def holding_back(self) -> list[int]:
         """The peers for whose upgrade the jobs wait."""
-        is_held = self.is_wrapped and not self.are_all_upgraded
+        is_held = self._is_wrapped and not self.are_all_upgraded
         return [peer for peer in self._context.agreement.peers if is_held and peer not in self._beacons]
 
     def on_beacon(self, sender: int, beacon: Beacon) -> None:
         """Note that a peer reads jointly signed requests."""
         agreement, self._beacons[sender] = self._context.agreement, beacon.are_all_upgraded
-        witnesses = [peer for peer, has_seen_all in self._beacons.items() if has_seen_all]
-        if self._beacons.keys() >= set(agreement.peers) or agreement.membership.is_weak_certificate(witnesses):
+        vouching = [peer for peer, has_seen_all in self._beacons.items() if has_seen_all]
+        if self._beacons.keys() >= set(agreement.peers) or agreement.membership.is_weak_certificate(vouching):
             self._note_upgraded()
 
     def _note_upgraded(self) -> None:
@@ -107,7 +112,7 @@ class Jobs:
                     self._on_result(operation, result)
         key = agreement.membership.server_keys.get(agreement.own)
         may_sign = key is not None and agreement.signatures.signer.can_sign(key)
-        if self.is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
+        if self._is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
             for request in filter(None, (self._schedule_request(), self._job_request())):
                 self._sign(request)
 
@@ -160,7 +165,7 @@ class Jobs:
 
     def on_delivered(self, delivery: Delivery) -> None:
         """Wait for the results of a slot's jobs. Until then no further job is signed, so slow ones do not pile up."""
-        for summary, request, *_ in delivery.accepted if self.is_wrapped else ():
+        for summary, request, *_ in delivery.accepted if self._is_wrapped else ():
             is_joint = summary.client == OPERATOR and summary.session in JOINT_SESSIONS and summary.command is None
             if is_joint and summary.operation_count:
                 self._running[summary.session] = (summary, () if request is None else request.operations)

@@ -89,6 +89,7 @@ class Journal:
 
     def _add(self, entry: Entry) -> Entry:
         assert entry.slot == self.end.slot + 1, f"slot {entry.slot} does not follow {self.end.slot}"
+        assert entry.sequence >= self.end.sequence, "P2, X8: no operation that has taken effect is taken back"
         entry.updates_before = count, size = self._update_totals
         if entry.updates:
             self._update_totals = (count + len(entry.updates), size + sum([len(one) for _, one in entry.updates]))

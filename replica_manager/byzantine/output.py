@@ -1,7 +1,13 @@
-"""The work that `ByzantineCore` requests. The caller performs it in the order of the fields of `Output`."""
+"""What `ByzantineCore` returns: the work that it requests, and its status.
+
+The caller performs the work in the order of the fields of `Output`. A status is plain values, and only one server's
+claim.
+"""
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+import msgspec
 
 from agreement.pbft.membership import Membership
 from agreement.storage import Write
@@ -62,3 +68,91 @@ class Output:
     boots: list[Boot] = field(default_factory=list)
     discards: list[Discard] = field(default_factory=list)
     events: list[NamedEvent] = field(default_factory=list)
+
+
+class DomainStatus(msgspec.Struct, frozen=True):
+    """One local domain."""
+
+    domain: str
+    role: Literal["active", "passive", "starting"]
+    power: str
+    cursor: int
+    """The first sequence number that it has not confirmed."""
+    synced_cursor: int
+    image: str
+    """As its wrapper reports it."""
+
+
+class RecoveryStatus(msgspec.Struct, frozen=True):
+    """The replacement of the server's domain."""
+
+    reason: str
+    """Why one is under way; empty if none is."""
+    parts_done: int
+    parts_total: int
+    completed: int
+    abandoned: int
+    """How many have ended in either way since this process started."""
+    last_failure: str
+
+
+class PeerStatus(msgspec.Struct, frozen=True):
+    """What a peer has claimed in its last heartbeat, and how long ago that was."""
+
+    epoch: int
+    executed_slot: int
+    silent_ms: int
+
+
+class CoreStatus(msgspec.Struct, frozen=True):
+    """The position of a server in agreement and execution."""
+
+    member: Literal["voter", "follower", "joining", "leaving", "removed"]
+    """A follower has weight 0, or may not sign with its key. A server that has left may be stopped once `removed`."""
+    epoch: int
+    view: int
+    leader: int
+    stable_slot: int
+    delivered_slot: int
+    executed_slot: int
+    delivered_sequence: int
+    executed_sequence: int
+    has_state: bool
+    passive: tuple[int, ...]
+    """The passive set of the last delivered slot."""
+    domains: tuple[DomainStatus, ...]
+    recovery: RecoveryStatus
+    stuck_sequence: int | None
+    """The operation that keeps stopping the domain."""
+    contradictions: int
+    """How often other servers have contradicted its results since this process started."""
+    has_view_begun: bool
+    """False during a view change."""
+    has_pending: bool
+    """Whether a request waits for delivery."""
+    checkpoint: tuple[int, bytes]
+    """The slot and digest of the last stable checkpoint of this epoch; slot 0 if there is none."""
+    time_us: int
+    """The agreed time of the last delivered operation."""
+    operator_number: int
+    """The highest number of a delivered request of the operator."""
+    peers: dict[int, PeerStatus]
+    wrong_clocks: dict[int, str]
+    """The servers whose clocks are wrong, each with a sentence that says so."""
+    jobs_wait_for: tuple[int, ...]
+    """The peers for whose upgrade the periodic jobs wait."""
+
+
+class Explanation(msgspec.Struct, frozen=True):
+    """One operation that the log still holds."""
+
+    sequence: int
+    slot: int
+    client: str
+    time_us: int
+    passive: tuple[int, ...]
+    payload: bytes | None
+    """None if this server was passive."""
+    outcome: str
+    """The name of its `Outcome` in lower case; empty if this server has no result yet."""
+    reply_digest: bytes

@@ -2,7 +2,7 @@
 
 A passive server believes a body only if `f + 1` servers have sent its digest. One of them is correct, and has executed
 that slot with that head, so the digest proves the decision too. If no such body comes, agreement fetches the decided
-batch, and the server executes it like any other.
+batch, and the server executes it like any other. See `docs/byzantine-protocol.md`, X3.
 
 Source: Distler, "Resource-efficient Fault and Intrusion Tolerance", §5.3.
 """
@@ -41,6 +41,7 @@ def is_body_sender(context: Context, entry: Entry) -> bool:
 
 def send_update(context: Context, entry: Entry, digest: bytes, body: bytes) -> None:
     """Vouch for an executed slot."""
+    assert entry.slot <= context.agreement.history.logged_slot, "X2: no result leaves before its slot is in the log"
     head = entry.delivery.head
     has_body = is_body_sender(context, entry) and 0 < len(body) <= BODY_BYTES_MAX
     update = Update(entry.slot, digest, head, body) if has_body else Update(entry.slot, digest)

@@ -56,8 +56,8 @@ class Application(Value, frozen=True):
 class Settings:
     """The local settings. Servers may differ in them. Most have the name of their configuration key."""
 
-    agreement: AgreementSettings = field(default_factory=AgreementSettings)
-    is_founder: bool = True
+    agreement: AgreementSettings
+    is_founder: bool
     """Whether a clean domain has the state with which the cell began. It matters only while the log has no record of a
     domain. A server that joins or was wiped is no founder, and gets its state by transfer."""
     refresh_updates_max: int = 100

@@ -14,6 +14,8 @@ or is passive only applies logged updates.
 4. No rule assumes that a server votes only once. Votes need not be durable, and a repeated execution may differ.
 
 Reads are settled like writes. A quorum's votes for an empty update would not exclude `f + 1` votes for a write.
+
+See `docs/byzantine-protocol.md`, X8.
 """
 
 import itertools

@@ -19,7 +19,7 @@ promised in vain gets past the operation by a state transfer.
 If a server is silent, or has restarted since it delivered the operation, only the operator can have it skipped. That
 needs no promises, and gives up any answer that a client may have.
 
-This is rule B1 of `docs/byzantine-protocol.md`; `tests/models/byzantine_skip.pml` checks it.
+See `docs/byzantine-protocol.md`, B1. The model `tests/models/byzantine_skip.pml` checks this rule.
 """
 
 from collections.abc import Callable
@@ -82,11 +82,11 @@ class Skipping:
         context, journal, sequence = self._context, self._context.journal, feed.deadly
         self._forget_through(journal.base.sequence)
         for known in sorted(self._skipped & self._mentioned):
-            if self._speakers(known, lambda one: not one.is_skipped):  # A server without state must hear of both.
+            if self._claimants(known, lambda one: not one.is_skipped):  # A server without state must hear of both.
                 context.send(context.agreement.peers, Stuck(known, is_skipped=True))
         if not feed.is_held or sequence <= journal.base.sequence:
             self.held_ms = None
-            self._second(feed, executed)
+            self._join_claims(feed, executed)
             return
         if self.held_ms is None:
             self.held_ms, self._down_ms = context.now_ms, 0
@@ -119,7 +119,7 @@ class Skipping:
         """
         context = self._context
         pause_ms = RETRY_FACTOR * context.election_ms << min(feed.deaths - DEATHS_MAX, RETRY_DOUBLINGS_MAX)
-        if context.agreement.membership.is_quorum(self._speakers(feed.deadly) | {context.own}):
+        if context.agreement.membership.is_quorum(self._claimants(feed.deadly) | {context.own}):
             pause_ms += (len(context.agreement.peers) + 1) * self._down_ms
             if feed.has_hung:
                 pause_ms += DEATHS_MAX * context.settings.execution_limit_ms
@@ -131,7 +131,7 @@ class Skipping:
     def _mentioned(self) -> set[int]:
         return {one.sequence for claims in self.claims.values() for one in claims}
 
-    def _speakers(self, sequence: int, says: Callable[[Stuck], bool] = lambda _: True) -> set[int]:
+    def _claimants(self, sequence: int, says: Callable[[Stuck], bool] = lambda _: True) -> set[int]:
         """Return the peers that have recently sent such a message about an operation."""
         since_ms = self._context.now_ms - self._context.election_ms
         return {
@@ -140,7 +140,7 @@ class Skipping:
             if any(one.sequence == sequence and heard_ms >= since_ms and says(one) for one, heard_ms in claims.items())
         }
 
-    def _second(self, feed: Feed, executed: int) -> None:
+    def _join_claims(self, feed: Feed, executed: int) -> None:
         """Join `f + 1` servers that are stuck at an operation which this server cannot try.
 
         It may have no state until the others skip, or it may be passive, and not have the operation.
@@ -148,8 +148,8 @@ class Skipping:
         context = self._context
         for sequence in sorted(self._mentioned):
             is_unable = sequence > (context.journal.end.sequence if feed.has_state else executed)
-            stuck = self._speakers(sequence, lambda one: not one.is_skipped)
-            decided = self._speakers(sequence, lambda one: one.is_skipped)
+            stuck = self._claimants(sequence, lambda one: not one.is_skipped)
+            decided = self._claimants(sequence, lambda one: one.is_skipped)
             if is_unable and stuck and context.agreement.membership.is_weak_certificate(stuck | decided):
                 self._claim(sequence, feed, executed)
 
@@ -158,7 +158,7 @@ class Skipping:
         context, peers = self._context, self._context.agreement.peers
         is_unanswered = sequence in self._barred or self._is_unanswered(sequence, feed, executed)
         context.send(peers, Stuck(sequence, is_unanswered=is_unanswered))
-        willing = self._speakers(sequence, lambda one: one.is_unanswered or one.is_skipped)
+        willing = self._claimants(sequence, lambda one: one.is_unanswered or one.is_skipped)
         may_promise = is_unanswered and context.settings.skips_automatically and willing.issuperset(peers)
         if may_promise and sequence not in self._barred:
             self._barred.add(sequence)
@@ -185,15 +185,15 @@ class Skipping:
 
     def _may_skip(self, sequence: int) -> bool:
         context, agreement = self._context, self._context.agreement
-        skipped = self._speakers(sequence, lambda one: one.is_skipped and not one.is_unanswered)
+        skipped = self._claimants(sequence, lambda one: one.is_skipped and not one.is_unanswered)
         if agreement.membership.is_weak_certificate(skipped):
             return True
         # Below a stable checkpoint, the operation may belong to an epoch with other servers.
         is_open = context.journal.entry_of(sequence).slot > agreement.stable_slot
-        promised = self._speakers(sequence, lambda one: one.is_skipped)
+        promised = self._claimants(sequence, lambda one: one.is_skipped)
         if is_open and sequence in self._promised and promised.issuperset(agreement.peers):
             return True
-        return sequence == self._allowed and agreement.membership.is_quorum(self._speakers(sequence) | {context.own})
+        return sequence == self._allowed and agreement.membership.is_quorum(self._claimants(sequence) | {context.own})
 
     def _skip(self, feed: Feed, sequence: int) -> None:
         self._skipped.add(sequence)

@@ -93,8 +93,8 @@ class Methods:
 
     def accept_clock(self, _parameters: Parameters) -> dict[str, Any]:
         """Trust this host's clock as it is. The service's time cannot be set back, because the order implies it."""
-        clock, rules = self._source.clock, self._core.replica.context.membership.rules
-        if differences := list(self._core.clocks.wrong.values()):
+        clock, rules = self._source.clock, self._core.membership.rules
+        if differences := list(self._core.status().wrong_clocks.values()):
             raise RequestRefused("no_effect", "; ".join(differences), "correct the clocks first")
         clock.accept()
         if (ahead_us := clock.watch.service_ahead_us) > 1000 * rules.max_clock_skew_ms:
@@ -108,10 +108,9 @@ class Methods:
 
         It has the operator's signature only if `signed` is set, because release 0.2.0 cannot decode that.
         """
-        handovers, epoch = self._core.replica.context.epochs.handovers, _number(parameters, "epoch")
-        if epoch >= len(handovers):
+        if (handover := self._core.handover(_number(parameters, "epoch"))) is None:
             return b""
-        return msgspec.msgpack.encode(handovers[epoch] if parameters.get("signed") else handovers[epoch].unsigned)
+        return msgspec.msgpack.encode(handover if parameters.get("signed") else handover.unsigned)
 
     async def new_key(self, _parameters: Parameters) -> bytes:
         """Return the public half of a key that this server uses as soon as an epoch names it."""
@@ -127,7 +126,7 @@ class Methods:
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise RequestRefused("bad_request", f"the request is invalid: {error}") from error
         if isinstance(request.command, Reconfigure):
-            new, old = request.command.membership, self._core.replica.context.membership
+            new, old = request.command.membership, self._core.membership
             retired = old.successor(servers=new.servers, clients=new.clients, operator=new.operator).retired
             request = replace(request, command=Reconfigure(replace(new, retired=retired)))
         self._require(self._core.submit(request, monotonic_ms()))

@@ -114,7 +114,9 @@ class _Assembly:
         settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
         settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first), accepts_loss=accepts_loss)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
-        core = ByzantineCore(*parts, wall_us=self._wall_us, random=random, now_ms=monotonic_ms())
+        core = ByzantineCore(
+            *parts, wall_us=self._wall_us, random=random, is_wrapped=self._is_wrapped, now_ms=monotonic_ms()
+        )
         audit = self._open_audit(member_state, is_loss=log.has_accepted_loss)
         server = ByzantineServer(config, core, log, keys, self._events, audit, self._on_storage_failure)
         self._stack.callback(server.worker.close)
@@ -132,7 +134,7 @@ class _Assembly:
 
     async def start(self, server: ByzantineServer, imported: ImportedState | None) -> None:
         """Connect to the hypervisor and open the ports."""
-        config, membership = self._config, server.core.replica.context.membership
+        config, membership = self._config, server.core.membership
         if names := differences(config, membership):
             text = (
                 f"the file differs from the membership of epoch {membership.epoch}, which applies: {', '.join(names)}"
@@ -179,6 +181,9 @@ class _Assembly:
             return ""
         status = self._server.core.status()
         return f"{status.member} in epoch {status.epoch}, view {status.view}; slot {status.executed_slot} executed"
+
+    def _is_wrapped(self) -> bool:
+        return self._server is not None and self._server.booting.is_wrapped
 
     def _report(self, kind: str, data: Mapping[str, Any]) -> None:
         self._events.record(kind, **data)

@@ -56,9 +56,8 @@ class ByzantineServer:
     ) -> None:
         """Start the log's worker. Nothing else happens before `begin`."""
         self.config, self.core, self.log, self.keys, self.events, self.audit = config, core, log, keys, events, audit
-        context = core.replica.context
-        self.id = context.own
-        self.links = Links(self.id, context.epochs, keys.signer, self, self.record)
+        self.id = core.own
+        self.links = Links(self.id, core.epochs, keys.signer, self, self.record)
         self.worker = StorageWorker(log.storage, self._on_written, on_storage_failure)
         keys.attach(self.worker)
         self.service = ""
@@ -78,7 +77,7 @@ class ByzantineServer:
         """Start the timer, and carry out the core's first output."""
         self.is_running, self.awaits_import = True, self.log.marks.is_importing
         self.flush()
-        self._on_epoch(self.core.replica.context.membership)
+        self._on_epoch(self.core.membership)
         self._tick()
 
     def halt(self) -> None:
@@ -119,7 +118,7 @@ class ByzantineServer:
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
         """See `DomainHandler`."""
-        self.service, self.core.jobs.is_wrapped = hello.service, self.booting.is_wrapped
+        self.service = hello.service
         self.core.on_domain_linked(domain, hello, monotonic_ms())
         self.touch()
 

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from agreement.pbft.membership import OPERATOR, SESSIONS_PER_CLIENT, client_name_of, digest_of
+from agreement.pbft.membership import client_name_of, digest_of
 from replica_manager.byzantine import reports
-from replica_manager.byzantine.status import CoreStatus, DomainStatus
+from replica_manager.byzantine.output import CoreStatus, DomainStatus
 from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
@@ -23,6 +23,7 @@ from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.peers.certificate_watch import certificate_report
+from replica_manager.system.clock import SystemClock
 from replica_manager.system.release import release
 
 LOOK_S = 1.0
@@ -35,23 +36,23 @@ class StatusSource:
     """Builds the status of one server."""
 
     def __init__(self, server: ByzantineServer) -> None:
-        self._server, self._context = server, server.core.replica.context
+        self._server, self._core = server, server.core
         self._own = MemberId.server(server.id)
         self._watch = StateWatch(server.events.record)
         self._positions: deque[tuple[int, int]] = deque([(0, 0)], LOOKS_KEPT)
         """The epoch and the stable slot at each recent look."""
         self._awaited: deque[int | None] = deque(maxlen=LOOKS_KEPT)
         """At each recent look, the executed slot if requests were waiting."""
-        self.clock = ClockMonitor(server.config, self._own, self._context.wall_us, server.record)
+        self.clock = ClockMonitor(server.config, self._own, SystemClock().wall_us, server.record)
         self.backups = BackupMark(server.config, server.id)
 
     def look(self) -> None:
         """Note the progress, and log changes of health. Call this every `LOOK_S`."""
-        status = self._server.core.status()
-        is_waiting = self._server.core.replica.pending or status.executed_slot < status.delivered_slot
+        status = self._core.status()
+        is_waiting = status.has_pending or status.executed_slot < status.delivered_slot
         self._positions.append((status.epoch, status.stable_slot))
         self._awaited.append(status.executed_slot if is_waiting else None)
-        self.clock.look(self._context.history.ledger.time_us)
+        self.clock.look(status.time_us)
         self._watch.note(self)
 
     @property
@@ -62,9 +63,9 @@ class StatusSource:
     @property
     def health(self) -> Health:
         """The server's own judgement."""
-        health = self._judge()
-        health = Health(health.state, health.faults_tolerated_now, (*health.conditions, *self._warnings()))
-        status = self._server.core.status()
+        status = self._core.status()
+        health = self._judge(status)
+        health = Health(health.state, health.faults_tolerated_now, (*health.conditions, *self._warnings(status)))
         with_state = [one.domain for one in status.domains if status.has_state and one.role != "starting"]
         health = self._server.service_watch.judge(
             health, with_state, status.executed_sequence, self._server.split_count
@@ -74,16 +75,15 @@ class StatusSource:
         state = "degraded" if health.state == "serving" else health.state
         return Health(state, health.faults_tolerated_now, (*health.conditions, UNAPPLIED_UPDATE))
 
-    def _warnings(self) -> Iterator[Condition]:
-        core = self._server.core
-        yield from (Condition(Effect.WARNING, Kind.CLOCK_SKEW, text) for text in core.clocks.wrong.values())
+    def _warnings(self, status: CoreStatus) -> Iterator[Condition]:
+        yield from (Condition(Effect.WARNING, Kind.CLOCK_SKEW, text) for text in status.wrong_clocks.values())
         yield from self.clock.conditions
-        if old := [client_name_of(one) for one in core.jobs.holding_back if self._server.links.is_of_version_1(one)]:
+        if old := [client_name_of(one) for one in status.jobs_wait_for if self._server.links.is_of_version_1(one)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
             yield Condition(Effect.WARNING, Kind.VERSION_HELD_BACK, text)
 
-    def _judge(self) -> Health:
-        status, membership, following = self._server.core.status(), self._context.membership, self._following()
+    def _judge(self, status: CoreStatus) -> Health:
+        membership, following = self._core.membership, self._following(status)
         is_booted = any(one.role != "starting" and one.power not in ("starting", "gone") for one in status.domains)
         if self._server.id not in membership.weights:
             return Health("learning", 0, (self._lack(Kind.LEFT_CELL, "is no member; see `spare cell reconfigure`"),))
@@ -100,7 +100,7 @@ class StatusSource:
             if server not in following
         )
         # A server with a wrong clock executes what the others decide, but refuses to vote for it.
-        mistimed = [server for server in following if server in self._server.core.clocks.wrong]
+        mistimed = [server for server in following if server in status.wrong_clocks]
         missing += tuple(
             Condition(Effect.DEGRADED, Kind.SERVER_MISSING, f"server {one} has a wrong clock") for one in mistimed
         )
@@ -114,35 +114,35 @@ class StatusSource:
     def _stops(self, status: CoreStatus, following: list[int]) -> Iterator[tuple[Kind, str]]:
         if status.stuck_sequence is not None:
             yield Kind.REQUEST_HELD, f"request {status.stuck_sequence} keeps stopping domains; see `spare resolve`"
-        elif not self._context.membership.is_quorum(following):
+        elif not self._core.membership.is_quorum(following):
             yield Kind.NO_QUORUM, "the servers that keep up are no quorum"
-        elif not self._context.has_begun:
+        elif not status.has_view_begun:
             yield Kind.NO_LEADER, "the view is changing"
         elif self._awaited.count(status.executed_slot) == LOOKS_KEPT:
             yield Kind.REQUESTS_STALLED, "requests are waiting, and none is executed"
 
     def _needs_key(self) -> bool:
-        key = self._context.membership.server_keys.get(self._server.id)
+        key = self._core.membership.server_keys.get(self._server.id)
         return key is not None and not self._server.keys.signer.can_sign(key)
 
-    def _following(self) -> list[int]:
-        context, (epoch, stable_slot) = self._context, self._positions[0]
-        oldest_ms = context.now_ms - max(SILENCE_MS, 4 * context.settings.heartbeat_ms)
+    def _following(self, status: CoreStatus) -> list[int]:
+        epoch, stable_slot = self._positions[0]
+        silent_ms_max = max(SILENCE_MS, 4 * self._server.config.timeouts.heartbeat_ms)
         peers = [
             server
-            for server, claim in context.statuses.items()
-            if self._server.links.is_up(server) and context.heard_ms[server] >= oldest_ms
+            for server, claim in status.peers.items()
+            if self._server.links.is_up(server) and claim.silent_ms <= silent_ms_max
             if claim.epoch >= epoch and claim.executed_slot >= stable_slot
         ]
-        return sorted(context.membership.weights.keys() & {self._server.id, *peers})
+        return sorted(self._core.membership.weights.keys() & {self._server.id, *peers})
 
     def _is_up(self, member: MemberId) -> bool:
         return self._server.links.is_up(member.number)
 
     def status(self) -> dict[str, Any]:
         """Return a `reports.Report` as plain values, and further keys for this server's own metrics."""
-        server, context, config = self._server, self._context, self._server.config
-        status, membership, sessions = server.core.status(), context.membership, context.history.ledger.sessions
+        server, config = self._server, self._server.config
+        status, membership = self._core.status(), self._core.membership
         mode = "rebft" if membership.rules.has_passive_servers else "pbft"
         weights, clients = tuple(membership.weights.items()), tuple(one.name for one in membership.clients)
         members = (membership.epoch, digest_of(membership).hex(), mode, membership.f, weights, membership.quorum_weight)
@@ -159,18 +159,18 @@ class StatusSource:
             "is_member": server.id in membership.weights,
             "needs_key": self._needs_key(),
             "view": status.view,
-            "leader": client_name_of(status.leader) if context.has_begun else None,
-            "is_leader": context.has_begun and status.leader == server.id,
+            "leader": client_name_of(status.leader) if status.has_view_begun else None,
+            "is_leader": status.has_view_begun and status.leader == server.id,
             "passive": status.passive,
-            "following": self._following(),
-            "wrong_clocks": sorted(server.core.clocks.wrong),
+            "following": self._following(status),
+            "wrong_clocks": sorted(status.wrong_clocks),
             "clock": self.clock.report(),
             "delivered": status.delivered_sequence,
             "stable": status.executed_sequence,
             "slot": status.delivered_slot,
-            "checkpoint": (context.stable.slot, context.stable.digest.hex()) if context.stable else (0, ""),
+            "checkpoint": (status.checkpoint[0], status.checkpoint[1].hex()),
             "clients": len(server.links.clients),
-            "operator_number": max(sessions.get((OPERATOR, one), (0,))[0] for one in range(SESSIONS_PER_CLIENT)),
+            "operator_number": status.operator_number,
             "domains": [self._domain(one) for one in status.domains],
             **self._recovery(status),
             "import": server.importing(),

@@ -29,6 +29,7 @@ START_US = 1_700_000_000_000_000
 TICK_MS = 50
 SETTINGS = Settings(
     AgreementSettings(heartbeat_ms=50, election_ms=400, stall_ms=100, calm_slots=8, history_slots=64),
+    is_founder=True,
     refresh_updates_max=5,
     update_delay_ms=0,
     execution_limit_ms=1000,
@@ -74,7 +75,9 @@ class Server:
         self.spool, self.is_up, self._unwritten = MemorySpool(), True, list[Output]()
         cell = self.cell
         arguments = (self.id, cell.first, Signatures(self.signer), self.settings, self.storage.scan, self.spool)
-        self.core = cell.core_type(*arguments, wall_us=cell.wall_us, random=cell.random, now_ms=cell.now_ms)
+        self.core = cell.core_type(
+            *arguments, wall_us=cell.wall_us, random=cell.random, is_wrapped=lambda: cell.is_wrapped, now_ms=cell.now_ms
+        )
 
     def cut_power(self) -> None:
         """Stop, and lose what the domains have not synced."""
@@ -161,9 +164,11 @@ class Cell:
         application: Application | None = None,
         domain_type: Callable[[str, FakeDisk, str], FakeDomain] = Domain,
         core_type: Callable[..., ByzantineCore] = ByzantineCore,
+        is_wrapped: bool = False,
         **settings: Any,
     ) -> None:
         """`settings` replace fields of `SETTINGS`."""
+        self.is_wrapped = is_wrapped
         encoded = (application or Application()).encode()
         rules = msgspec.structs.replace(RULES, has_passive_servers=mode == "rebft", application=encoded)
         self.first: Membership = membership_of(weights, f, rules=rules)

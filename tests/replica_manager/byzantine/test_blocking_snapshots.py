@@ -70,7 +70,7 @@ def test_all_servers_are_asked_if_naming_donors_cannot_help(cause):
     cell = blocking_cell()
     if cause == "release 0.2.0":
         hold_back(cell, Beacon)
-        cell[1].core.jobs.are_all_upgraded = False
+        cell[1].core._jobs.are_all_upgraded = False
     if cause == "a server is down":
         cell[3].is_up = False
         cell.run(2 * ELECTION_MS)

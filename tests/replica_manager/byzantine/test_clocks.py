@@ -24,7 +24,7 @@ def test_every_server_of_an_idle_cell_names_the_wrong_clock(mode: str, server: i
     assert [one.seen("clock_wrong") for one in cell.servers] == [expected] * 4
     shift(cell, server, 0)
     cell.run(3000)
-    assert [(len(one.seen("clock_right")), one.core.clocks.wrong) for one in cell.servers] == [(1, {})] * 4
+    assert [(len(one.seen("clock_right")), one.core.status().wrong_clocks) for one in cell.servers] == [(1, {})] * 4
 
 
 @pytest.mark.parametrize("field", ["wall_us", "lead_us"])
@@ -34,7 +34,7 @@ def test_a_liar_accuses_only_itself(field: str) -> None:
         replace(one, **{field: 2**62}) if sender == 3 and isinstance(one, Beacon) else one
     )
     cell.run(6000)
-    assert [list(one.core.clocks.wrong) for one in cell.servers[:3]] == [[3]] * 3
+    assert [list(one.core.status().wrong_clocks) for one in cell.servers[:3]] == [[3]] * 3
 
 
 def test_a_slow_link_makes_no_clock_look_wrong() -> None:

@@ -39,10 +39,7 @@ class WrappedDomain(Domain):
 
 
 def wrapped_cell(mode: str = "pbft") -> Cell:
-    cell = Cell(mode, domain_type=WrappedDomain)
-    for server in cell.servers:
-        server.core.jobs.is_wrapped = True
-    return cell
+    return Cell(mode, domain_type=WrappedDomain, is_wrapped=True)
 
 
 def runs(cell: Cell, job: str) -> list[int]:
@@ -52,7 +49,6 @@ def runs(cell: Cell, job: str) -> list[int]:
 def restart(cell: Cell) -> None:
     for server in cell.servers:
         server.start()
-        server.core.jobs.is_wrapped = True
 
 
 @pytest.mark.parametrize("mode", ["pbft", "rebft"])
@@ -95,7 +91,7 @@ def test_no_job_is_ordered_until_every_member_has_been_upgraded() -> None:
     restart(cell)
     cell.network = lambda sender, receiver, one: None if 3 in (sender, receiver) and isinstance(one, Beacon) else one
     cell.run(3000)
-    assert (cell[0].core.status().delivered_slot, cell[0].core.jobs.holding_back) == (0, [3])
+    assert (cell[0].core.status().delivered_slot, cell[0].core.status().jobs_wait_for) == (0, (3,))
     cell.network = lambda _, __, one: one
     cell.run(3000)
     cell[3].is_up = False

@@ -14,7 +14,7 @@ from replica_manager.byzantine.donor import REST_FACTOR, Donor
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import Body, FetchState, StateFetched, StateOffer, StateWanted, Update
 from replica_manager.byzantine.passive import Passive, body_digest
-from replica_manager.byzantine.transfer import Transfer
+from replica_manager.byzantine.recovery import Transfer
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.state_digest import part_digest
 from tests.agreement.pbft.removed_rules import edit

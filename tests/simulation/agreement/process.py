@@ -19,10 +19,14 @@ from agreement.paxos.startup import Start
 from agreement.paxos.witness import Witness
 from agreement.progress import Progress, Run, with_run
 from tests.simulation.agreement.checkers import Checkers, Violation
+from tests.simulation.agreement.invariants import check_invariants
 from tests.simulation.agreement.options import Options
 from tests.simulation.fake_storage import FakeStableStorage
 
 _encode = msgspec.msgpack.Encoder().encode
+
+WRITES_PER_CHECK = 64
+"""The invariants read the whole log, so they are checked only after one in this many writes."""
 
 
 class Disk:
@@ -180,6 +184,8 @@ class Process:
         if output.token is not None:
             self.disk.storage.write(output.writes)
             self._token = output.token
+            if isinstance(self.node, Node) and output.token % WRITES_PER_CHECK == 0:
+                check_invariants(self.node, self.disk.storage)
             self._maybe_sync()
             if self.does_disk_lie:
                 self.node.on_persisted(output.token, self._world.now_ms)

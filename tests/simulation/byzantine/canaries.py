@@ -15,9 +15,8 @@ from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.donor import Donor
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.passive import Passive
-from replica_manager.byzantine.recovery import Recovery
+from replica_manager.byzantine.recovery import Recovery, Transfer
 from replica_manager.byzantine.skipping import Skipping
-from replica_manager.byzantine.transfer import Transfer
 from replica_manager.client.voting_core import VotingCore
 from replica_manager.core.transfer.filling import Filling
 from tests.agreement.pbft import removed_rules
@@ -35,7 +34,10 @@ REMOVALS: dict[str, Removal] = {
     "no_state_at_limit": edit(Donor.on_heartbeat, "self._serve_at_limit()", "pass"),
     "skip_by_quorum": edit(Skipping._may_skip, "sequence == self._allowed and ", ""),
     "promise_after_restart": edit(Skipping._is_unanswered, ", context.restart_slot)", ", 0)"),
-    "promise_not_kept": edit(Feed.pump, "if self._journal.barred:", "if False:"),
+    "promise_not_kept": together(
+        edit(Feed.pump, "if self._journal.barred:", "if False:"),
+        edit(Feed._execute, "assert sequence not in barred", "assert True"),
+    ),
     "delivered_counts_as_executed": edit(VotingCore._expire, " and flight.summary.command is not None", ""),
     "needless_attachments": edit(Replica._on_forward, "if has_attachments and", "if False and"),
     "no_pacing": edit(Pacing.is_resting, "return ", "return False and "),
@@ -47,7 +49,7 @@ REMOVALS: dict[str, Removal] = {
     "replacement_restarts_timer": edit(Pending._replace, "self._allow_for(request)", "self._begin_wait(waiting)"),
     "every_slot_is_progress": edit(CatchingUp._note_progress, "slot >= self._context.stable_slot", "True"),
     "no_turns_of_sources": edit(Transfer.on_heartbeat, " or self._is_turn_over", ""),
-    "named_donors_kept": edit(Transfer._want, "if donors and", "if False and"),
+    "named_donors_kept": edit(Transfer._request_snapshot, "if donors and", "if False and"),
     "old_domain_counts_for_new": edit(Recovery._reached_slot, "return min(", "return max("),
     "unsigned_handover": edit(Epochs.is_next, "self._accepts_unsigned or", "True or"),
     "order_of_another_handover": edit(Epochs.restore, "not self._is_ordered(handover)", "False"),

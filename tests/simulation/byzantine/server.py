@@ -11,6 +11,7 @@ from replica_manager.byzantine.output import Output
 from tests.agreement.pbft.fake_signer import FakeSigner
 from tests.simulation.byzantine.conduct import Conduct
 from tests.simulation.byzantine.domains import Domains
+from tests.simulation.byzantine.invariants import check_invariants
 from tests.simulation.byzantine.options import CLIENTS, HEARTBEAT_MS, SKEW_MS
 from tests.simulation.byzantine.shell_rules import ImportMark, is_locked_out
 from tests.simulation.cell.rules import require
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 START_US = 1_700_000_000_000_000
 """What an exact clock shows when a run begins."""
 TICK_US = HEARTBEAT_MS * 1000 // 2
+WRITES_PER_CHECK = 16
+"""The invariants read the whole log, so they are checked only after one in this many writes."""
 
 
 class SimulatedServer:
@@ -41,9 +44,9 @@ class SimulatedServer:
         self.mutator: Any = None
         self.on_write: Callable[[], None] | None = None
         """Called once, just after the next output with a write has been carried out."""
-        self._life = 0
+        self._process_count = 0
 
-    # -- life ------------------------------------------------------------------------------------------------------
+    # -- starting and stopping -------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start a process from what the disk holds, unless one runs."""
@@ -59,6 +62,7 @@ class SimulatedServer:
             MemorySpool(),
             wall_us=self.wall_us,
             random=lambda: world.random.randbytes(16),
+            is_wrapped=lambda: False,
             now_ms=world.now_ms,
         )
         self.context = self.core.replica.context
@@ -73,7 +77,7 @@ class SimulatedServer:
     def stop(self) -> None:
         """Cut the power: writes that are not synced may be lost."""
         if self.is_up:
-            self.is_up, self._life = False, self._life + 1
+            self.is_up, self._process_count = False, self._process_count + 1
             self.cell.network.leave(self.address)
             if self.storage.unsynced_count:
                 self.cell.note("crash before sync")
@@ -88,8 +92,8 @@ class SimulatedServer:
 
     def later(self, delay_us: int, action: Callable[[], None]) -> None:
         """Do something, unless this process has ended by then."""
-        life = self._life
-        self.world.after(delay_us, lambda: life == self._life and action())
+        process_count = self._process_count
+        self.world.after(delay_us, lambda: process_count == self._process_count and action())
 
     def wall_us(self) -> int:
         """Return the time on this machine's clock."""
@@ -161,6 +165,8 @@ class SimulatedServer:
             self._import_mark.on_output(self.address, output)
         if output.token is not None:
             self._write(output)
+            if self.is_honest and self.mutator is None and output.token % WRITES_PER_CHECK == 0:
+                check_invariants(self.address, self.core, self.storage)
         if output.membership is not None:
             self._follow(output.membership)
         if self.mutator is not None:

@@ -71,7 +71,13 @@ def test_the_mark_is_removed_only_after_the_record(
             log.storage.scan,
             MemorySpool(),
         )
-        core = ByzantineCore(*parts, wall_us=SystemClock().wall_us, random=lambda: bytes(16), now_ms=monotonic_ms())
+        core = ByzantineCore(
+            *parts,
+            wall_us=SystemClock().wall_us,
+            random=lambda: bytes(16),
+            is_wrapped=lambda: False,
+            now_ms=monotonic_ms(),
+        )
         file = AuditFile(paths.audit_log(0), paths.audit_head(0))
         audit = AuditLog(
             0, SystemClock().wall_us, file, lambda kind, data: events.record(kind, **data), is_synced=False
