@@ -16,20 +16,25 @@ has a digest of their rows. Process 1 is a shell script, because systemd boots s
 """
 
 import errno
+import hashlib
 import os
+import posixpath
 import re
 import shutil
+import tarfile
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.shim import whole_source
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
-from images.disk import build_disk, missing_disk_tools
+from images.child_process import run
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
 from images.layers import LayerStore, shared_cache
@@ -40,7 +45,10 @@ from images.manifest import (
     INITRD_FILE,
     KERNEL_FILE,
     MANIFEST_FILE,
+    MANIFEST_FORMAT,
     ROOTFS_FILE,
+    Manifest,
+    ManifestFile,
     describe_file,
     encode_manifest,
     manifest_digest,
@@ -48,8 +56,7 @@ from images.manifest import (
 from images.npm import fetch_packages
 from images.overlay import GUEST_ROOT, PROJECT_ROOT, BuildInputs, OverlayFile, collect_inputs, write_overlay
 from images.progress import BuildProgress, ProgressLog, Report, open_progress
-from images.provenance import describe_image
-from images.recipe import RECIPES, ImageDefinition, define_image
+from images.recipe import RECIPES, ImageDefinition, canonical_recipe, define_image
 from images.wheels import NO_WHEELS, Wheels, fetch_wheels
 
 STEP_COUNT: Final = 7
@@ -324,3 +331,151 @@ def _named_disk_errors(directory: Path) -> Iterator[None]:
 
 
 __all__ = ["BuildProgress", "build", "build_definition", "check_tools"]
+
+
+# -- the disk --------------------------------------------------------------------------------------------------
+# Builds the disk of a virtual machine from a root file system archive, without mounts or loop devices.
+
+_BLOCK_BYTES: Final = 4096
+_BLOCKS_PER_MIB: Final = 1024 * 1024 // _BLOCK_BYTES
+_INODES_PER_MIB: Final = 64
+"""One inode per 16 KiB, the default of mke2fs."""
+_JOURNAL_MIB: Final = 8
+
+
+def build_disk(rootfs: Path, disk_mib: int, target: Path, workshop: Workshop) -> None:
+    """Write a qcow2 file `target` with a file system of `disk_mib` that contains `rootfs`. The output is reproducible.
+
+    The file system has a journal. Without one, ext4 passes fdatasync(2) on to the disk only if the file's size or
+    blocks have changed, so a database that overwrites a fixed-size log could lose synced data in a power failure.
+
+    Raises:
+        BuildFailed: the archive does not fit.
+        DiskFull: no space left on this machine.
+    """
+    content_bytes, entry_count = _measure(rootfs)
+    if content_bytes > (disk_mib - _JOURNAL_MIB) * 1024 * 1024:
+        needed_mib = content_bytes // 1048576 + 1 + _JOURNAL_MIB
+        raise BuildFailed(
+            f"The root file system and its journal need {needed_mib} MiB, but the disk has only {disk_mib} MiB.",
+            "Raise disk_mib in the recipe.",
+        )
+    raw = workshop.directory / "disk.raw"
+    inode_count = entry_count + disk_mib * _INODES_PER_MIB
+    make = ["genext2fs", "-f", "-B", str(_BLOCK_BYTES), "-b", str(disk_mib * _BLOCKS_PER_MIB), "-N", str(inode_count)]
+    environment = workshop.environment()
+    run([*make, "-z", "-a", str(rootfs), str(raw)], workshop.progress, workshop.log, environment)
+    # The journal records its creation time. tune2fs ignores SOURCE_DATE_EPOCH, but honors this variable.
+    dated = {**environment, "E2FSPROGS_FAKE_TIME": str(workshop.source_date_epoch)}
+    journal = ["tune2fs", "-O", "has_journal", "-J", f"size={_JOURNAL_MIB}", "-c", "0", "-i", "0", str(raw)]
+    run(journal, workshop.progress, workshop.log, dated)
+    run(["qemu-img", "convert", "-O", "qcow2", str(raw), str(target)], workshop.progress, workshop.log, environment)
+    raw.unlink()
+
+
+def missing_disk_tools() -> dict[str, str]:
+    """Return the programs that this module needs but cannot find, each with its Debian package."""
+    packages = {"genext2fs": "genext2fs", "tune2fs": "e2fsprogs", "qemu-img": "qemu-utils"}
+    return {program: package for program, package in packages.items() if shutil.which(program) is None}
+
+
+def _measure(rootfs: Path) -> tuple[int, int]:
+    content_bytes = entry_count = 0
+    with tarfile.open(rootfs) as tar:
+        for member in tar:
+            entry_count += 1
+            content_bytes += -(-member.size // _BLOCK_BYTES) * _BLOCK_BYTES
+    return content_bytes, entry_count
+
+
+# -- the manifest ----------------------------------------------------------------------------------------------
+# Creates the manifest of a finished build, partly from files in its root file system.
+
+_DPKG_STATUS: Final = "var/lib/dpkg/status"
+
+
+def describe_image(
+    definition: ImageDefinition,
+    inputs: BuildInputs,
+    kernel: Kernel,
+    wheels: Mapping[str, str],
+    files: Mapping[str, ManifestFile],
+    rootfs: Path,
+) -> Manifest:
+    """Return the manifest of a finished build.
+
+    Args:
+        definition: the image that was built.
+        inputs: everything that came from this project.
+        kernel: the image's kernel.
+        wheels: digests of the Python wheels by file name.
+        files: the files of the image by name.
+        rootfs: the root file system archive.
+
+    Raises:
+        BuildFailed: the recipe's `data_set_file` is missing or malformed.
+    """
+    recipe = definition.recipe
+    wanted = {_DPKG_STATUS} | ({recipe.data_set_file.lstrip("/")} if recipe.data_set_file else set())
+    contents = _read_members(rootfs, wanted)
+    data_set = None
+    if recipe.data_set_file is not None:
+        data_set = _parse_data_set(recipe.data_set_file, contents.get(recipe.data_set_file.lstrip("/")))
+    return Manifest(
+        format=MANIFEST_FORMAT,
+        name=definition.name,
+        summary=recipe.summary,
+        fault_injection=definition.fault_injection,
+        release=recipe.release,
+        kernel_release=kernel.release,
+        memory_mib=recipe.memory_mib,
+        disk_mib=recipe.disk_mib,
+        cmdline=recipe.cmdline,
+        entry=recipe.entry.strip(),
+        packages=parse_dpkg_status(contents.get(_DPKG_STATUS, b"").decode()),
+        kernel_package=f"{recipe.kernel_package} {kernel.package_version}",
+        wheels=dict(wheels),
+        files=dict(files),
+        recipe_digest=hashlib.sha256(canonical_recipe(definition)).hexdigest(),
+        input_digest=inputs.digest,
+        source_date_epoch=recipe.source_date_epoch,
+        data_set=data_set,
+        not_reproducible=recipe.not_reproducible,
+        project_packages=dict(inputs.project_packages),
+        adapter=msgspec.UNSET if definition.service is None else "generic",
+        request_timeout_s=msgspec.UNSET if definition.service is None else definition.service.request_timeout_s,
+        command_timeout_s=msgspec.UNSET if definition.service is None else definition.service.command_timeout_s,
+    )
+
+
+def parse_dpkg_status(text: str) -> dict[str, str]:
+    """Return the version of every installed package.
+
+    Source: deb822(5), dpkg's status file.
+    """
+    packages = {}
+    for stanza in text.split("\n\n"):
+        fields = dict(line.split(": ", 1) for line in stanza.splitlines() if ": " in line and not line.startswith(" "))
+        if fields.get("Status", "").endswith(" installed"):
+            packages[fields["Package"]] = fields["Version"]
+    return packages
+
+
+def _read_members(archive: Path, wanted: set[str]) -> dict[str, bytes]:
+    contents = {}
+    with tarfile.open(archive) as tar:
+        for member in tar:
+            name = posixpath.normpath(member.name)
+            if name in wanted and (file := tar.extractfile(member)) is not None:
+                contents[name] = file.read()
+    return contents
+
+
+def _parse_data_set(path: str, content: bytes | None) -> dict[str, str | int]:
+    hint = "A step of the recipe must write this file, as one JSON object of strings and integers."
+    if content is None:
+        raise BuildFailed(f"The root file system has no {path}.", hint)
+    try:
+        return msgspec.json.decode(content, type=dict[str, str | int])
+    except msgspec.DecodeError as error:
+        raise BuildFailed(f"{path} does not describe a data set: {error}.", hint) from error

@@ -16,3 +16,11 @@ upserts, changed keys, savepoints and a second writing transaction.
 The adapter answers everything on which web servers differ. A replica warms up before it reports ready, so that a
 slow first request does not get it suspected.
 """
+
+from contextlib import suppress
+
+# A guest has no `agreement` package. It needs no aliases, because its programs come from the same release.
+with suppress(ModuleNotFoundError):
+    from agreement.import_aliases import install_on_demand
+
+    install_on_demand(__name__)

@@ -11,9 +11,9 @@ from typing import Any, Final
 from benchmarks.sites.article import UPLOAD_BYTES, Article
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.flows import visit
-from rubis_adapter.client_emulator.histogram import LatencyHistogram
 from rubis_adapter.client_emulator.report import PERCENTILES
 from rubis_adapter.client_emulator.settings import EndSession, Phase, Progress
+from rubis_adapter.client_emulator.statistics import LatencyHistogram
 
 THINK_TIME_S: Final = 2.0
 """The mean pause before a request, at a think time scale of 1."""

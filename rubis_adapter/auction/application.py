@@ -5,8 +5,9 @@ answer. The reply then reports that this replica cannot continue (`OUTCOME_FAILE
 """
 
 import logging
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from flask import Flask, Response, request
 from jinja2 import Environment
@@ -27,9 +28,44 @@ from rubis_adapter.auction.agreed_context import (
 )
 from rubis_adapter.auction.form import Form, FormError
 from rubis_adapter.auction.page import InvalidInput, Page, PageRefused, PageRequest, UnknownPage
-from rubis_adapter.auction.pages import PAGES
 from rubis_adapter.auction.presentation import page_environment
-from rubis_adapter.auction.reporting import UpdateReporter
+from rubis_adapter.auction.servlets import PAGES
+
+# -- reporting updates -----------------------------------------------------------------------------------------
+# The interface through which the site reports each request's update before it sends the reply.
+
+Result = TypeVar("Result")
+
+
+class UpdateReporter(Protocol):
+    """The hooks that the site calls before and after every dynamic request."""
+
+    def begin(self, sequence: int, *, wants_update: bool) -> None:
+        """Start a request. `wants_update` is False if its changes need not be reported."""
+
+    def finish(self, sequence: int) -> bool:
+        """End a request whose transaction has ended, and return whether an update was sent."""
+
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """Run a request with writes prevented, without `begin` and `finish`. Return None if it tried to write."""
+
+
+class Unreported:
+    """The reporter for a site that runs without a cell. It reports nothing."""
+
+    def begin(self, sequence: int, *, wants_update: bool) -> None:
+        """Do nothing."""
+
+    def finish(self, sequence: int) -> bool:
+        """Return False."""
+        return False
+
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """Return None without running the request, because nothing would prevent its writes."""
+        return None
+
+
+# -- the application -------------------------------------------------------------------------------------------
 
 _Rendered = tuple[HTTPStatus, str]
 _log = logging.getLogger(__name__)

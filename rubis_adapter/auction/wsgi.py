@@ -8,8 +8,7 @@ import logging
 import os
 from pathlib import Path
 
-from rubis_adapter.auction.application import create_application
-from rubis_adapter.auction.reporting import Unreported, UpdateReporter
+from rubis_adapter.auction.application import Unreported, UpdateReporter, create_application
 from rubis_adapter.databases import open_engine
 from rubis_adapter.update_manager.channel import UpdateSender
 from rubis_adapter.update_manager.manager import UpdateManager

@@ -6,8 +6,8 @@ Owns:   the transition tables (`mixes/`), the random walk through them, the HTTP
 Never:  imports the site, reads its database, or retries a request that may have been executed.
 Source: SPARE §4.11.1; the RUBiS client emulator.
 
-`visitor` decides what a client does, using `walk`, `requests` and `pages`. `emulated_client` and `http_client` perform
-the I/O.
+`visitor` decides what a client does, using `transitions`, `requests` and `pages`. `emulated_client` and `http_client`
+perform the I/O.
 """
 
 from rubis_adapter.client_emulator.emulation import run_emulation

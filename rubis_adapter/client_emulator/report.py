@@ -4,11 +4,10 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
-from rubis_adapter.client_emulator.expected import expected_shares
-from rubis_adapter.client_emulator.histogram import LatencyHistogram
 from rubis_adapter.client_emulator.interactions import Interaction
 from rubis_adapter.client_emulator.settings import EmulatorSettings
-from rubis_adapter.client_emulator.statistics import InteractionStatistics, SessionStatistics
+from rubis_adapter.client_emulator.statistics import InteractionStatistics, LatencyHistogram, SessionStatistics
+from rubis_adapter.client_emulator.transitions import expected_shares
 
 PERCENTILES: Final = (50, 90, 99)
 

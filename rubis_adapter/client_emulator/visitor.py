@@ -10,8 +10,7 @@ from typing import Final
 from rubis_adapter.client_emulator.interactions import Interaction
 from rubis_adapter.client_emulator.replies import Reply, found_nothing
 from rubis_adapter.client_emulator.requests import HttpRequest, RequestBuilder
-from rubis_adapter.client_emulator.transitions import TransitionTable
-from rubis_adapter.client_emulator.walk import SessionWalk
+from rubis_adapter.client_emulator.transitions import SessionWalk, TransitionTable
 
 THINK_MEAN_S: Final = 7.0
 THINK_MAX_S: Final = 70.0

@@ -7,12 +7,12 @@ separately and still match. In this module, money is in cents and time in whole 
 
 import math
 from array import array
+from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Final
 
 from rubis_adapter.population.data_sets import CATEGORIES, ITEMS_PER_CATEGORY, DataSet
-from rubis_adapter.population.shares import flags, proportional, spread
 
 BIDS_PER_ITEM_MAX: Final = 20
 QUANTITY_MAX: Final = 10
@@ -144,3 +144,46 @@ def _categories(random: Random, items: int) -> bytearray:
     ids = bytearray(category_id for category_id, part in enumerate(parts, start=1) for _ in range(part))
     random.shuffle(ids)
     return ids
+
+
+# -- dividing a total ------------------------------------------------------------------------------------------
+# Distributes a fixed total over a number of slots, exactly and with little memory.
+
+
+def proportional(total: int, weights: Sequence[int]) -> list[int]:
+    """Split `total` in proportion to `weights`, by the largest remainder method. The parts sum to `total`."""
+    weight_total = sum(weights)
+    parts = [total * weight // weight_total for weight in weights]
+    remainders = [total * weight % weight_total for weight in weights]
+    by_remainder = sorted(range(len(weights)), key=lambda index: (-remainders[index], index))
+    for index in by_remainder[: total - sum(parts)]:
+        parts[index] += 1
+    return parts
+
+
+def spread(random: Random, total: int, places: int, most: int) -> bytearray:
+    """Return `places` random counts that sum to `total`. Each is at most `most`, which must be below 256.
+
+    The counts are drawn uniformly from 0 to twice the mean, and then adjusted by one at random until the sum is exact.
+    """
+    assert 0 <= total <= places * most, "the total must be between 0 and places * most"
+    if not places:
+        return bytearray()
+    widest = min(most, round(2 * total / places))
+    counts = bytearray(random.choices(range(widest + 1), k=places))
+    missing = total - sum(counts)
+    step = 1 if missing > 0 else -1
+    while missing:
+        place = random.randrange(places)
+        if 0 <= counts[place] + step <= most:
+            counts[place] += step
+            missing -= step
+    return counts
+
+
+def flags(random: Random, places: int, share: float) -> bytearray:
+    """Return `places` bytes, of which exactly the fraction `share` (rounded) are 1, at random positions."""
+    marked = round(places * share)
+    chosen = bytearray(b"\1" * marked + b"\0" * (places - marked))
+    random.shuffle(chosen)
+    return chosen

@@ -15,7 +15,7 @@ from typing import Final
 from sqlalchemy import Dialect, Table, make_url
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from rubis_adapter.population.errors import UnknownDialect
+from rubis_adapter.population.data_sets import UnknownDialect
 from rubis_adapter.population.rows import Population, Row, Value
 from rubis_adapter.schema import metadata
 

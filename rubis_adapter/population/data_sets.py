@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
-from rubis_adapter.population.errors import UnknownDataSet
+from rubis_adapter.errors import RubisError
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,3 +107,18 @@ def password(user_id: int) -> str:
 def region_id(user_id: int) -> int:
     """Return the id of the region in which a user lives."""
     return 1 + user_id % len(REGIONS)
+
+
+# Errors in generating data sets. Database errors are raised as SQLAlchemy exceptions.
+
+
+class PopulationError(RubisError):
+    """The base class of errors in generating a data set."""
+
+
+class UnknownDataSet(PopulationError):
+    """Raised when the requested data set does not exist. A caller error."""
+
+
+class UnknownDialect(PopulationError):
+    """Raised when bulk files are requested for a database other than MariaDB or PostgreSQL. A caller error."""

@@ -10,9 +10,8 @@ from decimal import Decimal
 from random import Random
 from typing import Final
 
-from rubis_adapter.population.auctions import DAY_S, Auction, AuctionPlan, other_user
+from rubis_adapter.population.auctions import DAY_S, Auction, AuctionPlan, other_user, spread
 from rubis_adapter.population.data_sets import CATEGORIES, REGIONS, DataSet, nickname, password, region_id
-from rubis_adapter.population.shares import spread
 from rubis_adapter.population.texts import RATINGS, comment_text, item_description, item_name
 
 Value = int | str | Decimal | datetime

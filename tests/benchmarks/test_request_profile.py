@@ -56,7 +56,7 @@ def test_the_innermost_frame_of_the_product_decides(frames: tuple[Frame, ...], c
 
 
 def test_libraries_of_the_site_count_for_themselves_unless_the_update_manager_calls_them() -> None:
-    page = ("/lib/flask/app.py", "rubis_adapter/auction/pages/bidding.py")
+    page = ("/lib/flask/app.py", "rubis_adapter/auction/servlets.py")
     query = ("/lib/sqlalchemy/engine/base.py", "/lib/pymysql/cursors.py", "/usr/lib/python3.11/socket.py")
     assert service_component_of(stack(*page)) == "pages"
     assert service_component_of(stack(*page, *query)) == "database driver"

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from images.cpio import (
+from images.initrd import (
     CpioEntry,
     character_device_entry,
     directory_entry,

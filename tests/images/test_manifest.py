@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from images.build import parse_dpkg_status
 from images.catalog import Catalog
 from images.errors import ImageCorrupt
 from images.manifest import (
@@ -17,7 +18,6 @@ from images.manifest import (
     manifest_digest,
     read_manifest,
 )
-from images.provenance import parse_dpkg_status
 from tests.images.image_directories import put_image
 
 

@@ -18,8 +18,8 @@ from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, Servic
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import FeedMisuse, MalformedUpdate, ServiceFailed
+from rubis_adapter.guest import WARM_UP_REQUESTS
 from rubis_adapter.tiers.tier_process import log_tail
-from rubis_adapter.warm_up import WARM_UP_REQUESTS
 from tests.rubis_adapter.running_replica import (
     FIRST_ITEM,
     START_US,

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rubis_adapter.client_emulator.histogram import RELATIVE_ERROR, VALUE_BITS_MAX, LatencyHistogram
+from rubis_adapter.client_emulator.statistics import RELATIVE_ERROR, VALUE_BITS_MAX, LatencyHistogram
 
 latencies = st.one_of(st.integers(0, 300), st.integers(0, 10**6), st.integers(0, 2**VALUE_BITS_MAX - 1))
 

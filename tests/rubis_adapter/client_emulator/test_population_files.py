@@ -8,8 +8,7 @@ from click.testing import CliRunner
 
 from rubis_adapter.population.__main__ import main
 from rubis_adapter.population.bulk_files import DIALECTS, digest, script_text, write_bulk_files
-from rubis_adapter.population.data_sets import data_set
-from rubis_adapter.population.errors import UnknownDialect
+from rubis_adapter.population.data_sets import UnknownDialect, data_set
 from rubis_adapter.population.rows import Population
 
 START_US = 1_900_000_000_000_000

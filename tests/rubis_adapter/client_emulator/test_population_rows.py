@@ -13,8 +13,14 @@ from sqlalchemy import String, Text
 
 from rubis_adapter.population.auctions import AuctionPlan
 from rubis_adapter.population.bulk_files import digest
-from rubis_adapter.population.data_sets import CATEGORIES, DATA_SETS, ITEMS_PER_CATEGORY, REGIONS, data_set
-from rubis_adapter.population.errors import UnknownDataSet
+from rubis_adapter.population.data_sets import (
+    CATEGORIES,
+    DATA_SETS,
+    ITEMS_PER_CATEGORY,
+    REGIONS,
+    UnknownDataSet,
+    data_set,
+)
 from rubis_adapter.population.rows import Population
 from rubis_adapter.schema import COMMENT_CHARACTERS_MAX, DESCRIPTION_CHARACTERS_MAX, metadata
 

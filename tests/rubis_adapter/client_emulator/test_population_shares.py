@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rubis_adapter.population.shares import flags, proportional, spread
+from rubis_adapter.population.auctions import flags, proportional, spread
 
 
 @given(st.integers(0, 10_000), st.lists(st.integers(1, 8_000), min_size=1, max_size=30))

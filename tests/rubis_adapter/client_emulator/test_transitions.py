@@ -10,10 +10,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rubis_adapter.client_emulator.errors import InvalidTransitionTable
-from rubis_adapter.client_emulator.expected import expected_shares
 from rubis_adapter.client_emulator.interactions import BACK, END_OF_SESSION, MODIFYING, STATIC, Interaction
-from rubis_adapter.client_emulator.transitions import COLUMNS, TransitionTable, load_mix, parse_mix
-from rubis_adapter.client_emulator.walk import TRANSITIONS_MAX, SessionWalk
+from rubis_adapter.client_emulator.transitions import (
+    COLUMNS,
+    TRANSITIONS_MAX,
+    SessionWalk,
+    TransitionTable,
+    expected_shares,
+    load_mix,
+    parse_mix,
+)
 
 SESSIONS = 30_000
 """Mean session length is then known to 0.3 interactions, shares to 0.1 points."""
