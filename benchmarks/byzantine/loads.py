@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from benchmarks.byzantine.settings import ByzantineSettings, PartResult, in_turn
+from benchmarks.byzantine.settings import ByzantineSettings, PartResult
 from benchmarks.evaluation.figure import Figure, Goal, at_least, at_most, bursty_figure_of, figure_of
 from benchmarks.evaluation.load_run import measure
-from benchmarks.evaluation.matrix import LoadWork, SystemKey
+from benchmarks.evaluation.matrix import LoadWork, SystemKey, interleaved
 from benchmarks.evaluation.profile import QUICK, Load
 from benchmarks.evaluation.samples import LoadSample
 from benchmarks.evaluation.services import KeyValueService, Service, prepared
@@ -24,6 +24,7 @@ from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of
 from benchmarks.harness.statistics import paired_ratios
+from benchmarks.harness.usage import difference
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.modes import ModeName
 
@@ -168,13 +169,12 @@ def compare(
             systems[name] = _AtLeader(key, system.cell)
         for system in systems.values():  # This warms the caches, and a server becomes passive only with a batch.
             _session(system, shapes[0], settings.session_s / 2, -1, next(seeds))
-        for number, (index, shape) in itertools.product(range(settings.rounds), enumerate(shapes)):
-            for name in in_turn(list(systems), number + index):
-                session = _session(systems[name], shape, settings.session_s, number, next(seeds))
-                if not session.sample.throughput_rps:
-                    raise LoadFailed(f"{name} answered no request in {settings.session_s:g} s; raise --session-s")
-                found.sessions.setdefault((shape, name), []).append(session)
-                report(f"round {number + 1}: {shape.name}, {name}: {session.sample.throughput_rps:.0f}/s")
+        for number, shape, name in interleaved(list(systems), shapes, settings.rounds):
+            session = _session(systems[name], shape, settings.session_s, number, next(seeds))
+            if not session.sample.throughput_rps:
+                raise LoadFailed(f"{name} answered no request in {settings.session_s:g} s; raise --session-s")
+            found.sessions.setdefault((shape, name), []).append(session)
+            report(f"round {number + 1}: {shape.name}, {name}: {session.sample.throughput_rps:.0f}/s")
     return found
 
 
@@ -182,7 +182,7 @@ def _session(system: CellSystem, shape: Shape, session_s: float, number: int, se
     work = LoadWork(system.key, Load(shape.clients, 0), session_s, number, False, shape.update_bytes, shape.bulk)
     before = system.cell.counters()
     sample = measure(system, work, QUICK, seed)
-    return Session(sample, {name: value - before.get(name, 0) for name, value in system.cell.counters().items()})
+    return Session(sample, difference(system.cell.counters(), before))
 
 
 def measure_sizes(settings: ByzantineSettings, report: Report) -> PartResult:

@@ -1,6 +1,6 @@
 """`spare bench`: the benchmarks. Each one writes a report to a directory of its own."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
@@ -8,16 +8,331 @@ from typing import Any, Literal
 import click
 from click.core import ParameterSource
 
-from benchmarks.commands.options import directory_option, fresh_option, images_option
+from benchmarks.commands.options import (
+    directory_option,
+    fresh_option,
+    images_option,
+    judged_rounds_option,
+    rounds_option,
+    session_option,
+    show,
+)
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import output_option
 from replica_manager.cli.output import console, print_json, progress, table
 from replica_manager.system.directories import data_directory
 
+
+@click.group()
+def bench() -> None:
+    """Run a benchmark and write a report."""
+
+
+# -- the evaluation, the null service, replicated logs and the profile -----------------------------------------
+
+
+@bench.command("run")
+@output_option
+@click.option("--profile", "name", type=click.Choice(["quick", "full"]), default="quick", show_default=True)
+@click.option(
+    "--directory",
+    type=click.Path(path_type=Path),
+    default=None,
+    help="Directory for the results.  [default: bench/PROFILE in the data directory]",
+)
+@images_option
+@click.option(
+    "--driver",
+    type=click.Choice(["subprocess", "native", "lxc", "libvirt"]),
+    default="subprocess",
+    show_default=True,
+    help="native: virtual machines if KVM works, else containers.",
+)
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(["load", "scaling", "growth", "updates", "faults", "recovery"]),
+    multiple=True,
+    help="Run only this part; repeatable.  [default: all]",
+)
+@click.option(
+    "--mode",
+    "modes",
+    type=click.Choice(["alone", "crash", "appbft", "spare"]),
+    multiple=True,
+    help="Measure only this mode; repeatable.  [default: all]",
+)
+@click.option("--service", type=click.Choice(["rubis", "key-value"]), default="rubis", show_default=True)
+@click.option("--data-set", "data_sets", type=click.Choice(["tiny", "small", "large"]), multiple=True)
+@click.option(
+    "--batch",
+    "batches",
+    type=click.IntRange(1, 1_000_000),
+    multiple=True,
+    help="Update batch size (U_max); repeatable.",
+)
+@click.option("--f", "faults", type=click.IntRange(1, 16), multiple=True, help="Faults to tolerate; repeatable.")
+@click.option("--clients", type=click.IntRange(1, 50_000), multiple=True, help="Clients with think time; repeatable.")
+@click.option("--saturating-clients", type=click.IntRange(1, 50_000), default=None, help="Clients without think time.")
+@click.option("--rounds", type=click.IntRange(1, 1000), default=None, help="Rounds; a verdict needs at least 7.")
+@click.option("--session-s", type=click.FloatRange(0.1, 540), default=None, help="Length of one measurement.")
+@click.option(
+    "--timeline-s", type=click.FloatRange(0, 540), default=None, help="Length of the CPU timeline; 0 omits it."
+)
+@fresh_option
+def run_command(output: str, name: str, directory: Path | None, images: Path, fresh: bool, **choices: Any) -> int:
+    """Reproduce the evaluation of the thesis, with tables and plots.
+
+    Cells of all modes run side by side and are measured in turn: throughput, latency, CPU time, network bytes, disk
+    writes, memory and, where the machine reports it, energy. The profile `quick` takes up to 20 minutes, `full` up to 8
+    hours. The same command resumes an interrupted run. A measurement that fails three times is skipped, and the exit
+    code is 1. As root, each server gets its own networks, whose traffic is counted separately.
+    """
+    from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
+    from benchmarks.evaluation.run import Evaluation, RunSettings
+
+    if choices["driver"] != "subprocess" and set(choices["data_sets"]) - {IMAGES_DATA_SET}:
+        raise click.UsageError(
+            f"images contain only the data set {IMAGES_DATA_SET}; use --driver subprocess for another one"
+        )
+    if choices["driver"] == "native":
+        from benchmarks.evaluation.native_speed import native_driver
+
+        choices["driver"] = native_driver(images.absolute(), progress())
+    place = (directory or data_directory() / "bench" / name).absolute()
+    settings = RunSettings(place, images.absolute(), adjusted(PROFILES[name], **choices), is_fresh=fresh)
+    outcome = Evaluation(settings, progress()).run()
+    if output == "json":
+        print_json(outcome.document)
+    else:
+        click.echo(outcome.text, nl=False)
+        click.echo(f"results: {place / 'results.json'}; pictures: {place / 'plots'}")
+    return ExitCode.ERROR if outcome.document["skipped"] else ExitCode.OK
+
+
+@bench.command("null")
+@output_option
+@directory_option("bench/null")
+@session_option(default_s=2, least_s=0.1)
+@judged_rounds_option
+@click.option("--release/--no-release", default=True, help="Compare with release 0.1.0, which a checkout contains.")
+@click.option(
+    "--memory-requests",
+    type=click.IntRange(0, 100_000_000),
+    default=1_000_000,
+    show_default=True,
+    help="Measure the memory of the servers after this many requests; 0 omits it.",
+)
+@click.option(
+    "--durability",
+    "durabilities",
+    type=click.Choice(("sync", "async", "none")),
+    multiple=True,
+    default=("sync",),
+    show_default=True,
+    help="Log durability; repeatable, with one cell for each.",
+)
+@click.option(
+    "--mode",
+    "modes",
+    type=click.Choice(("spare", "crash", "appbft")),
+    multiple=True,
+    default=("spare",),
+    show_default=True,
+    help="Cell mode; repeatable. crash and appbft are baselines.",
+)
+def null_command(
+    directory: Path,
+    session_s: float,
+    rounds: int,
+    release: bool,
+    memory_requests: int,
+    durabilities: tuple[Literal["sync", "async", "none"], ...],
+    modes: tuple[Literal["spare", "crash", "appbft"], ...],
+    output: str,
+) -> None:
+    """Measure the cost of replication with a service that does no work.
+
+    Runs the key-value service in child processes with f = 1 and 128-byte reads and writes. In turn, the same client
+    measures the service without replication.
+    """
+    from benchmarks.null.run import NullSettings, run_null_benchmark, summary_lines
+
+    settings = NullSettings(
+        directory.absolute(),
+        session_s,
+        rounds=rounds,
+        memory_requests=memory_requests,
+        durabilities=tuple(dict.fromkeys(durabilities)),
+        modes=tuple(dict.fromkeys(modes)),
+        has_release=release,
+    )
+    document = run_null_benchmark(settings, progress())
+    show(document, output, summary_lines(document), directory)
+
+
+@bench.command("agreement")
+@output_option
+@directory_option("bench/agreement")
+@click.option(
+    "--system",
+    "systems",
+    type=click.Choice(["spare", "etcd", "pysyncobj"]),
+    multiple=True,
+    help="Measure only this system; repeatable.  [default: all that are installed]",
+)
+@click.option(
+    "--durability",
+    "durabilities",
+    type=click.Choice(["sync", "none"]),
+    multiple=True,
+    help="sync: acknowledge when durable on a quorum; none: never sync.  [default: both]",
+)
+@click.option(
+    "--outstanding",
+    type=click.IntRange(1, 4096),
+    multiple=True,
+    help="Requests in flight; repeatable.  [default: 1, 16, 128]",
+)
+@click.option(
+    "--payload-bytes",
+    type=click.IntRange(1, 512 * 1024),
+    multiple=True,
+    help="Request size; repeatable.  [default: 64, 1024, 16384]",
+)
+@rounds_option()
+@session_option(default_s=4, least_s=0.5)
+@click.option("--warm-up-s", type=click.FloatRange(0.1, 60), default=1, show_default=True, help="Warm-up before each.")
+def agreement_command(
+    directory: Path,
+    systems: tuple[Literal["spare", "etcd", "pysyncobj"], ...],
+    durabilities: tuple[Literal["sync", "none"], ...],
+    outstanding: tuple[int, ...],
+    payload_bytes: tuple[int, ...],
+    rounds: int,
+    session_s: float,
+    warm_up_s: float,
+    output: str,
+) -> None:
+    """Compare the agreement stage alone with etcd and PySyncObj.
+
+    Each system runs three members on loopback. Figures have 95 % confidence intervals, and ratios are taken within each
+    round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and PySyncObj is in the
+    extra `agreement-bench`. The defaults take half an hour. The same command resumes an interrupted run.
+    """
+    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
+
+    settings = LogSettings(
+        directory.absolute(),
+        tuple(dict.fromkeys(systems)),
+        tuple(dict.fromkeys(durabilities)) or LogSettings.durabilities,
+        tuple(dict.fromkeys(outstanding)) or LogSettings.outstanding,
+        tuple(dict.fromkeys(payload_bytes)) or LogSettings.payload_bytes,
+        rounds,
+        warm_up_s,
+        session_s,
+    )
+    document = run_log_benchmark(settings, progress())
+    _show_logs(document, output, directory)
+
+
+@bench.command("etcd")
+@output_option
+@directory_option("bench/etcd")
+@click.option("--clients", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True)
+@click.option("--payload-bytes", type=click.IntRange(1, 512 * 1024), default=128, show_default=True, help="Value size.")
+@click.option("--shared-connection", is_flag=True, help="Use one connection for all clients, instead of one each.")
+@judged_rounds_option
+@session_option(default_s=2, least_s=0.5)
+def etcd_command(
+    directory: Path,
+    clients: tuple[int, ...],
+    payload_bytes: int,
+    shared_connection: bool,
+    rounds: int,
+    session_s: float,
+    output: str,
+) -> None:
+    """Compare a whole cell of the key-value service with etcd.
+
+    Both run on loopback, tolerate one fault, and sync their logs before they acknowledge a write. Each client writes
+    its own key. Needs the Debian package etcd-server. The same command resumes an interrupted run.
+    """
+    from benchmarks.evaluation.figure import figure_lines
+    from benchmarks.harness.report import write_report
+    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
+    from benchmarks.replicated_logs.plan import Sample
+    from benchmarks.replicated_logs.rows import etcd_figures
+
+    settings = LogSettings(
+        directory.absolute(),
+        systems=("cell", "etcd"),
+        durabilities=("sync",),
+        outstanding=tuple(dict.fromkeys(clients)),
+        payload_bytes=(payload_bytes,),
+        rounds=rounds,
+        warm_up_s=0.5,
+        session_s=session_s,
+        shares_connection=shared_connection,
+    )
+    document = run_log_benchmark(settings, progress())
+    figures = list(etcd_figures(Sample(**sample) for sample in document["samples"]))
+    document["figures"] = [asdict(one) for one in figures]
+    write_report(directory, document)
+    _show_logs(document, output, directory, figure_lines(figures))
+
+
+def _show_logs(document: dict[str, Any], output: str, directory: Path, more: Iterable[str] = ()) -> None:
+    from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, table_rows
+
+    settings = document["settings"]
+    if output != "json":
+        title = f"medians, rounds: {settings['rounds']}; ratios with their 95 % interval"
+        console().print(table(TABLE_COLUMNS, table_rows(document), title=title, right=NUMBER_COLUMNS))
+    notes = [f"{system} {settings['versions'][system]}: {note}" for system, note in document["notes"].items()]
+    for row in document["left_out"]:
+        notes.append(f"left out with durability {row['durability']}: {row['system']}: {row['reason']}")
+    show(document, output, [*notes, *more], directory)
+
+
+@bench.command("profile")
+@output_option
+@directory_option("bench/profile")
+@click.option("--service", type=click.Choice(["key-value", "rubis"]), default="key-value", show_default=True)
+@click.option("--clients", type=click.IntRange(1, 4096), default=64, show_default=True)
+@rounds_option(default=3)
+@session_option(default_s=10, least_s=1)
+@click.option("--rate-hz", type=click.IntRange(5, 500), default=50, show_default=True, help="Samples per second.")
+@click.option("--ordered", is_flag=True, help="Order reads too, to profile the path that writes take.")
+def profile_command(
+    directory: Path,
+    service: Literal["key-value", "rubis"],
+    clients: int,
+    rounds: int,
+    session_s: float,
+    rate_hz: int,
+    ordered: bool,
+    output: str,
+) -> None:
+    """Profile the CPU time of a request, with flame graphs.
+
+    py-spy (the extra `profile`) samples a cell of child processes in every other measurement. CPU times come from the
+    measurements in between, and the report states the overhead of sampling. Needs root, or permission to trace
+    processes.
+    """
+    from benchmarks.request_profile.benchmark import ProfileSettings, run_profile, summary_lines
+
+    settings = ProfileSettings(
+        directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz, orders_reads=ordered
+    )
+    document = run_profile(settings, progress())
+    show(document, output, summary_lines(document), directory, ", flame graphs beside it")
+
+
 # -- faults and recoveries -------------------------------------------------------------------------------------
 
 
-@click.command("faults")
+@bench.command("faults")
 @output_option
 @directory_option("bench/faults")
 @images_option
@@ -85,7 +400,7 @@ def faults_command(
     return _conclude(document, summary_lines(document), directory, output)
 
 
-@click.command("recovery")
+@bench.command("recovery")
 @output_option
 @directory_option("bench/recovery")
 @images_option
@@ -186,12 +501,7 @@ def recovery_command(
 
 def _conclude(document: dict[str, Any], lines: Sequence[str], directory: Path, output: str) -> int:
     """Print a report that has targets, and return the exit code."""
-    if output == "json":
-        print_json(document)
-    else:
-        for line in lines:
-            click.echo(line)
-        click.echo(f"report: {directory / 'report.json'}")
+    show(document, output, lines, directory)
     return ExitCode.OK if all(target["is_met"] for target in document["bars"]) else ExitCode.ERROR
 
 
@@ -200,18 +510,12 @@ def _conclude(document: dict[str, Any], lines: Sequence[str], directory: Path, o
 PARTS = ("sizes", "null", "scaling", "switch", "wide-area", "rubis")
 
 
-@click.command("byzantine")
+@bench.command("byzantine")
 @output_option
 @directory_option("bench/byzantine")
 @click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, help="Repeatable.  [default: all]")
-@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="A verdict needs at least 7.")
-@click.option(
-    "--session-s",
-    type=click.FloatRange(0.1, 180),
-    default=1,
-    show_default=True,
-    help="Length of one measurement; three times this with RUBiS.",
-)
+@judged_rounds_option
+@session_option(default_s=1, least_s=0.1, most_s=180, summary="Length of one measurement; three times this with RUBiS.")
 def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **numbers: Any) -> int:
     """Compare the modes rebft, pbft and spare.
 
@@ -224,11 +528,7 @@ def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **nu
 
     settings = ByzantineSettings(directory.absolute(), tuple(dict.fromkeys(parts or PARTS)), **numbers)
     document = run_byzantine_benchmark(settings, progress())
-    if output == "json":
-        print_json(document)
-    else:
-        click.echo("\n".join(summary_lines(document)))
-        click.echo(f"report: {directory / 'report.json'}")
+    show(document, output, summary_lines(document), directory)
     return ExitCode.ERROR if document["failed_requests"] else ExitCode.OK
 
 
@@ -237,16 +537,14 @@ def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **nu
 WORKLOADS = ("waiting", "django", "rubis")
 
 
-@click.command("lanes")
+@bench.command("lanes")
 @output_option
 @directory_option("bench/lanes")
 @images_option
 @click.option("--workload", "names", type=click.Choice(WORKLOADS), multiple=True, help="Repeatable.  [default: all]")
 @click.option("--lanes", type=click.IntRange(2, 64), default=8, show_default=True, help="Lanes to compare with one.")
-@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="Interleaved repetitions.")
-@click.option(
-    "--session-s", type=click.FloatRange(0.1, 600), default=4, show_default=True, help="Length of one measurement."
-)
+@rounds_option()
+@session_option(default_s=4, least_s=0.1)
 def lanes_command(directory: Path, images: Path, names: tuple[str, ...], output: str, **numbers: Any) -> int:
     """Compare the read throughput of one replica with several lanes and with one.
 
@@ -283,16 +581,16 @@ CELL_SERVICES = ("wordpress", "django")
 """These accept the same edit again and again. A wiki would report a conflict."""
 
 
-@click.command("services")
+@bench.command("services")
 @output_option
 @directory_option("bench/services")
 @images_option
 @click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="Repeatable.  [default: all]")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Interleaved repetitions.")
+@rounds_option(default=10, most=1000)
 @click.option("--cell", is_flag=True, help="Compare a whole cell with the service alone; WordPress and Django only.")
 @click.option("--lanes", type=click.IntRange(1, 64), default=1, show_default=True, help="With --cell: per replica.")
 @click.option("--clients", type=click.IntRange(1, 256), default=8, show_default=True, help="With --cell.")
-@click.option("--session-s", type=click.FloatRange(0.5, 600), default=3, show_default=True, help="With --cell.")
+@session_option(default_s=3, least_s=0.5, summary="With --cell.")
 def services_command(
     directory: Path, images: Path, names: tuple[str, ...], rounds: int, cell: bool, output: str, **load: Any
 ) -> int:
@@ -334,364 +632,5 @@ def _measure_cells(
         raise click.UsageError(f"--cell has no load for {others[0]}; choose {' or '.join(CELL_SERVICES)}")
     settings = CellSettings(directory.absolute() / "in-cell", images.absolute(), rounds, **load)
     document = run_in_cell(list(dict.fromkeys(names)), settings, progress())
-    if output == "json":
-        print_json(document)
-    else:
-        click.echo("\n".join(figure_lines([Figure(**one) for one in document["figures"]])))
-        click.echo(f"report: {settings.directory / 'report.json'}")
+    show(document, output, figure_lines([Figure(**one) for one in document["figures"]]), settings.directory)
     return ExitCode.OK
-
-
-# -- the commands ----------------------------------------------------------------------------------------------
-
-
-@click.group()
-def bench() -> None:
-    """Run a benchmark and write a report."""
-
-
-bench.add_command(byzantine_command)
-bench.add_command(faults_command)
-bench.add_command(lanes_command)
-bench.add_command(recovery_command)
-bench.add_command(services_command)
-
-
-@bench.command("run")
-@output_option
-@click.option("--profile", "name", type=click.Choice(["quick", "full"]), default="quick", show_default=True)
-@click.option(
-    "--directory",
-    type=click.Path(path_type=Path),
-    default=None,
-    help="Directory for the results.  [default: bench/PROFILE in the data directory]",
-)
-@images_option
-@click.option(
-    "--driver",
-    type=click.Choice(["subprocess", "native", "lxc", "libvirt"]),
-    default="subprocess",
-    show_default=True,
-    help="native: virtual machines if KVM works, else containers.",
-)
-@click.option(
-    "--part",
-    "parts",
-    type=click.Choice(["load", "scaling", "growth", "updates", "faults", "recovery"]),
-    multiple=True,
-    help="Run only this part; repeatable.  [default: all]",
-)
-@click.option(
-    "--mode",
-    "modes",
-    type=click.Choice(["alone", "crash", "appbft", "spare"]),
-    multiple=True,
-    help="Measure only this mode; repeatable.  [default: all]",
-)
-@click.option("--service", type=click.Choice(["rubis", "key-value"]), default="rubis", show_default=True)
-@click.option("--data-set", "data_sets", type=click.Choice(["tiny", "small", "large"]), multiple=True)
-@click.option(
-    "--batch",
-    "batches",
-    type=click.IntRange(1, 1_000_000),
-    multiple=True,
-    help="Update batch size (U_max); repeatable.",
-)
-@click.option("--f", "faults", type=click.IntRange(1, 16), multiple=True, help="Faults to tolerate; repeatable.")
-@click.option("--clients", type=click.IntRange(1, 50_000), multiple=True, help="Clients with think time; repeatable.")
-@click.option("--saturating-clients", type=click.IntRange(1, 50_000), default=None, help="Clients without think time.")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=None, help="Rounds; a verdict needs at least 7.")
-@click.option("--session-s", type=click.FloatRange(0.1, 540), default=None, help="Length of one measurement.")
-@click.option(
-    "--timeline-s", type=click.FloatRange(0, 540), default=None, help="Length of the CPU timeline; 0 omits it."
-)
-@fresh_option
-def run_command(output: str, name: str, directory: Path | None, images: Path, fresh: bool, **choices: Any) -> int:
-    """Reproduce the evaluation of the thesis, with tables and plots.
-
-    Cells of all modes run side by side and are measured in turn: throughput, latency, CPU time, network bytes, disk
-    writes, memory and, where the machine reports it, energy. The profile `quick` takes up to 20 minutes, `full` up to 8
-    hours. The same command resumes an interrupted run. A measurement that fails three times is skipped, and the exit
-    code is 1. As root, each server gets its own networks, whose traffic is counted separately.
-    """
-    from benchmarks.evaluation.profile import IMAGES_DATA_SET, PROFILES, adjusted
-    from benchmarks.evaluation.run import Evaluation, RunSettings
-
-    if choices["driver"] != "subprocess" and set(choices["data_sets"]) - {IMAGES_DATA_SET}:
-        raise click.UsageError(
-            f"images contain only the data set {IMAGES_DATA_SET}; use --driver subprocess for another one"
-        )
-    if choices["driver"] == "native":
-        from benchmarks.evaluation.native_speed import native_driver
-
-        choices["driver"] = native_driver(images.absolute(), progress())
-    place = (directory or data_directory() / "bench" / name).absolute()
-    settings = RunSettings(place, images.absolute(), adjusted(PROFILES[name], **choices), is_fresh=fresh)
-    outcome = Evaluation(settings, progress()).run()
-    if output == "json":
-        print_json(outcome.document)
-    else:
-        click.echo(outcome.text, nl=False)
-        click.echo(f"results: {place / 'results.json'}; pictures: {place / 'plots'}")
-    return ExitCode.ERROR if outcome.document["skipped"] else ExitCode.OK
-
-
-@bench.command("null")
-@output_option
-@directory_option("bench/null")
-@click.option(
-    "--session-s", type=click.FloatRange(0.1, 600), default=2, show_default=True, help="Length of one measurement."
-)
-@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="A verdict needs at least 7.")
-@click.option("--release/--no-release", default=True, help="Compare with release 0.1.0, which a checkout contains.")
-@click.option(
-    "--memory-requests",
-    type=click.IntRange(0, 100_000_000),
-    default=1_000_000,
-    show_default=True,
-    help="Measure the memory of the servers after this many requests; 0 omits it.",
-)
-@click.option(
-    "--durability",
-    "durabilities",
-    type=click.Choice(("sync", "async", "none")),
-    multiple=True,
-    default=("sync",),
-    show_default=True,
-    help="Log durability; repeatable, with one cell for each.",
-)
-@click.option(
-    "--mode",
-    "modes",
-    type=click.Choice(("spare", "crash", "appbft")),
-    multiple=True,
-    default=("spare",),
-    show_default=True,
-    help="Cell mode; repeatable. crash and appbft are baselines.",
-)
-def null_command(
-    directory: Path,
-    session_s: float,
-    rounds: int,
-    release: bool,
-    memory_requests: int,
-    durabilities: tuple[Literal["sync", "async", "none"], ...],
-    modes: tuple[Literal["spare", "crash", "appbft"], ...],
-    output: str,
-) -> None:
-    """Measure the cost of replication with a service that does no work.
-
-    Runs the key-value service in child processes with f = 1 and 128-byte reads and writes. In turn, the same client
-    measures the service without replication.
-    """
-    from benchmarks.evaluation.figure import Figure, figure_lines
-    from benchmarks.null.run import NullSettings, run_null_benchmark
-
-    settings = NullSettings(
-        directory.absolute(),
-        session_s,
-        rounds=rounds,
-        memory_requests=memory_requests,
-        durabilities=tuple(dict.fromkeys(durabilities)),
-        modes=tuple(dict.fromkeys(modes)),
-        has_release=release,
-    )
-    report = run_null_benchmark(settings, progress())
-    if output == "json":
-        print_json(report)
-        return
-    for title, prefix in (("null request (a read)", ""), ("null write", "write_")):
-        click.echo(title)
-        _print_null_runs(report[f"{prefix}runs"], report[f"{prefix}replication"])
-    click.echo("\n".join(figure_lines([Figure(**one) for one in report["figures"]])))
-    click.echo(f"report: {directory / 'report.json'}")
-
-
-def _print_null_runs(runs: list[dict[str, Any]], replication: dict[str, Any]) -> None:
-    for row in runs:
-        latency = row["latency_ms"]
-        click.echo(
-            f"{row['system']:>13} {row['clients']:>3} clients: {row['throughput_rps']:>9.1f}/s  "
-            f"p50 {latency['p50']:.3f} ms  p99 {latency['p99']:.3f} ms  {row['failed_requests']} failed"
-        )
-        for name, microseconds in row["cpu_us_per_request"].items():
-            click.echo(f"{'':>15}{name:<16} {microseconds:>8.1f} µs CPU per request")
-    for system, figures in replication.items():
-        for name in ("fsyncs_per_request", "votes_per_request", "witness_messages"):
-            click.echo(f"{system}, {name}: {figures[name]}")
-
-
-@bench.command("agreement")
-@output_option
-@directory_option("bench/agreement")
-@click.option(
-    "--system",
-    "systems",
-    type=click.Choice(["spare", "etcd", "pysyncobj"]),
-    multiple=True,
-    help="Measure only this system; repeatable.  [default: all that are installed]",
-)
-@click.option(
-    "--durability",
-    "durabilities",
-    type=click.Choice(["sync", "none"]),
-    multiple=True,
-    help="sync: acknowledge when durable on a quorum; none: never sync.  [default: both]",
-)
-@click.option(
-    "--outstanding",
-    type=click.IntRange(1, 4096),
-    multiple=True,
-    help="Requests in flight; repeatable.  [default: 1, 16, 128]",
-)
-@click.option(
-    "--payload-bytes",
-    type=click.IntRange(1, 512 * 1024),
-    multiple=True,
-    help="Request size; repeatable.  [default: 64, 1024, 16384]",
-)
-@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="Interleaved repetitions.")
-@click.option(
-    "--session-s", type=click.FloatRange(0.5, 600), default=4, show_default=True, help="Length of one measurement."
-)
-@click.option("--warm-up-s", type=click.FloatRange(0.1, 60), default=1, show_default=True, help="Warm-up before each.")
-def agreement_command(
-    directory: Path,
-    systems: tuple[Literal["spare", "etcd", "pysyncobj"], ...],
-    durabilities: tuple[Literal["sync", "none"], ...],
-    outstanding: tuple[int, ...],
-    payload_bytes: tuple[int, ...],
-    rounds: int,
-    session_s: float,
-    warm_up_s: float,
-    output: str,
-) -> None:
-    """Compare the agreement stage alone with etcd and PySyncObj.
-
-    Each system runs three members on loopback. Figures have 95 % confidence intervals, and ratios are taken within each
-    round. A system that is not installed is omitted: etcd is the Debian package etcd-server, and PySyncObj is in the
-    extra `agreement-bench`. The defaults take half an hour. The same command resumes an interrupted run.
-    """
-    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
-
-    settings = LogSettings(
-        directory.absolute(),
-        tuple(dict.fromkeys(systems)),
-        tuple(dict.fromkeys(durabilities)) or LogSettings.durabilities,
-        tuple(dict.fromkeys(outstanding)) or LogSettings.outstanding,
-        tuple(dict.fromkeys(payload_bytes)) or LogSettings.payload_bytes,
-        rounds,
-        warm_up_s,
-        session_s,
-    )
-    document = run_log_benchmark(settings, progress())
-    if output == "json":
-        print_json(document)
-        return
-    _print_logs(document)
-    click.echo(f"report: {directory / 'report.json'}")
-
-
-@bench.command("etcd")
-@output_option
-@directory_option("bench/etcd")
-@click.option("--clients", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True)
-@click.option("--payload-bytes", type=click.IntRange(1, 512 * 1024), default=128, show_default=True, help="Value size.")
-@click.option("--shared-connection", is_flag=True, help="Use one connection for all clients, instead of one each.")
-@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="A verdict needs at least 7.")
-@click.option(
-    "--session-s", type=click.FloatRange(0.5, 600), default=2, show_default=True, help="Length of one measurement."
-)
-def etcd_command(
-    directory: Path,
-    clients: tuple[int, ...],
-    payload_bytes: int,
-    shared_connection: bool,
-    rounds: int,
-    session_s: float,
-    output: str,
-) -> None:
-    """Compare a whole cell of the key-value service with etcd.
-
-    Both run on loopback, tolerate one fault, and sync their logs before they acknowledge a write. Each client writes
-    its own key. Needs the Debian package etcd-server. The same command resumes an interrupted run.
-    """
-    from benchmarks.evaluation.figure import figure_lines
-    from benchmarks.harness.report import write_report
-    from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
-    from benchmarks.replicated_logs.plan import Sample
-    from benchmarks.replicated_logs.rows import etcd_figures
-
-    settings = LogSettings(
-        directory.absolute(),
-        systems=("cell", "etcd"),
-        durabilities=("sync",),
-        outstanding=tuple(dict.fromkeys(clients)),
-        payload_bytes=(payload_bytes,),
-        rounds=rounds,
-        warm_up_s=0.5,
-        session_s=session_s,
-        shares_connection=shared_connection,
-    )
-    document = run_log_benchmark(settings, progress())
-    figures = list(etcd_figures(Sample(**sample) for sample in document["samples"]))
-    document["figures"] = [asdict(one) for one in figures]
-    write_report(directory, document)
-    if output == "json":
-        print_json(document)
-        return
-    _print_logs(document)
-    click.echo("\n".join(figure_lines(figures)))
-    click.echo(f"report: {directory / 'report.json'}")
-
-
-def _print_logs(document: dict[str, Any]) -> None:
-    from benchmarks.replicated_logs.rows import NUMBER_COLUMNS, TABLE_COLUMNS, table_rows
-
-    title = f"medians, rounds: {document['settings']['rounds']}; ratios with their 95 % interval"
-    console().print(table(TABLE_COLUMNS, table_rows(document), title=title, right=NUMBER_COLUMNS))
-    for system, note in document["notes"].items():
-        click.echo(f"{system} {document['settings']['versions'][system]}: {note}")
-    for row in document["left_out"]:
-        click.echo(f"left out with durability {row['durability']}: {row['system']}: {row['reason']}")
-
-
-@bench.command("profile")
-@output_option
-@directory_option("bench/profile")
-@click.option("--service", type=click.Choice(["key-value", "rubis"]), default="key-value", show_default=True)
-@click.option("--clients", type=click.IntRange(1, 4096), default=64, show_default=True)
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Interleaved repetitions.")
-@click.option(
-    "--session-s", type=click.FloatRange(1, 600), default=10, show_default=True, help="Length of one measurement."
-)
-@click.option("--rate-hz", type=click.IntRange(5, 500), default=50, show_default=True, help="Samples per second.")
-@click.option("--ordered", is_flag=True, help="Order reads too, to profile the path that writes take.")
-def profile_command(
-    directory: Path,
-    service: Literal["key-value", "rubis"],
-    clients: int,
-    rounds: int,
-    session_s: float,
-    rate_hz: int,
-    ordered: bool,
-    output: str,
-) -> None:
-    """Profile the CPU time of a request, with flame graphs.
-
-    py-spy (the extra `profile`) samples a cell of child processes in every other measurement. CPU times come from the
-    measurements in between, and the report states the overhead of sampling. Needs root, or permission to trace
-    processes.
-    """
-    from benchmarks.request_profile.benchmark import ProfileSettings, run_profile, summary_lines
-
-    settings = ProfileSettings(
-        directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz, orders_reads=ordered
-    )
-    document = run_profile(settings, progress())
-    if output == "json":
-        print_json(document)
-        return
-    for line in summary_lines(document):
-        click.echo(line)
-    click.echo(f"report: {directory / 'report.json'}, flame graphs beside it")

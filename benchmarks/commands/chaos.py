@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from benchmarks.commands.options import directory_option, images_option
+from benchmarks.commands.options import directory_option, images_option, show
 from replica_manager.cli.options import output_option
-from replica_manager.cli.output import print_json, progress
+from replica_manager.cli.output import progress
 
 
 @click.command()
@@ -50,7 +50,8 @@ def chaos(
     if file == "byzantine" and (mode or not Path(file).is_file()):
         if is_check or plot or skip_passed:
             raise click.UsageError("--check, --plot and --skip-passed apply only to schedules")
-        _show(_run_byzantine(mode, faults, directory.absolute(), seed), directory, output)
+        document = _run_byzantine(mode, faults, directory.absolute(), seed)
+        show(document, output, document["summary"].splitlines(), directory)
         return
     if mode or faults:
         raise click.UsageError("--mode and --fault apply only to `spare chaos byzantine`")
@@ -68,7 +69,7 @@ def chaos(
     document = run_chaos(
         ChaosSettings(schedule, directory.absolute(), images.absolute(), plot, skip_passed), progress()
     )
-    _show(document, directory, output)
+    show(document, output, document["summary"].splitlines(), directory)
 
 
 def _run_byzantine(mode: str | None, faults: tuple[str, ...], directory: Path, seed: int | None) -> dict[str, Any]:
@@ -81,11 +82,3 @@ def _run_byzantine(mode: str | None, faults: tuple[str, ...], directory: Path, s
         raise click.BadParameter(f"{unknown[0][:40]!r} is not one of {', '.join(FAULTS)}", param_hint="--fault")
     settings = ByzantineChaosSettings(mode, directory, faults or tuple(FAULTS), 1 if seed is None else seed)
     return run_byzantine_chaos(settings, progress())
-
-
-def _show(document: dict[str, Any], directory: Path, output: str) -> None:
-    if output == "json":
-        print_json(document)
-    else:
-        click.echo(document["summary"], nl=False)
-        click.echo(f"report: {directory / 'report.json'}")

@@ -1,11 +1,12 @@
-"""Options that the commands of this package share."""
+"""The options and the output that the commands of this package share."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from replica_manager.cli.output import print_json
 from replica_manager.system.directories import data_directory
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -21,6 +22,21 @@ def images_option(command: Command) -> Command:
     return _path_option("--images", "images", "Image directory.")(command)
 
 
+def rounds_option(
+    default: int = 7, most: int = 100, summary: str = "Interleaved repetitions."
+) -> Callable[[Command], Command]:
+    """Return the option `--rounds`."""
+    return click.option("--rounds", type=click.IntRange(1, most), default=default, show_default=True, help=summary)
+
+
+def session_option(
+    default_s: int, least_s: float, most_s: int = 600, summary: str = "Length of one measurement."
+) -> Callable[[Command], Command]:
+    """Return the option `--session-s`."""
+    seconds = click.FloatRange(least_s, most_s)
+    return click.option("--session-s", type=seconds, default=default_s, show_default=True, help=summary)
+
+
 def _path_option(flag: str, default: str, summary: str) -> Callable[[Command], Command]:
     return click.option(
         flag,
@@ -31,3 +47,14 @@ def _path_option(flag: str, default: str, summary: str) -> Callable[[Command], C
 
 
 fresh_option = click.option("--fresh", is_flag=True, help="Start over; earlier samples are moved aside.")
+judged_rounds_option = rounds_option(summary="A verdict needs at least 7.")
+
+
+def show(document: dict[str, Any], output: str, lines: Iterable[str], directory: Path, note: str = "") -> None:
+    """Print a report as JSON, or else its summary `lines` and its path."""
+    if output == "json":
+        print_json(document)
+        return
+    for line in lines:
+        click.echo(line)
+    click.echo(f"report: {directory / 'report.json'}{note}")

@@ -43,13 +43,13 @@ WARM_UP_LOAD = Load(16, 0.0)
 class StageBench:
     """The running systems of one stage. Implements `Bench`."""
 
-    def __init__(self, profile: Profile, place: Place, report: Report) -> None:
-        """Create a bench without systems. `open_bench` starts them."""
+    def __init__(self, profile: Profile, place: Place, report: Report, updates: UpdateCost | None = None) -> None:
+        """Create a bench without systems; `open_bench` starts them. An update stage needs `updates`."""
         self._profile = profile
         self._place = place
         self._report = report
         self.systems: dict[SystemKey, System] = {}
-        self.updates: UpdateCost | None = None
+        self._updates = updates
         self._filled: set[SystemKey] = set()
 
     def measure(self, point: Point) -> Any:
@@ -71,8 +71,8 @@ class StageBench:
                     self._filled.add(work.system)
                 return msgspec.to_builtins(measure_recovery(system, work.round, self._report))
             case UpdateWork() as work:
-                assert self.updates is not None, "open_bench starts two replicas for an update stage"
-                return self.updates.round(work.batch, work.batches)
+                assert self._updates is not None, "open_bench starts two replicas for an update stage"
+                return self._updates.round(work.batch, work.batches)
             case LatencyWork() | CrashWork() | RecoveryWork() as work:
                 directory = self._place.directory / point.key.replace("/", "-")
                 sample = measure_part(work, self._profile, directory, self._place.images, self._report)
@@ -115,11 +115,12 @@ def open_bench(stage: Stage, profile: Profile, place: Place, report: Report) -> 
     remove_all_systems(place.directory)
     first, databases = stage.points[0].work, databases_of(place.directory)
     with ExitStack() as stack:
-        bench = StageBench(profile, place, report)
+        updates = None
         if isinstance(first, UpdateWork):
             report("starting two replicas")
             rubis = stack.enter_context(native_rubis(DatabaseKind.MARIADB, first.data_set, databases))
-            bench.updates = stack.enter_context(update_cost(rubis))
+            updates = stack.enter_context(update_cost(rubis))
+        bench = StageBench(profile, place, report, updates)
         services: dict[tuple[str, str], Service] = {}
         for key in stage.systems:
             kind = (key.service, key.data_set)

@@ -6,10 +6,14 @@ to back. Their order changes between comparisons, so that drift of the machine a
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from benchmarks.evaluation.profile import LatencySeries, Load, Mode, Profile, ServiceName
 from benchmarks.harness.statistics import balanced_orders
 from replica_manager.protocol.modes import ModeName
+
+_SystemT = TypeVar("_SystemT")
+_LoadT = TypeVar("_LoadT")
 
 POINT_OVERHEAD_S = 2.0
 """The estimated time for the clients to start and to receive their last replies."""
@@ -192,8 +196,8 @@ def reference_key(profile: Profile, mode: Mode, data_set: str = "") -> SystemKey
 
 
 def interleaved(
-    systems: Sequence[SystemKey], loads: Sequence[Load], rounds: int
-) -> Iterator[tuple[int, Load, SystemKey]]:
+    systems: Sequence[_SystemT], loads: Sequence[_LoadT], rounds: int
+) -> Iterator[tuple[int, _LoadT, _SystemT]]:
     """Yield `(round, load, system)` for all combinations. The order of the systems is balanced across the loads."""
     orders = balanced_orders(len(systems))
     for number in range(rounds if systems else 0):

@@ -10,7 +10,7 @@ Source: SPARE §4.11.5.
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 from typing import Any, Literal
@@ -23,8 +23,8 @@ from benchmarks.faults.plots import plot_report
 from benchmarks.faults.services import FAULTY_COMMAND, SERVICES, ServiceName
 from benchmarks.faults.throughput import SHARE_WANTED, ThroughputSettings, measure_throughput
 from benchmarks.harness.cell import Driver, MeasuredCell, MeasuredPlan, PassiveMode, build_image, measured_cell
-from benchmarks.harness.environment import environment
-from benchmarks.harness.report import Report, can_plot, write_report
+from benchmarks.harness.environment import environment, machine_after
+from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
 from benchmarks.harness.single_domain import DomainSource, MachineSource, ProcessSource
 
 Part = Literal["wake-up", "latency", "throughput", "outage"]
@@ -75,7 +75,12 @@ class FaultBenchmark:
         self._steps_done = 0
         others = [part for part in settings.parts if part != "latency"]
         self._steps = len(settings.points) * len(settings.faults) + len(others)
-        self.document: dict[str, Any] = {**environment(), "settings": _plain(settings), "alone": [], "latency": []}
+        self.document: dict[str, Any] = {
+            **environment(),
+            "settings": plain_settings(settings),
+            "alone": [],
+            "latency": [],
+        }
 
     def run(self) -> dict[str, Any]:
         """Run all parts; write and return the report.
@@ -158,8 +163,7 @@ class FaultBenchmark:
         self._report(f"{self._steps_done}/{self._steps} done, about {left_s / 60:.0f} min left")
 
     def _write(self) -> None:
-        after = environment()
-        self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
+        self.document |= machine_after()
         timed = targets(self.document) if self._settings.driver != "subprocess" else []
         self.document["bars"] = [*timed, *client_targets(self.document)]
         write_report(self._settings.directory, self.document)
@@ -189,11 +193,6 @@ def cell_plan(settings: FaultSettings, service: ServiceName, mode: PassiveMode, 
 def _possible(settings: FaultSettings) -> tuple[Outage, ...]:
     """Return the outages that the driver supports. Child processes have no network of their own to cut."""
     return tuple(kind for kind in settings.outages if kind != "cut" or settings.driver != "subprocess")
-
-
-def _plain(settings: FaultSettings) -> dict[str, Any]:
-    values = asdict(settings)
-    return {**values, "directory": str(settings.directory), "images": str(settings.images)}
 
 
 # -- pure ------------------------------------------------------------------------------------------------------

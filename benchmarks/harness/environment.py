@@ -51,6 +51,11 @@ def environment() -> dict[str, Any]:
     }
 
 
+def machine_after() -> dict[str, Any]:
+    """Return the state of the machine for the end of a report."""
+    return {"load_average_after": list(os.getloadavg()), "steal_percent_after": stolen_share((0, 0), stolen_ticks())}
+
+
 def checkout_of(label: str) -> Path:
     """Return the checkout that `NAME@CHECKOUT` names, or the current one for a plain `NAME`.
 

@@ -6,6 +6,7 @@ matplotlib is optional. Only `pyplot` imports it, so a benchmark without it stil
 import json
 import sys
 from collections.abc import Callable
+from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,11 @@ def print_line(line: str) -> None:
 def json_text(document: Any) -> str:
     """Return `document` as indented JSON; values that JSON lacks, such as paths, become strings."""
     return json.dumps(document, indent=2, default=str) + "\n"
+
+
+def plain_settings(settings: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass for a report, with paths as strings."""
+    return {name: str(value) if isinstance(value, Path) else value for name, value in asdict(settings).items()}
 
 
 def write_report(directory: Path, document: Any, name: str = "report.json") -> None:

@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,15 +17,14 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.hypervisor.console import last_words
-from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.lab.cell import config_text, write_config
 from replica_manager.protocol.identifiers import DomainId, domain_id
+from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.records.recording.format import RecordingHead
-from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
+from replica_manager.server.domains.connector import wrapper_connector
+from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.specs import DomainSpecs
-from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
-from replica_manager.server.domains.wrapper_session import WrapperLimits
 
 SERVER = 0
 DOMAIN = domain_id(SERVER, 1)
@@ -167,7 +166,7 @@ async def fresh_domain(
     config = _configuration(directory, source, head, name or f"replay-{os.getpid()}", lanes)
     paths = CellPaths.of(config)
     domain = FreshDomain()
-    domains = LocalDomains(open_hypervisor(config, SERVER), _connector(config), domain, 1.0)
+    domains = LocalDomains(open_hypervisor(config, SERVER), wrapper_connector(config, MemoryBuffer), domain, 1.0)
     try:
         for place in (paths.runtime("server", SERVER), paths.state_dir / "log", *map(Path, config.server[0].storage)):
             place.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -194,20 +193,3 @@ def _configuration(directory: Path, source: DomainSource, head: RecordingHead | 
         config.limits, state_part_bytes_max=head.state_part_bytes_max, frame_bytes_max=head.frame_bytes_max
     )
     return msgspec.structs.replace(config, limits=limits)
-
-
-def _connector(config: Config) -> ConnectLink:
-    limits = WrapperLimits(config.limits.frame_bytes_max, config.limits.state_part_bytes_max)
-    settings = LinkSettings(
-        limits,
-        write_buffer_bytes_max=4 * config.limits.frame_bytes_max,
-        open_timeout_ms=config.timeouts.boot_ms,
-    )
-
-    async def connect(
-        spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
-    ) -> tuple[DomainLink, WrapperHello]:
-        link = UnixWrapperLink(spec.channel_path, settings, on_frames, lambda end: on_closed(str(end)))
-        return link, await link.open(os.urandom(16))
-
-    return connect

@@ -271,4 +271,4 @@ def added(sums: Iterable[Sums]) -> Sums:
 
 def difference(after: Sums, before: Sums) -> Sums:
     """Return the increase of each value since `before`."""
-    return {name: value - before.get(name, 0.0) for name, value in after.items()}
+    return {name: value - before.get(name, 0) for name, value in after.items()}

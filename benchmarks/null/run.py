@@ -22,14 +22,15 @@ from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_of
+from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_lines, figure_of
+from benchmarks.evaluation.matrix import interleaved
 from benchmarks.harness.cell import Durability, MeasuredCell, null_cell, run_until_done
 from benchmarks.harness.environment import PROJECT, environment, python_command, require_real_disk
 from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, run_load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in
-from benchmarks.harness.statistics import balanced_orders, paired_ratios
+from benchmarks.harness.statistics import paired_ratios
 from benchmarks.harness.usage import Sums, difference, process_cpu_seconds
 from replica_manager.protocol.modes import ModeName
 
@@ -153,6 +154,24 @@ def null_figures(samples: Samples, system: str) -> Iterator[Figure]:
         )
 
 
+def summary_lines(document: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the tables that the command prints."""
+    for title, prefix in (("null request (a read)", ""), ("null write", "write_")):
+        yield title
+        for row in document[f"{prefix}runs"]:
+            latency = row["latency_ms"]
+            yield (
+                f"{row['system']:>13} {row['clients']:>3} clients: {row['throughput_rps']:>9.1f}/s  "
+                f"p50 {latency['p50']:.3f} ms  p99 {latency['p99']:.3f} ms  {row['failed_requests']} failed"
+            )
+            for name, microseconds in row["cpu_us_per_request"].items():
+                yield f"{'':>15}{name:<16} {microseconds:>8.1f} µs CPU per request"
+        for system, figures in document[f"{prefix}replication"].items():
+            for name in ("fsyncs_per_request", "votes_per_request", "witness_messages"):
+                yield f"{system}, {name}: {figures[name]}"
+    yield from figure_lines([Figure(**one) for one in document["figures"]])
+
+
 def _system(mode: ModeName, durability: Durability) -> str:
     return mode if durability == SYNC else f"{mode}-{durability}"
 
@@ -202,15 +221,9 @@ class _Cell:
 
 def _interleaved_rounds(settings: NullSettings, targets: Mapping[str, _Target], report: Report) -> Samples:
     samples: dict[Series, list[Sample]] = {}
-    systems, orders = list(targets), balanced_orders(len(targets))
-    loads = list(product(UPDATE_BYTES, CLIENT_COUNTS))
-    turns = [
-        (number, Series(kind, systems[place], clients))
-        for number in range(settings.rounds)
-        for index, (kind, clients) in enumerate(loads)
-        for place in orders[(number + index) % len(orders)]
-    ]
-    for done, (number, series) in enumerate(turns, 1):
+    turns = list(interleaved(list(targets), list(product(UPDATE_BYTES, CLIENT_COUNTS)), settings.rounds))
+    for done, (number, (kind, clients), system) in enumerate(turns, 1):
+        series = Series(kind, system, clients)
         sample = _session(settings, targets[series.system], series)
         samples.setdefault(series, []).append(sample)
         report(

@@ -10,8 +10,8 @@ Source: SPARE §4.5.
 
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -26,11 +26,11 @@ from benchmarks.harness.cell import (
     cell_text,
     directory_mark,
 )
-from benchmarks.harness.environment import commit, environment, python_command
+from benchmarks.harness.environment import commit, environment, machine_after, python_command
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.live_recording import machine_cell, native_cell
 from benchmarks.harness.native_rubis import native_rubis
-from benchmarks.harness.report import Report, can_plot, write_report
+from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
 from benchmarks.harness.run_directory import databases_of, remove_cell
 from benchmarks.recovery import generated_store
 from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
@@ -82,7 +82,7 @@ class RecoveryBenchmark:
         """Prepare the run."""
         self._settings = settings
         self._report = report
-        self.document: dict[str, Any] = {**environment(), "settings": _plain(settings)}
+        self.document: dict[str, Any] = {**environment(), "settings": plain_settings(settings)}
 
     def run(self, *, is_fresh: bool = False) -> dict[str, Any]:
         """Measure the parts that the journal lacks, or all of them if `is_fresh`; write and return the report.
@@ -144,25 +144,20 @@ class RecoveryBenchmark:
         ) as cell:
             self.document["growth"] = measure_growth(cell, settings.growth, self._report)
 
-    @contextmanager
-    def _rubis_cell(self) -> Iterator[MeasuredCell]:
-        settings, name = self._settings, f"{NAME}-{directory_mark(self._settings.directory)}"
-        if settings.driver != "subprocess":
-            image = build_image(RUBIS_IMAGE, settings.images, self._report)
-            config = machine_cell(
-                settings.directory,
-                [image] * 2,
-                settings.images,
-                name,
-                record="",
-                driver=settings.driver,
-                cpu_weight_background=settings.cpu_weight_background,
-            )
-            with MeasuredCell(config).running(self._report) as cell:
-                yield cell
-            return
-        with self._native_cell("tiny") as cell:
-            yield cell
+    def _rubis_cell(self) -> AbstractContextManager[MeasuredCell]:
+        settings = self._settings
+        if settings.driver == "subprocess":
+            return self._native_cell("tiny")
+        config = machine_cell(
+            settings.directory,
+            [build_image(RUBIS_IMAGE, settings.images, self._report)] * 2,
+            settings.images,
+            f"{NAME}-{directory_mark(settings.directory)}",
+            record="",
+            driver=settings.driver,
+            cpu_weight_background=settings.cpu_weight_background,
+        )
+        return MeasuredCell(config).running(self._report)
 
     @contextmanager
     def _native_cell(self, size: str) -> Iterator[MeasuredCell]:
@@ -180,8 +175,7 @@ class RecoveryBenchmark:
             with MeasuredCell(config).running(self._report) as cell:
                 yield cell
 
-    @contextmanager
-    def _large_cell(self) -> Iterator[MeasuredCell]:
+    def _large_cell(self) -> AbstractContextManager[MeasuredCell]:
         settings = self._settings
         image = LARGE_IMAGE
         if settings.driver != "subprocess":
@@ -197,16 +191,13 @@ class RecoveryBenchmark:
             stall_start_ms=SNAPSHOT_MS,
             is_supervised=True,
         )
-        with self._cell(plan) as cell:
-            yield cell
+        return self._cell(plan)
 
-    @contextmanager
-    def _cell(self, plan: MeasuredPlan) -> Iterator[MeasuredCell]:
+    def _cell(self, plan: MeasuredPlan) -> AbstractContextManager[MeasuredCell]:
         document = tomllib.loads(cell_text(plan))
         document["hypervisor"]["cpu_weight_background"] = self._settings.cpu_weight_background
         config = write_config(plan.directory / "cell.toml", HEADER + config_text(document))
-        with MeasuredCell(config).running(self._report) as cell:
-            yield cell
+        return MeasuredCell(config).running(self._report)
 
     def _save_data_set(self, found: dict[str, Any]) -> None:
         self.document["data_set"] = found
@@ -216,8 +207,7 @@ class RecoveryBenchmark:
         return {**headline(self.document), **self.document}
 
     def _write(self) -> None:
-        after = environment()
-        self.document |= {"load_average_after": after["load_average"], "steal_percent_after": after["steal_percent"]}
+        self.document |= machine_after()
         self.document["bars"] = targets(self.document, self._settings.driver)
         write_report(self._settings.directory, self._with_headline())
 
@@ -226,11 +216,6 @@ class RecoveryBenchmark:
             return
         self.document["plots"] = [str(file) for file in plot_report(self.document, self._settings.directory)]
         self._write()
-
-
-def _plain(settings: RecoverySettings) -> dict[str, Any]:
-    values = asdict(settings)
-    return {**values, "directory": str(settings.directory), "images": str(settings.images)}
 
 
 # -- pure ------------------------------------------------------------------------------------------------------
