@@ -211,14 +211,18 @@ class WitnessServer:
         hello = Hello(OLDEST_VERSION, newest, release())
         self.marks = LogMarks(directory, config.cell.durability)
         is_complete = self.marks.is_log_whole or is_loss_accepted
-        log = loss or open_log(directory, config.cell.durability, accepts_loss=is_loss_accepted)
+        durability = config.cell.durability
+
+        def on_sync_failure(error: Exception) -> None:
+            self.ended.get_loop().call_soon_threadsafe(self._on_failure, error)
+
+        log = loss or open_log(directory, durability, accepts_loss=is_loss_accepted, on_sync_failure=on_sync_failure)
         if isinstance(log, str):
             if is_born:
                 raise CellHasServed(Path(config.cell.state_dir))
             self.marks.set_log_aside(label_for(log))
-            loss, log = log, SqliteStableStorage(directory / LOG, config.cell.durability)
+            loss, log = log, SqliteStableStorage(directory / LOG, durability, on_sync_failure=on_sync_failure)
         self.storage = log
-        log.on_sync_failure = lambda error: self.ended.get_loop().call_soon_threadsafe(self._on_failure, error)
         is_empty = next(log.scan(PREFIX, PREFIX_END), None) is None
         self._loss = "" if is_born else loss or (EMPTY if is_empty else "" if is_complete else NOT_SYNCED)
         if self._loss:

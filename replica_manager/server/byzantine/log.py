@@ -21,7 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.server.storage.clean_stop import LOG, LogMarks, label_for
 from replica_manager.server.storage.member_log import open_log
-from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stable_log import OnSyncFailure, SqliteStableStorage
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
@@ -32,7 +32,9 @@ _KEYS, _KEYS_END = b"key/", b"key0"
 class ServerLog:
     """The open log with its marker files."""
 
-    def __init__(self, config: Config, server: int, *, is_born: bool, accepts_loss: bool) -> None:
+    def __init__(
+        self, config: Config, server: int, *, is_born: bool, accepts_loss: bool, on_sync_failure: OnSyncFailure
+    ) -> None:
         """Open the log. One that may be incomplete is kept for `--accept-loss`, and replaced by an empty one.
 
         Raises:
@@ -45,7 +47,7 @@ class ServerLog:
         if accepts_loss:
             marks.take_up_former()
         self.has_accepted_loss = accepts_loss and not marks.is_log_whole
-        found = open_log(directory, durability, accepts_loss=accepts_loss)
+        found = open_log(directory, durability, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
         self.loss = found if isinstance(found, str) else self._objection(found, accepts_loss=accepts_loss)
         """Why the log that the server had is not used; empty if it is."""
         if is_born and (isinstance(found, str) or marks.has_former or not _is_empty(found)):
@@ -57,7 +59,9 @@ class ServerLog:
         elif self.loss:
             marks.put_aside(self.loss)
         self.storage = (
-            SqliteStableStorage(directory / LOG, durability) if isinstance(found, str) or self.loss else found
+            SqliteStableStorage(directory / LOG, durability, on_sync_failure=on_sync_failure)
+            if isinstance(found, str) or self.loss
+            else found
         )
         self.is_new = _is_empty(self.storage)
         marks.end_import()

@@ -101,9 +101,12 @@ class _Assembly:
         config, directory = self._config, self._paths.state("server", self._id)
         keep_agreed_settings(directory, config, is_new=False)
         first = read_membership(self._paths.keys)
-        log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss)
+
+        def on_sync_failure(error: Exception) -> None:
+            self._loop.call_soon_threadsafe(self._on_storage_failure, error)
+
+        log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
         self._stack.push_async_callback(self._close_log, log)
-        log.storage.on_sync_failure = lambda error: self._loop.call_soon_threadsafe(self._on_storage_failure, error)
         member_state = MemberState.SERVING if is_born else MemberState.LEARNING if log.is_new else MemberState.RETURNING
         self._events.record("manager_started", pid=os.getpid(), standing=member_state.value)
         keys = ServerKeys(config, self._id, log, self._events.record)

@@ -11,7 +11,14 @@ from replica_manager.protocol.control_errors import AlreadyRuns
 from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.protocol.version import require_known
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, LogMarks
-from replica_manager.server.storage.stable_log import Durability, LogCutShort, LogDamaged, LogInUse, SqliteStableStorage
+from replica_manager.server.storage.stable_log import (
+    Durability,
+    LogCutShort,
+    LogDamaged,
+    LogInUse,
+    OnSyncFailure,
+    SqliteStableStorage,
+)
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.errors import OtherSettings
 
@@ -22,7 +29,9 @@ MODE_FILE: Final = "mode"
 SETTINGS_FILE: Final = "agreed-settings"
 
 
-def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = False) -> SqliteStableStorage | str:
+def open_log(
+    directory: Path, durability: Durability, *, accepts_loss: bool = False, on_sync_failure: OnSyncFailure | None = None
+) -> SqliteStableStorage | str:
     """Return the log in `directory`, or the reason why it is unusable. In that case the caller must set it aside.
 
     Raises:
@@ -30,7 +39,9 @@ def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = Fa
         StorageError: the disk has failed.
     """
     try:
-        return SqliteStableStorage(directory / LOG, durability, accepts_loss=accepts_loss)
+        return SqliteStableStorage(
+            directory / LOG, durability, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure
+        )
     except LogInUse as error:
         message = f"this member is already running: another process has {directory / LOG} open"
         raise AlreadyRuns(message, "stop that process first, or check --id") from error

@@ -36,6 +36,7 @@ from replica_manager.system.durable_files import sync_directory
 from replica_manager.system.histogram import DurationHistogram
 
 Durability = Literal["sync", "async", "none"]
+OnSyncFailure = Callable[[StorageError], object]
 ASYNC_SYNC_INTERVAL_S = 0.010
 """With `durability = "async"`, a power failure loses at most this interval of acknowledged writes."""
 PUTS_PER_STATEMENT_MAX = 128
@@ -122,10 +123,20 @@ class SqliteStableStorage:
     when the process exits, even after `kill -9`.
     """
 
-    def __init__(self, path: Path, durability: Durability = "sync", *, accepts_loss: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        durability: Durability = "sync",
+        *,
+        accepts_loss: bool = False,
+        on_sync_failure: OnSyncFailure | None = None,
+    ) -> None:
         """Open or create the log at `path`, in an existing directory, and verify all of it.
 
         With `accepts_loss`, a missing end is ignored, and other members no longer detect the log as an older copy.
+
+        If a background sync fails, every later `write` raises the error. `on_sync_failure` also receives it at once,
+        in the sync thread.
 
         Raises:
             LogDamaged: the verification failed.
@@ -139,8 +150,7 @@ class SqliteStableStorage:
         self.runs: tuple[Run, ...] = ()
         self.sync_failure: StorageError | None = None
         """Set if a background sync has failed. The log is then incomplete, even after a clean close."""
-        self.on_sync_failure: Callable[[StorageError], object] = lambda _error: None
-        """Called in the sync thread."""
+        self._report_sync_failure = on_sync_failure
         self._durability = durability
         self._tail: TailWriter | None = None
         self._syncer: PeriodicSyncer | None = None
@@ -225,7 +235,8 @@ class SqliteStableStorage:
 
     def _on_sync_failure(self, error: OSError) -> None:
         self.sync_failure = StorageError(f"agreement log {self.path} cannot be synced: {error.strerror}")
-        self.on_sync_failure(self.sync_failure)
+        if self._report_sync_failure is not None:
+            self._report_sync_failure(self.sync_failure)
 
     def scan(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield `(key, value)` with `first <= key < end`, ascending; later writes may or may not be seen."""

@@ -115,8 +115,13 @@ class ServerLog:
     def _open_log(self) -> None:
         """Open the log. If it is damaged, set it aside and create an empty one."""
         directory, durability = self._directory, self._config.cell.durability
+        loop = asyncio.get_running_loop()
+
+        def on_sync_failure(error: Exception) -> None:
+            loop.call_soon_threadsafe(self._on_failure, error)
+
         try:
-            log = open_log(directory, durability, accepts_loss=self._is_loss_accepted)
+            log = open_log(directory, durability, accepts_loss=self._is_loss_accepted, on_sync_failure=on_sync_failure)
             if isinstance(log, str):
                 if self.member_state is MemberState.SERVING:
                     raise CellHasServed(self._state_dir)
@@ -124,14 +129,12 @@ class ServerLog:
                     self.marks.set_log_aside(label_for(log))
                 else:
                     self.marks.put_aside(log)
-                log = SqliteStableStorage(directory / LOG, durability)
+                log = SqliteStableStorage(directory / LOG, durability, on_sync_failure=on_sync_failure)
         except StorageError as error:
             self._record("storage_failed", reason=str(error))
             raise
         self.storage = self._opened = log
         self._stack.callback(log.close)
-        loop = asyncio.get_running_loop()
-        log.on_sync_failure = lambda error: loop.call_soon_threadsafe(self._on_failure, error)
 
     def begin(self) -> None:
         """Update the markers before the first write.

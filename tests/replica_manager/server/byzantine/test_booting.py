@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 def disks_after_discard(config: Config, *, accepts_loss: bool = False) -> list[str]:
     """Restart server 0 after a kill, have it discard `s0.g1`, and return the names of the disks that remain."""
     assert may_vote(config, is_born=True)
-    log = ServerLog(config, 0, is_born=False, accepts_loss=accepts_loss)
+    log = ServerLog(config, 0, is_born=False, accepts_loss=accepts_loss, on_sync_failure=print)
     domains: Any = SimpleNamespace(spawn=lambda work: work.close())
     try:
         Booting(config, 0, domains, log, lambda *_, **__: None)

@@ -49,7 +49,7 @@ def test_the_mark_is_removed_only_after_the_record(
 ) -> None:
     config, domain = keyed_config(tmp_path), DomainId("s0.g1")
     events, paths = EventLog(0, SystemClock().wall_us), CellPaths.of(config)
-    log = ServerLog(config, 0, is_born=True, accepts_loss=False)
+    log = ServerLog(config, 0, is_born=True, accepts_loss=False, on_sync_failure=print)
     keys, first = ServerKeys(config, 0, log, events.record), read_membership(paths.keys)
     keys.bootstrap(first)
     log.marks.begin_import()

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 @asynccontextmanager
 async def running(config: Config, *, is_born: bool = False, accepts_loss: bool = False) -> AsyncIterator[ServerKeys]:
     """Open the log and keys of server 0, and leave them as a killed process does."""
-    log = ServerLog(config, 0, is_born=is_born, accepts_loss=accepts_loss)
+    log = ServerLog(config, 0, is_born=is_born, accepts_loss=accepts_loss, on_sync_failure=print)
     worker = StorageWorker(log.storage, lambda *_: None, lambda error: pytest.fail(str(error)))
     try:
         keys, first = ServerKeys(config, 0, log, lambda *_, **__: None), read_membership(CellPaths.of(config).keys)

@@ -162,8 +162,7 @@ def test_a_failed_background_sync_is_reported_and_ends_all_writing(
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     reported = threading.Event()
-    with closing(SqliteStableStorage(tmp_path / "log", "async")) as storage:
-        storage.on_sync_failure = lambda _error: reported.set()
+    with closing(SqliteStableStorage(tmp_path / "log", "async", on_sync_failure=lambda _: reported.set())) as storage:
         monkeypatch.setattr(os, "fdatasync", fail)
         storage.write([Put(b"a", b"1")])
         assert reported.wait(60)
