@@ -25,7 +25,7 @@ from replica_manager.server.ordering.paxos import decided_entries
 from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.clean_stop import LOG
 from replica_manager.server.storage.member_log import open_log
-from replica_manager.server.storage.snapshots import read_checkpoint
+from replica_manager.server.storage.stored_state import read_checkpoint
 
 
 def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch: Path) -> bool:

@@ -59,8 +59,8 @@ from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.recorder import Recorder, recording_path
-from replica_manager.server.storage.snapshots import delete_all_checkpoints
 from replica_manager.server.storage.startup import ServerLog
+from replica_manager.server.storage.stored_state import delete_all_checkpoints
 from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport

@@ -26,8 +26,8 @@ from images.catalog import Catalog
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.server.storage.snapshots import read_checkpoint
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stored_state import read_checkpoint
 from tests.operations.live_cell import LiveCell, SteadyClient
 from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk
 from tests.upgrade.python_names import ROOT

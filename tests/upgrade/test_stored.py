@@ -19,8 +19,8 @@ from replica_manager.config.loader import load
 from replica_manager.hypervisor.boot_image import boot_image
 from replica_manager.protocol.version import NEWEST_VERSION
 from replica_manager.records.recording.file import Recording
-from replica_manager.server.storage.snapshots import read_checkpoint
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.stored_state import read_checkpoint
 from replica_manager.system.event_loop import run as run_event_loop
 from tests.operations.live_cell import SERVICE, LiveCell
 from tests.upgrade.json_keys import KeyCollector

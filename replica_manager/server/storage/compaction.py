@@ -11,7 +11,7 @@ from typing import NamedTuple
 from agreement.storage import Write
 from replica_manager.core.cell.state import CellState
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.server.storage.snapshots import delete_checkpoints_before, put_checkpoint
+from replica_manager.server.storage.stored_state import delete_checkpoints_before, put_checkpoint
 
 
 class LogStep(NamedTuple):

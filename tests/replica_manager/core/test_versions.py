@@ -29,7 +29,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.storage.member_log import put_version, require_readable
-from replica_manager.server.storage.snapshots import put_checkpoint, read_checkpoint
+from replica_manager.server.storage.stored_state import put_checkpoint, read_checkpoint
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
 from tests.simulation.fake_storage import FakeStableStorage
 

@@ -17,9 +17,8 @@ from agreement.paxos.settings import AgreementSettings
 from replica_manager.core.cell.state import CellState
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.server.storage.snapshots import put_checkpoint
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.server.storage.stored_state import read_log, recall
+from replica_manager.server.storage.stored_state import put_checkpoint, read_log, recall
 from tests.simulation.fake_storage import FakeStableStorage
 
 OWN = Identity(MemberId.server(0), 1)
