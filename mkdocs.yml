@@ -46,6 +46,10 @@ nav:
           - install.md
           - byzantine.md
           - front-door.md
+          - tasks/run-the-proxy.md
+          - tasks/set-up-monitoring.md
+          - tasks/set-up-fencing.md
+          - tasks/diversify.md
 
       - Run your service:
           - wrap-your-service.md
@@ -55,12 +59,26 @@ nav:
 
       - Operate a cell:
           - operations.md
+          - tasks/check-a-cell.md
+          - tasks/stop-and-start.md
+          - tasks/change-a-setting.md
+          - tasks/upgrade.md
           - images.md
+          - tasks/back-up.md
+          - tasks/restore.md
+          - tasks/renew-certificates.md
+          - tasks/manage-operators.md
+          - tasks/discard-a-cell.md
 
       - Watch and repair:
-          - dashboard.md
-          - health.md
           - runbook.md
+          - dashboard.md
+          - tasks/maintain-a-server.md
+          - tasks/replace-a-host.md
+          - tasks/free-disk-space.md
+          - tasks/run-a-recovery.md
+          - tasks/run-a-drill.md
+          - tasks/verify-the-audit-log.md
 
       - Work on SPARE:
           - contributing.md
@@ -68,9 +86,14 @@ nav:
       - Operating:
           - reference/commands.md
           - reference/configuration.md
+          - health.md
           - reference/events.md
           - reference/metrics.md
+          - reference/files.md
           - reference/state-files.md
+          - reference/control-socket.md
+          - reference/isolation.md
+          - reference/baselines.md
 
       - Services and programs:
           - reference/service-description.md

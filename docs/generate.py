@@ -76,7 +76,7 @@ METRICS = """\
 
 `admin_address` serves these at `/metrics`. Names that end in `_total` are counters, \
 including one for each counter in `spare status -o json`. \
-Witnesses have the first seven. [Operations](../operations.md#monitoring) describes the alerts."""
+Witnesses have the first seven. Prometheus can [alert on them](../tasks/set-up-monitoring.md)."""
 
 
 def configuration() -> Iterator[str]:

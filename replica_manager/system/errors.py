@@ -18,7 +18,7 @@ class CellHasServed(ManagerError):
 
     hint = (
         "start it without --bootstrap; or discard the cell's state with 'spare cell up --fresh' (for a cell on "
-        "several hosts, see docs/operations.md)"
+        "several hosts, see docs/tasks/discard-a-cell.md)"
     )
 
     def __init__(self, state_dir: Path) -> None:
@@ -32,7 +32,10 @@ class ImportUnfinished(ManagerError):
     Nothing is changed.
     """
 
-    hint = "if no server is serving, discard the cell's state on every host and bootstrap again; see docs/operations.md"
+    hint = (
+        "if no server is serving, discard the cell's state on every host and bootstrap again; "
+        "see docs/tasks/discard-a-cell.md"
+    )
 
     def __init__(self, state_dir: Path) -> None:
         """`state_dir` is the member's state directory."""

@@ -5,5 +5,5 @@ Out:    `audit-N.log`, and `audit-N.head`, which names the newest durable record
 Owns:   the record format and its hash (`record`), the file writer (`file`), the verification of one log (`chain`).
 Never:  rewrites or deletes a record.
 
-`admin.audit` compares the logs of several servers. See docs/operations.md.
+`admin.audit` compares the logs of several servers. See docs/tasks/verify-the-audit-log.md.
 """
