@@ -51,7 +51,7 @@ class ServerLine(asyncio.Protocol):
         on_message: Callable[[ToClient], None],
         on_garbage: Callable[[str], None],
         on_end: Callable[[str], None],
-        on_progress: Callable[[], None] = lambda: None,
+        on_progress: Callable[[], None],
         new_buffer: NewBuffer = MemoryBuffer,
     ) -> None:
         """`on_garbage` and `on_end` receive a reason. `on_progress` is called when part of a large message arrives."""

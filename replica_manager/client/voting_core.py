@@ -5,7 +5,7 @@ servers have confirmed its delivery, no later request can supersede it. Its sess
 itself is never sent again, however slowly it executes: a small `Recall` asks for the results that are missing.
 
 A result needs equal digests from `f + 1` servers, and a body with that digest from any server. So do the view and the
-number of a superseded session. A request is never signed anew, because only an identical one is executed at most once.
+number of a superseded session. A request is never signed again, because only an identical one is executed at most once.
 
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §4.2 and §6.1.
 """
@@ -446,7 +446,7 @@ class VotingCore:
             return
         self._output.append(handover)
         self._views.clear()
-        # A new key begins with empty sessions, so a request that was signed anew could be executed a second time.
+        # A new key begins with empty sessions, so a request that was signed again could be executed a second time.
         if self.membership.client_keys.get(self.name) != own_key:
             self._numbers = [0] * SESSIONS_PER_CLIENT  # The thief of the former key may have used every number.
             for flight in [one for one in self._flights.values() if one.request is not None]:

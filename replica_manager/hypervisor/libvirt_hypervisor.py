@@ -72,7 +72,7 @@ class MachineRecord:
     """None for a domain that was adopted from an earlier server process."""
     belongings: Belongings
     """Deleted with the domain, unless its disk is kept."""
-    life: MachineRun | None = None
+    run: MachineRun | None = None
     """The current run, or None if the domain is only defined or has stopped."""
     was_started: bool = False
     has_files: bool = False
@@ -85,15 +85,20 @@ class MachineRecord:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
+    def life(self) -> MachineRun | None:
+        """The name of `run` in release 0.1.0."""
+        return self.run
+
+    @property
     def resting_state(self) -> DomainState:
         """The state of the domain while it has no current run."""
         return DomainState.STOPPED if self.was_started else DomainState.DEFINED
 
     def state(self, seen: DomainState | None) -> DomainState:
         """Return the domain's state, given the state that libvirt reports for the current run (None if not listed)."""
-        if self.life is None:
+        if self.run is None:
             return self.resting_state
-        return seen or self.life.reported or DomainState.RUNNING
+        return seen or self.run.reported or DomainState.RUNNING
 
 
 def look_at_process(record: MachineRecord, life: MachineRun | None) -> None:
@@ -183,9 +188,9 @@ class LibvirtHypervisor:
         record = self._records.get(domain_id)
         if record is None:
             return
-        if record.lock.locked() and record.life is not None:
+        if record.lock.locked() and record.run is not None:
             # The running operation may be waiting for a hung domain. Stop the domain first, to release the lock.
-            record.life.is_ending = True
+            record.run.is_ending = True
             await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
         await self._in_turn(record, self._destroy, record, keep_disk)
 
@@ -199,7 +204,7 @@ class LibvirtHypervisor:
     async def observe(self) -> Mapping[DomainId, DomainObservation]:
         """See `Hypervisor.observe`."""
         await self._session.reconnect_if_lost()
-        up_before = [run for run in (record.life for record in self._records.values()) if run and run.is_up]
+        up_before = [run for run in (record.run for record in self._records.values()) if run and run.is_up]
         machines = await self._session.in_thread(self._form.machines, self._connection)
         await self._adopt(machines)
         states = {machine.uuid: machine.state for machine in machines}
@@ -273,7 +278,7 @@ class LibvirtHypervisor:
         record.has_files = True
 
     async def _start(self, record: MachineRecord) -> None:
-        if record.life is not None:
+        if record.run is not None:
             return
         spec = record.spec
         if spec is None:
@@ -286,11 +291,11 @@ class LibvirtHypervisor:
             # This process can notice the end of the previous run before libvirt does, so libvirt may still list it.
             await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
             await self._session.in_thread(self._form.bury, record.name)
-        record.life = run
+        record.run = run
         try:
             await self._session.in_thread_reaping(self._form.boot, self._connection, spec, record.name, xml)
         except HypervisorError:
-            record.life = None
+            record.run = None
             raise
         record.was_started = run.is_up = True
         await self._watch_process(record, run)
@@ -313,16 +318,16 @@ class LibvirtHypervisor:
     async def _change(
         self, record: MachineRecord, call: Callable[[LibvirtConnection, str], bool], wanted: DomainState
     ) -> None:
-        run = record.life
+        run = record.run
         if run is None:
             raise DomainNotRunning(f"Domain {record.domain_id} is {record.resting_state.value}, not running.")
         run.should_run = wanted is DomainState.RUNNING
         is_reported = await self._session.in_thread(call, self._connection, record.name)
-        if not is_reported and record.life is run:
+        if not is_reported and record.run is run:
             self._note_state(record, run, wanted, "requested", time.monotonic())
 
     async def _destroy(self, record: MachineRecord, keep_disk: bool) -> None:
-        run = record.life
+        run = record.run
         if run is not None:
             run.is_ending = True
         await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
@@ -348,7 +353,7 @@ class LibvirtHypervisor:
         return ""
 
     async def _apply_weight(self, record: MachineRecord) -> None:
-        run = record.life
+        run = record.run
         if run is None:
             return
         shares = await self._session.in_thread(
@@ -387,14 +392,14 @@ class LibvirtHypervisor:
     def _end_missing(self, runs: list[MachineRun], states: Mapping[str, DomainState]) -> None:
         """Mark as stopped the runs that libvirt no longer lists, for example after libvirt itself restarted."""
         for record in list(self._records.values()):
-            run = record.life
+            run = record.run
             if run is not None and run in runs and states.get(run.uuid) in (None, DomainState.STOPPED):
                 self._end_run(record, run, "ended unnoticed")
 
     async def _resume_after_full_disk(self, paused: set[str]) -> None:
         """Resume the domains that QEMU paused after a write error. QEMU pauses them again if the disk is still full."""
         for record in list(self._records.values()):
-            run = record.life
+            run = record.run
             if run is None:
                 continue
             if run.uuid not in paused:
@@ -406,13 +411,13 @@ class LibvirtHypervisor:
                     await self._in_turn(record, self._resume_if_wanted, record, run)
 
     async def _resume_if_wanted(self, record: MachineRecord, run: MachineRun) -> None:
-        if record.life is run and run.should_run:
+        if record.run is run and run.should_run:
             await self._change(record, self._form.resume, DomainState.RUNNING)
 
     def _update_usage(self, records: list[MachineRecord]) -> None:
         """Update the resource usage and truncate oversized console files. Runs in a thread."""
         for record in records:
-            run = record.life  # the event loop may reset `record.life` meanwhile
+            run = record.run  # the event loop may reset `record.run` meanwhile
             look_at_process(record, run)
             if record.spec is not None:
                 cut_console(record.spec.console_path)
@@ -424,12 +429,12 @@ class LibvirtHypervisor:
         domain_id = self._domain_id(name)
         record = self._records.get(domain_id) if domain_id is not None else None
         # Ignore a late event from an earlier run.
-        if record is None or record.life is None or record.life.uuid != run_uuid:
+        if record is None or record.run is None or record.run.uuid != run_uuid:
             return
         if state is DomainState.STOPPED:
-            self._end_run(record, record.life, reason)
+            self._end_run(record, record.run, reason)
         else:
-            self._note_state(record, record.life, state, reason, monotonic_s)
+            self._note_state(record, record.run, state, reason, monotonic_s)
 
     def _note_state(
         self, record: MachineRecord, run: MachineRun, state: DomainState, reason: str, monotonic_s: float
@@ -439,16 +444,16 @@ class LibvirtHypervisor:
             self._report(DomainEvent(record.domain_id, state, reason, monotonic_s))
 
     def _on_process_end(self, record: MachineRecord, run: MachineRun, end: ProcessEnd) -> None:
-        if end.usage is not None and record.life in (run, None):
+        if end.usage is not None and record.run in (run, None):
             record.usage = end.usage
         self._end_run(record, run, end.reason)
 
     def _end_run(self, record: MachineRecord, run: MachineRun, reason: str) -> None:
         run.ended.set()
-        if record.life is not run:
+        if record.run is not run:
             return
         look_at_process(record, run)  # the process may outlive its guest for a moment
-        record.life = None
+        record.run = None
         words = "destroyed" if run.is_ending else reason
         self._report(DomainEvent(record.domain_id, DomainState.STOPPED, words, time.monotonic()))
 
@@ -458,10 +463,10 @@ class LibvirtHypervisor:
 
 
 def _observation(record: MachineRecord, states: Mapping[str, DomainState]) -> DomainObservation:
-    seen = states.get(record.life.uuid) if record.life is not None else None
+    seen = states.get(record.run.uuid) if record.run is not None else None
     usage = record.usage
     state = record.state(seen)
-    warnings = tuple(sorted(record.life.warnings)) if record.life is not None else ()
+    warnings = tuple(sorted(record.run.warnings)) if record.run is not None else ()
     return DomainObservation(
         record.domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, warnings
     )

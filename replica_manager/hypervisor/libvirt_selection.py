@@ -30,16 +30,17 @@ def open_libvirt(
     options, disk_cache = libvirt_options(config, server_id, paths), disk_cache_of(config.cell.durability)
     if options.full_uri.startswith("test:"):
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
-    chooser = acceleration_chooser(config.hypervisor.acceleration, Path(config.hypervisor.image_dir))
-    chooser.on_choice = on_acceleration
+    chooser = acceleration_chooser(config.hypervisor.acceleration, Path(config.hypervisor.image_dir), on_acceleration)
     return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache, config.hypervisor.qemu_user))
 
 
-def acceleration_chooser(wanted: Literal["auto", "kvm", "tcg"], image_dir: Path) -> "AccelerationChooser":
+def acceleration_chooser(
+    wanted: Literal["auto", "kvm", "tcg"], image_dir: Path, on_choice: "OnChoice | None" = None
+) -> "AccelerationChooser":
     """Return a chooser that shares its probe result with all processes that use `image_dir`."""
     from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser
 
-    return AccelerationChooser(wanted, image_dir / HOST_DIRECTORY / "acceleration.json")
+    return AccelerationChooser(wanted, image_dir / HOST_DIRECTORY / "acceleration.json", on_choice=on_choice)
 
 
 def open_containers(config: Config, server_id: int, paths: CellPaths) -> LibvirtHypervisor:

@@ -60,7 +60,12 @@ class AccelerationChooser:
     """
 
     def __init__(
-        self, wanted: Literal["auto", "kvm", "tcg"], cache_file: Path, emulator: str = DEFAULT_EMULATOR
+        self,
+        wanted: Literal["auto", "kvm", "tcg"],
+        cache_file: Path,
+        emulator: str = DEFAULT_EMULATOR,
+        *,
+        on_choice: OnChoice | None = None,
     ) -> None:
         """Create the chooser. Nothing is probed until `choose` is called.
 
@@ -68,14 +73,14 @@ class AccelerationChooser:
             wanted: The configured acceleration. Only `auto` probes.
             cache_file: Caches a success until the host reboots, and a failure for `RETRY_S`.
             emulator: The QEMU executable.
+            on_choice: Called with the first choice, and whenever the choice changes.
         """
         self._wanted = wanted
         self._cache_file = cache_file
         self._emulator = emulator
         self._choice: AccelerationChoice | None = None
         self._choosing = asyncio.Lock()
-        self.on_choice: OnChoice | None = None
-        """Called with the first choice, and whenever the choice changes."""
+        self._on_choice = on_choice
 
     async def choose(self, kernel: Path) -> Acceleration:
         """Return the acceleration for a guest with `kernel`. A call that probes may take up to `PROBE_TIMEOUT_S`."""
@@ -87,8 +92,8 @@ class AccelerationChooser:
             choice = former = self._choice
             if choice is None or choice.is_fallback:
                 choice = self._choice = await asyncio.to_thread(self._decide, kernel)
-            if choice != former and self.on_choice is not None:
-                self.on_choice(choice)
+            if choice != former and self._on_choice is not None:
+                self._on_choice(choice)
         return choice
 
     def _decide(self, kernel: Path) -> AccelerationChoice:

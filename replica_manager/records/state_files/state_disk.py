@@ -85,7 +85,7 @@ class StateFileWriter:
         self._reader.take(StatePart(IMPORT_POINT, index, is_last, data))
         self.byte_count += len(data)
 
-    def finish(self, check: Callable[[Path], None] = lambda _written: None) -> None:
+    def finish(self, check: Callable[[Path], None] | None = None) -> None:
         """Append the end record, sync the file, and rename it to its final name unless `check` raises an error.
 
         Raises:
@@ -95,7 +95,8 @@ class StateFileWriter:
         self._write(encode_end(self.part_count, self.content_digest))
         os.fsync(self._descriptor)
         os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # so that `check` reads the disk
-        check(self._partial)
+        if check is not None:
+            check(self._partial)
         self._refuse_existing()
         self._partial.rename(self.path)
         sync_directory(self.path.parent)

@@ -40,7 +40,7 @@ class StateImport:
         name: str,
         first: Collection[DomainId],
         connect: ConnectLink,
-        patience_s: float,
+        timeout_s: float,
         record: Callable[[str, dict[str, Any]], None],
     ) -> None:
         """Prepare to load `state` into the domains `first`.
@@ -50,14 +50,14 @@ class StateImport:
             name: the file's name, for errors and events.
             first: the domains to load. Any other domain is only connected.
             connect: connects to a domain.
-            patience_s: the timeout for each answer of a domain.
+            timeout_s: the timeout for each answer of a domain.
             record: logs an event.
         """
         self._state = state
         self._name = name
         self._first = first
         self._connect = connect
-        self._timeout_s = patience_s
+        self._timeout_s = timeout_s
         self._record = record
         self._domain: DomainId | None = None
         self._filling: Filling | None = None

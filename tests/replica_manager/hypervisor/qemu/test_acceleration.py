@@ -119,9 +119,9 @@ def kvm_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("kvm_host")
 def test_a_probe_that_failed_once_is_repeated_at_the_next_boot_of_a_domain(tmp_path: Path) -> None:
     """Both choices are reported, and KVM is then remembered."""
-    chooser = AccelerationChooser("auto", tmp_path / "choice.json", emulator(tmp_path, "echo busy >&2; exit 1"))
     told: list[AccelerationChoice] = []
-    chooser.on_choice = told.append
+    busy = emulator(tmp_path, "echo busy >&2; exit 1")
+    chooser = AccelerationChooser("auto", tmp_path / "choice.json", busy, on_choice=told.append)
     for script, chosen in (("", "qemu"), (f"echo {PROBE_MARK.decode()}", "kvm"), ("exit 1", "kvm")):
         if script:
             emulator(tmp_path, script)

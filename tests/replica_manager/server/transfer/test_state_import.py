@@ -69,7 +69,7 @@ class FakeLink:
 class Bench:
     """One import into one domain."""
 
-    def __init__(self, domain: FakeDomain | None = None, content: bytes | None = None, patience_s: float = 5.0) -> None:
+    def __init__(self, domain: FakeDomain | None = None, content: bytes | None = None, timeout_s: float = 5.0) -> None:
         self.domain = domain or FakeDomain(FIRST)
         self.file = Bytes(content or file_of(parts(), HEAD))
         self.events: list[tuple[str, dict[str, Any]]] = []
@@ -77,9 +77,9 @@ class Bench:
         self.ends: list[str] = []
         self.hello = self.domain.hello()
         self.end: Callable[[str], None] = lambda _reason: None
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         state = read_state_file(self.file, "f")
-        self.importing = StateImport(state, "f", [FIRST], self._connect, patience_s, self._record)
+        self.importing = StateImport(state, "f", [FIRST], self._connect, timeout_s, self._record)
 
     def _record(self, kind: str, data: dict[str, Any]) -> None:
         self.events.append((kind, data))
@@ -232,7 +232,7 @@ class TalksOn(FakeDomain):
 )
 def test_a_domain_that_fails_to_load_the_state_is_named_with_its_reason(kind: type[FakeDomain], words: str) -> None:
     """It has not answered any client yet."""
-    failure = Bench(kind(FIRST), patience_s=0.05 if kind is IsSilent else 5.0).failure()
+    failure = Bench(kind(FIRST), timeout_s=0.05 if kind is IsSilent else 5.0).failure()
     assert isinstance(failure, StateNotTaken)
     assert str(failure).startswith(f"domain {FIRST} did not load the state: ")
     assert words in str(failure)
