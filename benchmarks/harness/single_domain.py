@@ -166,7 +166,9 @@ async def fresh_domain(
     config = _configuration(directory, source, head, name or f"replay-{os.getpid()}", lanes)
     paths = CellPaths.of(config)
     domain = FreshDomain()
-    domains = LocalDomains(open_hypervisor(config, SERVER), wrapper_connector(config, MemoryBuffer), domain, 1.0)
+    domains = LocalDomains(
+        open_hypervisor(config, SERVER), wrapper_connector(config, MemoryBuffer), domain, lambda: 1.0
+    )
     try:
         for place in (paths.runtime("server", SERVER), paths.state_dir / "log", *map(Path, config.server[0].storage)):
             place.mkdir(parents=True, exist_ok=True, mode=0o700)

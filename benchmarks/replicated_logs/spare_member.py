@@ -25,6 +25,7 @@ from benchmarks.replicated_logs.member_protocol import Acknowledge, serve
 from replica_manager.config.key_files import identity_uri, member_files
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.hello import DEFAULT_HELLO
 from replica_manager.server.peers.tls import PeerCredentials, PeerTls
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.stable_log import SqliteStableStorage
@@ -55,12 +56,14 @@ class SpareMember:
         self.channel: PeerChannel[Message] = PeerChannel(
             Message,
             ChannelHandler(self._on_messages, lambda _: None, lambda _: None, lambda _: None),
-            lambda handler: TlsPeerTransport(addresses, own, tls, handler, generator=random.Random()),
+            lambda handler: TlsPeerTransport(
+                addresses, own, tls, handler, generator=random.Random(), hello=lambda: DEFAULT_HELLO
+            ),
         )
         ports: dict[str, Any] = {
             "post": self.channel.post,
             "flush": self.channel.flush,
-            "handler": DriverHandler(self._deliver, lambda _: None, self._on_failure),
+            "handler": DriverHandler(self._deliver, lambda _: None, self._on_failure, on_written=None),
         }
         identities = [Identity(member, 1) for member in members]
         identity, settings = Identity(own, 1), AgreementSettings()

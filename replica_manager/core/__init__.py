@@ -14,7 +14,7 @@ The two rules that matter most:
 
 - A reply becomes stable in `voting/voter.py` (`Voter._make_stable`), once `T` domains have voted for the same reply and
   update. `voting/vote_count.py` has the counting rule, and `voting/settling_voter.py` the variant for best-effort
-  determinism. Only a stable reply is sent to a client (`handlers/votes.py`).
+  determinism. Only a stable reply is sent to a client (`components.VoteHandler`).
 - A disk may be deleted only if `DeletionRule.objection` in `recovery/deletion.py` has no objection: normally `T + f'`
   other domains must hold the state. `cell/copies.py` explains that number.
 """

@@ -1,6 +1,4 @@
-"""Builds the components of one replica manager and connects them to each other."""
-
-from typing import Protocol
+"""Builds the components of one replica manager, and connects them to each other and to the results of voting."""
 
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.admission.gate import GateSettings, IntakeGate, LargeRequests
@@ -29,7 +27,7 @@ from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
 from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.recovery.rollout import RollOutDriver
-from replica_manager.core.settings import CoreSettings
+from replica_manager.core.settings import CoreHooks, CoreSettings
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.results import ResultTransfer
@@ -48,55 +46,70 @@ LAG_FACTOR = 2
 
 The server is normally evicted at the limit itself, so this applies only when it could not be evicted.
 """
-
-
-class VoteListener(Protocol):
-    """Receives the results of voting."""
-
-    def on_complete(self, record: RequestRecord) -> None:
-        """A request is stable, and its value is available on this server."""
-
-    def on_finding(self, finding: Contradiction | Verdict) -> None:
-        """A vote contradicts the stable one, or the votes so far cannot decide a request."""
-
-    def on_lag(self, domain: DomainId, lag_ms: int) -> None:
-        """A domain voted `lag_ms` after the first vote on the same request."""
+FINDINGS_KEPT = 10_000
+"""How many contradictions and undecided votes an operator can query. Older ones are only in the event log."""
 
 
 class Components:
     """The state of one replica manager, which the handlers share.
 
-    Handlers look a component up here each time they use it, so a test can replace one after construction.
+    Every component receives its hooks as constructor arguments. A hook that needs a component that is built later is a
+    lambda, and is not called before the constructor has returned.
     """
 
     def __init__(
         self,
         settings: CoreSettings,
+        hooks: CoreHooks,
         now_ms: int,
         member_state: MemberState,
         cell: CellState | None,
         run_id: int,
-        votes: VoteListener,
     ) -> None:
-        """Build all components. `ManagerCore` describes the arguments; the voter reports to `votes`."""
+        """Build all components. `ManagerCore` describes the arguments."""
         self.settings = settings
-        mode = settings.mode
-        self.cell = cell or CellState(
+        server, mode = settings.server, settings.mode
+        self.cell = cell = cell or CellState(
             mode.f, settings.client_table_entries_max, settings.clock_start_us, mode.name, mode.determinism
         )
-        assert self.cell.mode == mode, f"this cell is one of {self.cell.mode}, not of {mode}"
-        self.require_known_version("the cell state on the disk", self.cell.version)
-        self.upgrade = VersionUpgrade(settings.server, settings.witness_count, settings.newest_version, self.cell)
-        self.requests = RequestLog()
-        self.requests.restart_at(self.cell.sequence + 1)
-        self.buffer = UpdateBuffer(self.cell.sequence)
+        assert cell.mode == mode, f"this cell is one of {cell.mode}, not of {mode}"
+        self.require_known_version("the cell state on the disk", cell.version)
+        cell.partials.use_buffers(hooks.new_buffer)
         self.output = CoreOutput()
         """The work collected since the last `take_output`, which replaces this object."""
-        voting = (self.cell, self.requests, self.buffer, votes.on_complete, votes.on_finding, votes.on_lag)
-        self.settling = SettlingVoter(settings.server, settings.disputes, *voting) if mode.is_best_effort else None
+
+        # Execution and voting.
+        self.requests = requests = RequestLog()
+        requests.restart_at(cell.sequence + 1)
+        self.buffer = buffer = UpdateBuffer(cell.sequence, hooks.update_store)
+        first_domains = cell.domains_of(server) if member_state is MemberState.SERVING else ()
+        self.feeds = feeds = {record.domain: self._make_feed(record.domain, record.role) for record in first_domains}
+        votes = VoteHandler(self)
+        callbacks = (votes.on_complete, votes.on_finding, votes.on_lag, votes.on_value_missing, hooks.on_prefix)
+        voting = (cell, requests, buffer, *callbacks)
+        self.settling = SettlingVoter(server, settings.disputes, now_ms, *voting) if mode.is_best_effort else None
         """The voter, if the cell uses best-effort determinism; otherwise None."""
         self.voter = self.settling or Voter(*voting)
-        self.admission = Admission(self.cell, settings.client_table_entries_max, settings.request_bytes_max)
+        resend_timeout_ms = settings.stall_start_ms // 2
+        self.catch_up = CatchUp(resend_timeout_ms, is_helping=mode.is_voting)
+        self.transfer = ResultTransfer(settings.fragments, requests, run_id, hooks.new_buffer)
+        self.retention = Retention(
+            cell,
+            requests,
+            buffer,
+            feeds,
+            self.voter.evidence,
+            kept_bytes_max=settings.lag.bytes_max,
+            records_kept=settings.records_kept,
+            followers_stable=self._followers_stable,
+            is_whole_log_needed=lambda: self.membership.is_coming_back,
+        )
+
+        # Admission.
+        self.admission = Admission(
+            cell, settings.client_table_entries_max, settings.request_bytes_max, settings.fragments.request_bytes_max
+        )
+        self.fragmenter = Fragmenter(server, run_id, settings.fragments, cell)
         bounds = GateSettings(
             settings.open_requests_max,
             settings.waiting_bytes_max,
@@ -105,94 +118,90 @@ class Components:
             settings.buffer_entries_max,
             settings.buffer_bytes_max,
         )
-        self.fragmenter = Fragmenter(settings.server, run_id, settings.fragments, self.cell)
-        self.transfer = ResultTransfer(settings.fragments, self.requests, run_id)
-        self.admission.small_bytes_max = settings.fragments.request_bytes_max
-        large = LargeRequests(self.cell, self.admission, self.fragmenter, settings.spool_bytes_max)
-        self.gate = IntakeGate(bounds, self.admission, self.requests, self.buffer, large)
-        resend_timeout_ms = settings.stall_start_ms // 2
-        self.catch_up = CatchUp(resend_timeout_ms, is_helping=mode.is_voting)
-        self.board = CheckpointBoard()
-        is_new = member_state is MemberState.SERVING
-        self.feeds = {
-            record.domain: self._make_feed(record.domain, record.role)
-            for record in (self.cell.domains_of(settings.server) if is_new else ())
-        }
+        large = LargeRequests(cell, self.admission, self.fragmenter, settings.spool_bytes_max)
+        self.gate = IntakeGate(bounds, self.admission, requests, buffer, large)
+
+        # Fault handling.
         self.rest = StateRest(settings.watch.state_timeout_ms)
-        self.faults = FaultHandling(
-            settings.server, settings.faults, self.cell, self.requests, self.buffer, self.feeds, self.voter, self.rest
-        )
-        self.watch = DomainWatch(settings.watch, self.cell, self.requests, self.feeds, self.faults.overload)
-        server, repair = settings.server, settings.repair
-        self.need = FreshNeed(server, repair, self.cell, self.feeds, self.buffer)
-        self.booting = Booting(server, repair, self.cell, self.feeds, self.need)
-        self.repair = Repair(server, repair, self.cell, self.feeds, self.buffer, self.need, self.booting)
-        self.export = Export(settings.server, settings.repair, self.cell, self.buffer)
-        self.restart = CellRestart(
-            settings.server, self.cell, self.feeds, self.requests, self.buffer, self._make_feed, run_id
-        )
-        self.recovery = ProactiveRecovery(settings.server, settings.recovery, self.cell, self.feeds, now_ms)
+        self.faults = FaultHandling(server, settings.faults, cell, requests, buffer, feeds, self.voter, self.rest)
+        self.watch = DomainWatch(settings.watch, cell, requests, feeds, self.faults.overload)
+        self.resolver = Resolver(server, cell, requests, feeds, self.voter)
+        self.auto_resolver = AutoResolver(server, cell, requests, buffer, self.resolver)
+
+        # Snapshots and fresh domains.
+        self.board = CheckpointBoard()
+        self.export = Export(server, settings.repair, cell, buffer)
+        self.need = FreshNeed(server, settings.repair, cell, feeds, buffer)
+        self.booting = Booting(server, settings.repair, cell, feeds, self.need)
+        self.repair = Repair(server, settings.repair, cell, feeds, buffer, self.need, self.booting)
+        self.recovery = ProactiveRecovery(server, settings.recovery, cell, feeds, now_ms)
+        dissenters = () if self.settling is None else self.settling.disputes.dissents
         self.roll_out = RollOutDriver(
-            settings.server,
-            settings.recovery.proving_votes,
-            self.cell,
-            self.feeds,
-            self.requests,
-            self.buffer,
-            self.booting.images,
+            server, settings.recovery.proving_votes, cell, feeds, requests, buffer, self.booting.images, dissenters
         )
-        if self.settling is not None:
-            self.settling.now_ms = now_ms
-            self.roll_out.dissenters = self.settling.disputes.dissents
-        stall_max_ms = settings.faults.stall_max_ms
-        self.reboot = RebootMonitor(server, stall_max_ms, self.cell, self.requests, self.buffer, self.restart)
-        self.reboot.lacks_donors = lambda: self.repair.lacks_donors
-        self.reboot.is_repairing = lambda: self.need.fresh is not None
-        self.membership = Membership(
-            settings.server,
+        self.deletion = DeletionRule(cell, feeds, lambda: self.membership.is_current)
+
+        # Membership and restart.
+        self.restart = CellRestart(server, cell, feeds, requests, buffer, self._make_feed, run_id)
+        self.reboot = RebootMonitor(
+            server,
+            settings.faults.stall_max_ms,
+            cell,
+            requests,
+            buffer,
+            self.restart,
+            lacks_donors=lambda: self.repair.lacks_donors,
+            is_repairing=lambda: self.need.fresh is not None,
+        )
+        self.membership: Membership = Membership(
+            server,
             member_state,
             settings.repair.timeout_ms,
-            self.cell,
+            cell,
             self.need,
             self.restart,
-            lambda: self.values.on_roles_changed(),
             self.reboot,
+            incarnation=hooks.incarnation,
+            on_learners=lambda: self.values.on_roles_changed(),
         )
-        self.deletion = DeletionRule(self.cell, self.feeds, lambda: self.membership.is_current)
-        learners = self.membership.learners
-        self.resolver = Resolver(settings.server, self.cell, self.requests, self.feeds, self.voter)
-        self.auto_resolver = AutoResolver(server, self.cell, self.requests, self.buffer, self.resolver)
-        self.read_execution = ReadExecution(
-            server, self.cell, self.feeds, lambda: self.membership.member_state is MemberState.SERVING
-        )
-        clock = self.faults.clock
+        self.values = ValueExchange(server, cell, requests, feeds, self.membership.learners, resend_timeout_ms)
+        self.lag_monitor = LagMonitor(server, settings.lag, cell, requests)
+        self.upgrade = VersionUpgrade(server, settings.witness_count, settings.newest_version, cell)
+
+        # Unordered reads, and the frames of the local domains.
         self.reads = ReadOrigin(
-            server, self.cell, self.buffer, self.admission, self.gate, self.read_execution, clock, lambda: self.output
+            server,
+            cell,
+            buffer,
+            self.admission,
+            self.gate,
+            self.faults.clock,
+            make_execution=lambda on_own_vote: ReadExecution(
+                server,
+                cell,
+                feeds,
+                settings.read_holds,
+                is_serving=lambda: self.membership.member_state is MemberState.SERVING,
+                is_from_the_future=hooks.is_from_the_future,
+                on_own_vote=on_own_vote,
+            ),
+            frontier=hooks.frontier,
+            output=lambda: self.output,
         )
+        self.read_execution = self.reads.execution
         self.answers = DomainAnswers(
-            self.cell,
-            self.feeds,
-            self.requests,
+            cell,
+            feeds,
+            requests,
             self.voter,
             self.board,
             self.repair,
             self.export,
             self.rest,
-            clock.note_work,
+            self.faults.clock.note_work,
             self.read_execution if settings.asks_for_reads else None,
         )
-        self.retention = Retention(self.cell, self.requests, self.buffer, self.feeds)
-        self.lag_monitor = LagMonitor(settings.server, settings.lag, self.cell, self.requests)
-        self.retention.evidence = self.voter.evidence
-        self.retention.kept_bytes_max = settings.lag.bytes_max
-        self.retention.is_whole_log_needed = lambda: self.membership.is_coming_back
-        self.retention.followers_stable = lambda: {
-            server: self.catch_up.stable_of(server)
-            for server in {*self.cell.live_servers, *learners}
-            if server != settings.server
-        }
-        self.values = ValueExchange(settings.server, self.cell, self.requests, self.feeds, learners, resend_timeout_ms)
-        self.voter.on_value_missing = lambda record: self.values.maybe_ask(record, self.output)
+
         self.findings: dict[tuple[str, int], Contradiction | Verdict] = {}
         """Recent contradictions and undecided votes, by domain (or kind of verdict) and sequence number."""
         self.needs_pump = False
@@ -205,6 +214,10 @@ class Components:
         """When `emit` last reported a change, such as one of roles, members or domains."""
         self.now_ms = self.voter.now_ms
         """Monotonic time of the most recent input that carried one."""
+
+    def _followers_stable(self) -> dict[int, int]:
+        followers = {*self.cell.live_servers, *self.membership.learners}
+        return {server: self.catch_up.stable_of(server) for server in followers if server != self.settings.server}
 
     def _make_feed(self, domain: DomainId, role: Role) -> Feed:
         settings = self.settings
@@ -229,3 +242,70 @@ class Components:
     def position(self) -> Position:
         """The last delivered position and the stable prefix of this server, as it reports them to its peers."""
         return Position(self.cell.sequence, self.buffer.prefix)
+
+
+class VoteHandler:
+    """Acts on the results of voting: answers clients, and reports the votes that reveal a fault."""
+
+    def __init__(self, core: Components) -> None:
+        self._core = core
+
+    def on_complete(self, record: RequestRecord) -> None:
+        """Answer the client of a stable request, and send the value to servers that lack it."""
+        core = self._core
+        assert record.stable_digest is not None
+        for feed in core.feeds.values():
+            if feed.answers.byte_count:
+                feed.answers.settle(record.sequence)
+        core.reboot.has_helped = True
+        core.needs_look |= record.deadly_at > 0  # the next request may also be waiting for a surviving domain
+        if record.stalled_ms is not None:
+            core.emit("stall_ended", sequence=record.sequence, ms=core.now_ms - record.stalled_ms)
+        if core.reads.disputes:
+            core.reads.on_stable(record, core.output)
+        if record.is_skipped:
+            core.admission.on_skipped(core.output, record)
+            return
+        reply, update = record.values[record.stable_digest]
+        if update:
+            core.recovery.on_update()
+        if record.failure is not None:
+            core.admission.on_failed(core.output, record, record.failure)
+            return
+        core.admission.on_stable(core.output, record, reply)
+        if core.settling is None or not update:  # a settled write reaches every server through the log
+            core.values.push(record, core.output)
+
+    def on_value_missing(self, record: RequestRecord) -> None:
+        """Ask a peer for the value of a stable request."""
+        self._core.values.maybe_ask(record, self._core.output)
+
+    def on_finding(self, finding: Contradiction | Verdict) -> None:
+        """Log a finding once, and pass a contradiction on to fault handling."""
+        core = self._core
+        subject = finding.domain if isinstance(finding, Contradiction) else finding.kind
+        key = (subject, finding.sequence)
+        # If votes diverge again after a round, the next round must start at once, even though the finding is not new.
+        core.needs_look |= isinstance(finding, Verdict)
+        if key in core.findings:
+            return
+        if isinstance(finding, Contradiction):
+            core.faults.on_contradiction(finding, core.output)
+        elif finding.kind == "short":
+            return
+        core.findings[key] = finding
+        if len(core.findings) > FINDINGS_KEPT:
+            del core.findings[next(iter(core.findings))]
+        name = "vote_contradicts" if isinstance(finding, Contradiction) else f"vote_{finding.kind}"
+        core.emit(name, **{k: v for k, v in finding._asdict().items() if k != "kind"})
+
+    def on_lag(self, domain: DomainId, lag_ms: int) -> None:
+        """Report the lag of a vote to the stall clock, without the time that a blocking snapshot took."""
+        core = self._core
+        if core.rest.is_blocking:  # checked here to save a call for every request
+            lag_ms = core.rest.lag_of(lag_ms, core.now_ms)
+        core.faults.clock.note_lag(domain, lag_ms, core.now_ms)
+
+
+# Alias for release 0.2.0.
+VoteListener = VoteHandler

@@ -66,8 +66,8 @@ class DomainAnswers:
         repair: Repair,
         export: Export,
         rest: StateRest,
-        on_worked: Callable[[int], None] = lambda _worked_ms: None,
-        reads: ReadExecution | None = None,
+        on_worked: Callable[[int], None],
+        reads: ReadExecution | None,
     ) -> None:
         """`on_worked` is called with the time, in milliseconds, that a local domain needed for an answer."""
         self._on_worked = on_worked

@@ -1,4 +1,4 @@
-"""The interface of the core: its inputs, its timer and its output.
+"""The interface of the core: its inputs, its timer, its output and its queries.
 
 Each input is a method call (`submit`, `deliver`, `on_domain_frames`, `on_peer_message`, ...). The resulting work
 accumulates in a `CoreOutput` until the caller fetches it with `take_output`. The core does no I/O, and receives time
@@ -8,24 +8,37 @@ Source: SPARE §4.3.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from agreement.changes import Change, Entry
+from agreement.identifiers import MemberId
 from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
-from replica_manager.core.cell.entries import FRAGMENT_TAG, NEWEST_TAG_OF_VERSION, TAG_BYTE, encode_entry, is_known_to
+from replica_manager.core.cell.entries import (
+    FRAGMENT_TAG,
+    NEWEST_TAG_OF_VERSION,
+    TAG_BYTE,
+    CellEntry,
+    encode_entry,
+    is_known_to,
+)
 from replica_manager.core.cell.state import CellState, is_reviving
 from replica_manager.core.components import Components
+from replica_manager.core.execution.evidence import Kept
+from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power, PowerAction
+from replica_manager.core.execution.request_log import CommandName, RequestRecord
 from replica_manager.core.handlers.commands import CommandHandler
 from replica_manager.core.handlers.domains import DomainHandler
 from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.core.handlers.peers import PeerHandler
-from replica_manager.core.handlers.votes import VoteHandler
 from replica_manager.core.output import CoreOutput
-from replica_manager.core.settings import CoreSettings
+from replica_manager.core.settings import CoreHooks, CoreSettings
+from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.voting.voter import Contradiction, Verdict
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import ManagerMessage, Part
+from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position
 from replica_manager.protocol.reasons import BOOT_FAILED
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import FRAGMENTS_SINCE
@@ -36,21 +49,59 @@ SETTLE_MS = 2_000
 """No tick is skipped for this long after a change, so that the steps that follow from it are not delayed."""
 
 
-class ManagerCore(Components):
-    """One server's replica manager without its I/O. `Components` defines its attributes."""
+class CoreStatus(NamedTuple):
+    """What only this server knows about its progress, for status reports and metrics."""
+
+    stable: int
+    """The stable prefix."""
+    open_count: int
+    """Entries that are delivered and not yet stable."""
+    first_explained: int
+    """The lowest sequence number that `ManagerCore.explain` knows."""
+    buffered_updates: int
+    buffered_bytes: int
+    buffered_disk_bytes: int
+    answered_count: int
+    reads_answered: int
+    reads_ordered: int
+    early_votes_dropped: int
+    dispute_counts: Mapping[str, int]
+    """By case; empty in a strict cell."""
+    is_intake_full: bool
+    is_paused: bool
+    """Whether this server has stopped answering clients, because the cell is about to restart."""
+    awaited_servers: list[int]
+    """The other live servers that have not restarted. A restarted server waits for them."""
+    last_recovery: dict[str, object] | None
+    roll_out_step: str
+    proof_votes: int | None
+    """The stable votes of the local domain that is proving a new image; None if there is none."""
+    export_point: int
+    export_parts_agreed: int
+    export_time_us: int
+    """The service's time at `export_point`."""
+
+
+class ManagerCore:
+    """One server's replica manager without its I/O.
+
+    The caller uses the methods, and may read `settings`, `cell` and `feeds`. Only the core and its tests use `parts`.
+    """
 
     def __init__(
         self,
         settings: CoreSettings,
+        hooks: CoreHooks,
         now_ms: int,
-        member_state: MemberState = MemberState.SERVING,
-        cell: CellState | None = None,
-        run_id: int = 0,
+        member_state: MemberState,
+        cell: CellState | None,
+        run_id: int,
     ) -> None:
         """Create the replica manager of one server.
 
         Args:
             settings: limits and timeouts.
+            hooks: what the core needs from its caller.
             now_ms: monotonic time.
             member_state: the member state to start in. `SERVING`: the cell is being bootstrapped, and the local domains
                 have not connected yet. `RETURNING`: the server has the persistent state of an earlier process.
@@ -61,45 +112,42 @@ class ManagerCore(Components):
         Raises:
             ProgramTooOld: `cell` has a higher protocol version than this server may use.
         """
-        super().__init__(settings, now_ms, member_state, cell, run_id, VoteHandler(self))
-        self.domain_handler = DomainHandler(self)
-        self.entry_handler = EntryHandler(self, self.domain_handler)
-        self.peer_handler = PeerHandler(self, self.domain_handler)
-        self.command_handler = CommandHandler(self)
+        self.parts = parts = Components(settings, hooks, now_ms, member_state, cell, run_id)
+        self.settings = settings
+        self.cell = parts.cell
+        """The replicated state. Only `deliver` and `install_snapshot` change it."""
+        self.feeds: Mapping[DomainId, Feed] = parts.feeds
+        """What each local domain was sent, and what it has answered."""
+        self.domain_handler = DomainHandler(parts)
+        self.entry_handler = EntryHandler(parts, self.domain_handler)
+        self.peer_handler = PeerHandler(parts, self.domain_handler)
+        self.command_handler = CommandHandler(parts)
         self._timer_ms = now_ms
         self._awaited: set[object] = set()
         self._progress_at_ms = now_ms + settings.progress_ms
         self._sync_at_ms = now_ms + settings.sync_ms
 
-    @property
-    def member_state(self) -> MemberState:
-        """The member state of this server."""
-        return self.membership.member_state
-
-    def use_buffers(self, new_buffer: NewBuffer) -> None:
-        """Keep large values in buffers created by `new_buffer` instead of in memory."""
-        self.transfer.new_buffer = new_buffer
-        self.cell.partials.use_buffers(new_buffer)
-
     # -- clients -----------------------------------------------------------------------------------------------
 
     def open_client(self, sink: ReplySink, token: int, random: bytes) -> None:
         """Propose a new client id. `random` is 16 random bytes."""
-        self.gate.open_client(sink, token, random, self.output)
+        self.parts.gate.open_client(sink, token, random, self.parts.output)
 
     def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes) -> None:
         """Propose a client request, or try it as a read. `now_us` is the wall clock; `random` is 16 random bytes."""
-        if not (self.reads.prefixes and self.reads.maybe_open(sink, submission, now_us, random)):
-            self.gate.submit(sink, submission, now_us, random, self.output)
+        parts = self.parts
+        if not (parts.reads.prefixes and parts.reads.maybe_open(sink, submission, now_us, random)):
+            parts.gate.submit(sink, submission, now_us, random, parts.output)
 
     # -- agreement ---------------------------------------------------------------------------------------------
 
     def on_proposal_refused(self, payload: bytes) -> None:
         """Agreement refused a proposal because its queue was full. The entry was definitely not ordered."""
+        parts = self.parts
         if payload[TAG_BYTE] == FRAGMENT_TAG:
-            self.fragmenter.on_refused()
+            parts.fragmenter.on_refused()
         elif is_known_to(self.cell.version, payload):
-            self.gate.on_refused(payload, self.output)
+            parts.gate.on_refused(payload, parts.output)
         # Any other entry raises the protocol version. It is proposed again as long as all members are reachable.
 
     def deliver(self, sequence: int, agreed: Entry | Change) -> None:
@@ -108,7 +156,7 @@ class ManagerCore(Components):
         Raises:
             ProgramTooOld: the entry raises the protocol version above what this server may use. The process must exit.
         """
-        self.entry_handler.deliver(sequence, agreed, self.now_ms)
+        self.entry_handler.deliver(sequence, agreed, self.parts.now_ms)
 
     def install_snapshot(self, sequence: int, state: CellState) -> None:
         """Continue from a peer's cell state at position `sequence`. Only a learner may do this.
@@ -118,7 +166,27 @@ class ManagerCore(Components):
         """
         self.entry_handler.install_snapshot(sequence, state)
 
+    def pause_fragments(self, is_paused: bool) -> None:
+        """While paused, start no fragmented entry, so that the cell state can be copied without incomplete entries."""
+        self.parts.fragmenter.is_paused = is_paused
+
+    def want_on_disk(self, position: int) -> None:
+        """Make the domains sync everything up to `position` soon, so that the log can be compacted."""
+        self.parts.buffer.wanted_on_disk = position
+
     # -- operator commands; a `token` identifies the command in its result -------------------------------------
+
+    def propose(self, entry: CellEntry) -> None:
+        """Propose an entry that needs no answer."""
+        self.parts.propose(entry)
+
+    def hold_reads(self, activity: str) -> None:
+        """Order every request until `release_reads`, because `activity` needs them all in the log."""
+        self.parts.read_execution.holds.add(activity)
+
+    def release_reads(self, activity: str) -> None:
+        """Undo `hold_reads`."""
+        self.parts.read_execution.holds.discard(activity)
 
     def order_resolution(self, sequence: int, action: str, token: int) -> None:
         """Propose to resolve a request that cannot become stable. `action` is `skip` or `retry`."""
@@ -138,27 +206,27 @@ class ManagerCore(Components):
 
     def order_recovery(self, kind: str, token: int) -> None:
         """Propose a proactive recovery of all servers. `kind` is `lightweight` or `resilient`."""
-        self.recovery.order(kind, token, self.output)
+        self.parts.recovery.order(kind, token, self.parts.output)
 
     def order_roll_out(self, images: Mapping[int, str], token: int) -> None:
         """Propose a roll-out. `images` maps servers to their new images."""
-        self.roll_out.order(images, token, self.output)
+        self.parts.roll_out.order(images, token, self.parts.output)
 
     def halt_roll_out(self, reason: str) -> None:
         """Propose to halt the current roll-out and to return to the previous images."""
-        self.roll_out.halt(reason, self.output)
+        self.parts.roll_out.halt(reason, self.parts.output)
 
     def order_export(self, token: int) -> None:
         """Propose to export the agreed state on this server. The state arrives in `CoreOutput.export`."""
-        self.export.order(token, self.output)
+        self.parts.export.order(token, self.parts.output)
 
     def on_export_frame(self, frame: Pong | StateSet) -> None:
         """The export file has stored a part (`Pong`), or is complete (`StateSet`)."""
-        self.export.on_frame(frame, self.output)
+        self.parts.export.on_frame(frame, self.parts.output)
 
     def abort_export(self, token: int) -> None:
         """Abort an export whose result is no longer wanted. It may have ended already."""
-        self.export.abort(token, self.output)
+        self.parts.export.abort(token, self.parts.output)
 
     def on_disk_deleted(self, domain: DomainId) -> None:
         """The disk of a retired domain was deleted, possibly by force. The log is no longer kept for it."""
@@ -169,15 +237,16 @@ class ManagerCore(Components):
     def note_image(self, domain: DomainId, image: str) -> None:
         """Record which image a local domain boots. `image` is empty for a domain that is started by a command."""
         if image:
-            self.booting.images[domain] = image
+            self.parts.booting.images[domain] = image
 
     def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
         """The wrapper of a local domain has connected and sent its Hello."""
-        self.domain_handler.on_linked(domain, hello, self.now_ms)
+        self.domain_handler.on_linked(domain, hello, self.parts.now_ms)
 
     def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:
         """Frames have arrived from a local domain."""
-        self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
+        parts = self.parts
+        parts.now_ms = parts.voter.now_ms = parts.reads.now_ms = now_ms
         self.domain_handler.on_frames(domain, frames, now_ms)
 
     def on_domain_gone(self, domain: DomainId, reason: str, *, is_final: bool = False) -> None:
@@ -185,7 +254,7 @@ class ManagerCore(Components):
 
         With `is_final`, the domain is never booted again from its disk.
         """
-        self.domain_handler.on_gone(domain, reason, self.now_ms, is_final=is_final)
+        self.domain_handler.on_gone(domain, reason, self.parts.now_ms, is_final=is_final)
 
     def on_boot_failed(self, domain: DomainId, reason: str) -> None:
         """A fresh domain could not be booted."""
@@ -197,18 +266,26 @@ class ManagerCore(Components):
 
     def on_host_load(self, slowdown: float, cpu_s: Mapping[DomainId, float], now_ms: int) -> None:
         """Record this host's load per processor, and the CPU seconds that each of its domains has used."""
-        self.faults.overload.on_measured(slowdown, cpu_s, now_ms, self.output)
+        self.parts.faults.overload.on_measured(slowdown, cpu_s, now_ms, self.parts.output)
 
     # -- peers -------------------------------------------------------------------------------------------------
 
     def on_peer_message(self, server: int, message: ManagerMessage, now_ms: int) -> None:
         """A message has arrived from another replica manager. Agreement messages do not pass through here."""
-        self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
+        parts = self.parts
+        parts.now_ms = parts.voter.now_ms = parts.reads.now_ms = now_ms
         self.peer_handler.on_message(server, message, now_ms)
 
     def on_part(self, part: Part) -> None:
         """A snapshot part that this server requested has arrived, from its own disk or from a peer."""
         self.peer_handler.on_part(part)
+
+    def on_member_version(self, member: MemberId, version: int | None) -> None:
+        """Record the protocol version of a new link to a server or witness; None when that link has broken."""
+        if version is None:
+            self.parts.upgrade.on_down(member)
+        else:
+            self.parts.upgrade.on_up(member, version)
 
     def on_peer_down(self, server: int) -> None:
         """The link to a peer has broken."""
@@ -222,35 +299,37 @@ class ManagerCore(Components):
 
     def next_due_ms(self) -> int | None:
         """Return when `on_timer` must run for work that cannot wait for the next tick; None if there is none."""
-        return self.faults.next_due_ms(self.now_ms)
+        return self.parts.faults.next_due_ms(self.parts.now_ms)
 
     def may_skip_timer(self, now_ms: int) -> bool:
         """Whether this tick may omit `on_timer`, because nothing has been awaited since the previous tick.
 
         Periodic work is most of the cost of a lightly loaded server.
         """
-        self.reads.now_ms = now_ms
-        awaited: set[object] = {self.reads.oldest_key, *(feed.awaited for feed in self.feeds.values())}
+        parts = self.parts
+        parts.reads.now_ms = now_ms
+        awaited: set[object] = {parts.reads.oldest_key, *(feed.awaited for feed in self.feeds.values())}
         awaited.discard(None)
-        if self.requests.last > self.buffer.prefix or self.admission.waiting_count > self.admission.reading_count:
-            awaited.add(self.buffer.prefix)
+        if parts.requests.last > parts.buffer.prefix or parts.admission.waiting_count > parts.admission.reading_count:
+            awaited.add(parts.buffer.prefix)
         earlier, self._awaited = self._awaited, awaited
-        is_due = now_ms - self._timer_ms >= REST_MS or now_ms - self.changed_ms < SETTLE_MS
-        is_busy = self.faults.clock.is_running or self.cell.state_point is not None or not earlier.isdisjoint(awaited)
-        return not is_due and not is_busy and self.membership.member_state is MemberState.SERVING
+        is_due = now_ms - self._timer_ms >= REST_MS or now_ms - parts.changed_ms < SETTLE_MS
+        is_busy = parts.faults.clock.is_running or self.cell.state_point is not None or not earlier.isdisjoint(awaited)
+        return not is_due and not is_busy and parts.membership.member_state is MemberState.SERVING
 
     def on_timer(self, now_ms: int) -> None:
         """Run periodic work. The caller does this every 20 to 100 ms, and at `next_due_ms`."""
+        parts = self.parts
         self._timer_ms = now_ms
-        self.now_ms = self.voter.now_ms = self.reads.now_ms = now_ms
-        self.needs_pump = True
-        self.gate.retry(self.output)
-        self.fragmenter.retry()
-        self.reads.on_timer(now_ms, self.settings.faults.stall_max_ms)
-        self.transfer.on_timer(now_ms, self.output)
-        self.membership.maybe_ask(now_ms, self.output)
-        if self.membership.is_coming_back:
-            self.membership.look_around(now_ms, self.output)
+        parts.now_ms = parts.voter.now_ms = parts.reads.now_ms = now_ms
+        parts.needs_pump = True
+        parts.gate.retry(parts.output)
+        parts.fragmenter.retry()
+        parts.reads.on_timer(now_ms, self.settings.faults.stall_max_ms)
+        parts.transfer.on_timer(now_ms, parts.output)
+        parts.membership.maybe_ask(now_ms, parts.output)
+        if parts.membership.is_coming_back:
+            parts.membership.look_around(now_ms, parts.output)
             return
         if now_ms >= self._sync_at_ms:
             self._sync_at_ms = now_ms + self.settings.sync_ms
@@ -258,28 +337,28 @@ class ManagerCore(Components):
                 feed.request_sync()
         if now_ms >= self._progress_at_ms:
             self._progress_at_ms = now_ms + self.settings.progress_ms
-            self.retention.drop()
-            report = None if self._has_unordered_end() else self.retention.report()
+            parts.retention.drop()
+            report = None if self._has_unordered_end() else parts.retention.report()
             if report is not None:
-                self.output.proposals.append(encode_entry(report))
-            self.output.broadcasts.extend(self.answers.repeated_reports(self.cell.open_point))
-        self.catch_up.on_timer(now_ms, self.requests, self.buffer, self.feeds, self.output)
-        self.values.on_timer(now_ms, self.voter, self.output)
-        if self.membership.member_state is MemberState.SERVING:
-            self.faults.on_timer(now_ms, self.output)
+                parts.output.proposals.append(encode_entry(report))
+            parts.output.broadcasts.extend(parts.answers.repeated_reports(self.cell.open_point))
+        parts.catch_up.on_timer(now_ms, parts.requests, parts.buffer, self.feeds, parts.output)
+        parts.values.on_timer(now_ms, parts.voter, parts.output)
+        if parts.membership.member_state is MemberState.SERVING:
+            parts.faults.on_timer(now_ms, parts.output)
             if self.settings.resolves_held:
-                self.auto_resolver.on_timer(now_ms, self.reboot.failed_count, self.output)
-            self.recovery.on_timer(now_ms, self.output)
-            self.roll_out.on_timer(now_ms, self.output)
-            self.export.on_timer(now_ms, self.output)
-            self.lag_monitor.on_timer(now_ms, self.retention.stable_request, self.output)
-        self.answers.tell_states(self.output)
-        self.repair.on_timer(now_ms, self.output)
-        self.membership.on_timer(now_ms, self.output)
-        for domain, reason in self.watch.on_timer(now_ms, self.faults.clock.limit_ms, self.output):
+                parts.auto_resolver.on_timer(now_ms, parts.reboot.failed_count, parts.output)
+            parts.recovery.on_timer(now_ms, parts.output)
+            parts.roll_out.on_timer(now_ms, parts.output)
+            parts.export.on_timer(now_ms, parts.output)
+            parts.lag_monitor.on_timer(now_ms, parts.retention.stable_request, parts.output)
+        parts.answers.tell_states(parts.output)
+        parts.repair.on_timer(now_ms, parts.output)
+        parts.membership.on_timer(now_ms, parts.output)
+        for domain, reason in parts.watch.on_timer(now_ms, parts.faults.clock.limit_ms, parts.output):
             self.domain_handler.on_gone(domain, reason, now_ms)
         self.domain_handler.maybe_retire_lagging(now_ms)
-        self.needs_pump = True
+        parts.needs_pump = True
 
     def _has_unordered_end(self) -> bool:
         """Whether a local domain has stopped and the entry that reports this has not been delivered yet.
@@ -294,58 +373,240 @@ class ManagerCore(Components):
 
     def take_output(self) -> CoreOutput:
         """Return the work that the inputs since the last call have produced."""
-        reads = self.reads
+        parts = self.parts
+        reads = parts.reads
         if reads.unsent:
-            reads.send(self.output)
-            self.has_new_reads = True
-        if self.settling is not None and self.needs_pump:
-            self.settling.advance(
-                self.feeds, self.output, is_serving=self.membership.member_state is MemberState.SERVING
+            reads.send(parts.output)
+            parts.has_new_reads = True
+        if parts.settling is not None and parts.needs_pump:
+            parts.settling.advance(
+                self.feeds, parts.output, is_serving=parts.membership.member_state is MemberState.SERVING
             )
-        if self.needs_look:
-            self.needs_look = False
-            self.faults.look(self.now_ms, self.output)
-        if self.needs_pump:
-            self.needs_pump = False
+        if parts.needs_look:
+            parts.needs_look = False
+            parts.faults.look(parts.now_ms, parts.output)
+        if parts.needs_pump:
+            parts.needs_pump = False
             self._pump()
-            self.answers.flush_votes(self.output)  # votes come from domain frames, which always set `needs_pump`
-        elif self.has_new_reads:
+            parts.answers.flush_votes(parts.output)  # votes come from domain frames, which always set `needs_pump`
+        elif parts.has_new_reads:
             for feed in self.feeds.values():
                 if feed.reads:
-                    self.answers.pump(feed, self.buffer, self.output)
-        self.has_new_reads = False
-        output = self.output
+                    parts.answers.pump(feed, parts.buffer, parts.output)
+        parts.has_new_reads = False
+        output = parts.output
         if reads.agreed:
             reads.release(output)
-        if self.read_execution.votes:
-            self.read_execution.flush(output)
-        self.output = CoreOutput()
-        if self.reboot.paused_ms is not None:
+        if parts.read_execution.votes:
+            parts.read_execution.flush(output)
+        parts.output = CoreOutput()
+        if parts.reboot.paused_ms is not None:
             output.replies.clear()
         version = self.cell.version
         # This runs several times per request, so the conditions below avoid calls that would do nothing.
         newest_tag = NEWEST_TAG_OF_VERSION[version]
         for payload in output.proposals:
             assert payload[TAG_BYTE] <= newest_tag, f"an entry is too new for version {version}"
-        if self.upgrade.common > version and self.membership.member_state is MemberState.SERVING:
-            self.upgrade.maybe_raise(self.now_ms, output)
+        if parts.upgrade.common > version and parts.membership.member_state is MemberState.SERVING:
+            parts.upgrade.maybe_raise(parts.now_ms, output)
         if output.proposals:
-            if self.gate.deferred:
-                self.gate.release_deferred(output)
-            self.membership.relay(output)
-        if output.proposals or output.large_proposals or self.fragmenter.queue:
-            output.proposals = self.fragmenter.route(output.proposals, output.large_proposals)
+            if parts.gate.deferred:
+                parts.gate.release_deferred(output)
+            parts.membership.relay(output)
+        if output.proposals or output.large_proposals or parts.fragmenter.queue:
+            output.proposals = parts.fragmenter.route(output.proposals, output.large_proposals)
         if output.sends and version >= FRAGMENTS_SINCE:
-            self.transfer.divert(self.now_ms, output)
+            parts.transfer.divert(parts.now_ms, output)
         return output
 
     def _pump(self) -> None:
-        if self.membership.is_coming_back:
+        parts = self.parts
+        if parts.membership.is_coming_back:
             return  # the first sequence number to vote on is known only when all domains are back
         for feed in list(self.feeds.values()):
-            self.answers.pump(feed, self.buffer, self.output)
-            action = feed.plan_power(self.buffer)
+            parts.answers.pump(feed, parts.buffer, parts.output)
+            action = feed.plan_power(parts.buffer)
             if action is not None:
-                self.output.power.append((feed.domain, action))
+                parts.output.power.append((feed.domain, action))
 
-    standing = member_state  # the name in release 0.2.0
+    # -- queries: members and positions ------------------------------------------------------------------------
+
+    @property
+    def member_state(self) -> MemberState:
+        """The member state of this server."""
+        return self.parts.membership.member_state
+
+    @property
+    def is_current(self) -> bool:
+        """See `Membership.is_current`."""
+        return self.parts.membership.is_current
+
+    @property
+    def position(self) -> Position:
+        """The last delivered position and the stable prefix of this server, as it reports them to its peers."""
+        return Position(self.cell.sequence, self.parts.buffer.prefix)
+
+    @property
+    def durable(self) -> int:
+        """The sequence number up to which every local domain has all effects on its disk."""
+        return self.parts.retention.durable
+
+    @property
+    def other_members(self) -> set[MemberId]:
+        """All other servers and witnesses of the complete cell."""
+        return self.parts.upgrade.others
+
+    def followers(self) -> list[int]:
+        """Return the other servers that follow the agreed log, live or as learners. They receive the broadcasts."""
+        own = self.settings.server
+        return [server for server in {*self.cell.live_servers, *self.parts.membership.learners} if server != own]
+
+    def status(self) -> CoreStatus:
+        """Return the current figures."""
+        parts = self.parts
+        buffer, proof, export = parts.buffer, parts.roll_out.proof, parts.export
+        return CoreStatus(
+            stable=buffer.prefix,
+            open_count=parts.requests.last - buffer.prefix,
+            first_explained=parts.requests.first_explained,
+            buffered_updates=buffer.entry_count,
+            buffered_bytes=buffer.byte_count,
+            buffered_disk_bytes=buffer.disk_bytes,
+            answered_count=parts.admission.answered,
+            reads_answered=parts.reads.answered_count,
+            reads_ordered=parts.reads.ordered_count,
+            early_votes_dropped=parts.voter.early_votes_dropped,
+            dispute_counts={} if parts.settling is None else parts.settling.disputes.case_counts,
+            is_intake_full=parts.gate.is_full,
+            is_paused=parts.reboot.paused_ms is not None,
+            awaited_servers=parts.restart.missing,
+            last_recovery=parts.recovery.last,
+            roll_out_step=parts.roll_out.describe(),
+            proof_votes=None if proof is None else proof.votes,
+            export_point=export.point,
+            export_parts_agreed=0 if export.filling is None else export.filling.progress[1],
+            export_time_us=export.service_time_us,
+        )
+
+    # -- queries: requests -------------------------------------------------------------------------------------
+
+    @property
+    def waiting_count(self) -> int:
+        """The number of undecided requests of this server's clients."""
+        return self.parts.admission.waiting_count
+
+    @property
+    def has_open_request(self) -> bool:
+        """Whether a delivered request still needs votes."""
+        return self.parts.faults.lowest_open() is not None
+
+    def request(self, sequence: int) -> RequestRecord | None:
+        """See `RequestLog.get`."""
+        return self.parts.requests.get(sequence)
+
+    def unanswered(self) -> list[RequestRecord]:
+        """Return the requests that follow the newest one with an outcome, oldest first."""
+        requests, found = self.parts.requests, []
+        for sequence in range(requests.last, self.parts.buffer.prefix, -1):
+            record = requests.get(sequence)
+            if record is None:
+                continue
+            if record.is_complete or record.is_settled:
+                break
+            found.append(record)
+        return found[::-1]
+
+    def awaited_by_clients(self) -> tuple[int, ...] | None:
+        """Return a value that stays the same while waiting clients see no progress; None if no client is waiting."""
+        parts, unanswered = self.parts, self.unanswered()
+        # One request with conflicting votes does not block the next. Two in a row may mean that all votes conflict.
+        if len(unanswered) > 1 or (unanswered and not unanswered[0].is_contested):
+            return (unanswered[0].sequence,)
+        if parts.gate.is_full:
+            return (parts.admission.answered, parts.buffer.prefix)
+        waiting_count = parts.admission.waiting_count
+        ordered = (one for one in parts.requests.records(parts.buffer.prefix + 1) if not one.is_complete)
+        if waiting_count and waiting_count > sum(1 for _ in ordered):
+            return (parts.admission.answered, parts.buffer.prefix, self.cell.sequence)
+        return None
+
+    def held_by_restart(self) -> RequestRecord | None:
+        """See `Resolver.held_by_restart`."""
+        return self.parts.resolver.held_by_restart()
+
+    def resolution_objection(self, sequence: int, action: str) -> str:
+        """Return why `order_resolution` would have no effect, as far as this server knows; or an empty string."""
+        return self.parts.resolver.objection_to(sequence, action)
+
+    def explain(self, sequence: int) -> RequestRecord | CommandName | None:
+        """Return the record or command at `sequence`, even if it is recently dropped or disputed; None if unknown."""
+        kept = self.evidence.get(sequence)
+        return self.parts.requests.explain(sequence) or (kept.record if kept else None)
+
+    @property
+    def evidence(self) -> Mapping[int, Kept]:
+        """The requests and results of recent disputed votes, by sequence number."""
+        return self.parts.voter.evidence.kept
+
+    @property
+    def findings(self) -> Mapping[tuple[str, int], Contradiction | Verdict]:
+        """See `Components.findings`."""
+        return self.parts.findings
+
+    # -- queries: domains --------------------------------------------------------------------------------------
+
+    @property
+    def fresh_domain(self) -> DomainId | None:
+        """The local domain that is booting or loading a snapshot; None if there is none."""
+        return self.parts.repair.fresh
+
+    @property
+    def filling(self) -> Filling | None:
+        """The progress of loading the snapshot into `fresh_domain`; None if loading has not begun."""
+        return self.parts.repair.filling
+
+    @property
+    def is_recovery_unhurried(self) -> bool:
+        """See `ProactiveRecovery.is_unhurried`."""
+        return self.parts.recovery.is_unhurried
+
+    @property
+    def recovery_answers(self) -> dict[int, int | None]:
+        """See `ProactiveRecovery.asked`. The caller adds a token before `order_recovery`, and removes it later."""
+        return self.parts.recovery.asked
+
+    @property
+    def roll_out_answers(self) -> dict[int, int | str | None]:
+        """The same for `order_roll_out`; see `RollOutDriver.asked`."""
+        return self.parts.roll_out.asked
+
+    @property
+    def destroyed_count(self) -> int:
+        """How many local domains have been destroyed. Each may have left a disk behind."""
+        return self.parts.deletion.destroyed_count
+
+    def running_images(self) -> frozenset[str]:
+        """Return the images that the local domains have booted."""
+        return frozenset(image for domain, image in self.parts.booting.images.items() if domain in self.feeds)
+
+    def waiting_updates(self, feed: Feed) -> int:
+        """Return the number of stable updates that a local domain has not been sent yet."""
+        return self.parts.buffer.waiting_count(feed.cursor)
+
+    def dissent_wait_ms(self, domain: DomainId, now_ms: int) -> int | None:
+        """For a domain that was outvoted under best-effort determinism: the time until one may be replaced; or None."""
+        disputes = None if self.parts.settling is None else self.parts.settling.disputes
+        return disputes.replace_wait_ms(now_ms) if disputes is not None and domain in disputes.dissents else None
+
+    def deletion_objection(self, domain: DomainId | None, *, is_forced: bool) -> str:
+        """See `DeletionRule.objection`."""
+        return self.parts.deletion.objection(domain, is_forced=is_forced)
+
+    # -- releases 0.1.0 and 0.2.0 ------------------------------------------------------------------------------
+
+    standing = member_state
+
+    def use_buffers(self, new_buffer: NewBuffer) -> None:
+        """Replace `CoreHooks.new_buffer`."""
+        self.parts.transfer.new_buffer = new_buffer
+        self.cell.partials.use_buffers(new_buffer)

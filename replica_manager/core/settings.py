@@ -1,9 +1,12 @@
-"""Limits and timeouts of the core."""
+"""What the core is built from: its limits and timeouts, and the hooks through which it reaches its caller."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from replica_manager.core.execution.feed import FeedSettings
-from replica_manager.core.execution.update_buffer import SpoolSettings
+from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.execution.retention import RECORDS_KEPT
+from replica_manager.core.execution.update_buffer import SegmentStore, SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings
 from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.fragmentation import FragmentSettings
@@ -11,6 +14,7 @@ from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.voting.disputes import DisputeSettings
+from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
 
@@ -55,3 +59,27 @@ class CoreSettings:
     spool: SpoolSettings = field(default_factory=SpoolSettings)
     asks_for_reads: bool = False
     """Whether wrappers are asked for their lanes and read prefixes. Without them, every request is ordered."""
+    read_holds: tuple[str, ...] = ()
+    """Why this server needs every request in the log for as long as it runs, such as a recording."""
+    records_kept: int = RECORDS_KEPT
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CoreHooks:
+    """What the core needs from its caller. No field has a default, so omitting one is a type error."""
+
+    is_from_the_future: Callable[[int], bool]
+    """Whether a wall-clock time in microseconds is more than the allowed skew ahead of this server's clock (R1)."""
+    frontier: Callable[[], int]
+    """Returns the last log position that this server has voted for in agreement, at which its reads are executed.
+
+    No other server is normally further. Any value is safe.
+    """
+    incarnation: Callable[[], int]
+    """Returns the incarnation under which this server joins, or has joined (L9)."""
+    on_prefix: Callable[[RequestRecord], None] | None
+    """Receives each request and its value when the stable prefix reaches it. None if nothing records them."""
+    new_buffer: NewBuffer
+    """Creates a buffer for a large value."""
+    update_store: SegmentStore
+    """Keeps the waiting updates that do not fit into memory."""

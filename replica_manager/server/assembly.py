@@ -16,12 +16,15 @@ from replica_manager.config.key_files import member_files
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths, mark_served
 from replica_manager.config.schema import Config
+from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.outage import Diagnosis
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
+from replica_manager.core.settings import CoreHooks
 from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.intake.value_spool import ValueSpool
+from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
 from replica_manager.records.audit.file import AuditFile
@@ -32,6 +35,7 @@ from replica_manager.records.recording.format import RecordingHead
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
@@ -43,6 +47,7 @@ from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.provisioner import Provisioner
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.lifecycle import Lifecycle, StartOptions
 from replica_manager.server.listeners import ClientPorts, ProcessSockets, ServerListeners
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
@@ -55,9 +60,10 @@ from replica_manager.server.peers.fence_runner import FenceRunner, fence_of
 from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
-from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.storage.stored_state import delete_all_checkpoints
@@ -111,6 +117,8 @@ class ServerAssembly:
         self._paths = CellPaths.of(config)
         self._loop = asyncio.get_running_loop()
         self._import: StateImport | None = None
+        self._fencing: Fencing | None = None
+        self._outage: OutageWatch | None = None
         self.lifecycle = Lifecycle(self._log_event, self._options.former_incarnation)
         self._log = ServerLog(
             config, server_id, member_state, self._options, stack, self._log_event, self._on_storage_failure
@@ -139,37 +147,25 @@ class ServerAssembly:
             self._stack.push_async_callback(hook.close)
         self.events.record("manager_started", pid=os.getpid(), standing=self._log.member_state.value)
         self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
-        self._listeners = ServerListeners(self._config, self._spool.new_buffer, self.events.record)
+        self._listeners = ServerListeners(self._config, self._spool.new_buffer, self.events.record, self._list_servers)
         self.lifecycle.spawn(self._listeners.watch_certificate())
         self._log.open(self._spool.new_buffer)
         self._open_audit()
-        settings = core_settings(self._config, self._id)
-        core = ManagerCore(
-            settings, monotonic_ms(), self._log.member_state, self._log.start.cell, self._clock.wall_us()
-        )
-        core.use_buffers(self._spool.new_buffer)
-        skew_us = 1000 * self._config.cell.max_clock_skew_ms
-        core.read_execution.is_from_the_future = lambda now_us: now_us > self._clock.wall_us() + skew_us
-        if not self._config.service.unordered_reads:
-            core.read_execution.holds.add("configuration")
-        self.server = ReplicaServer(
+        parts = DirectorySpool(self._paths.state("server", self._id))
+        self._stack.callback(parts.close)
+        core = self._make_core(UpdateSpool(parts))
+        self._recorder = self._open_recorder()
+        self.server: ReplicaServer = ReplicaServer(
             core,
             self.events,
-            self.lifecycle.fail,
-            self.lifecycle.rejoin,
-            self.lifecycle.end_outdated,
-            partial(mark_served, self._paths.state_dir),
-            self._on_member_state,
             self._clock,
-            self._config.limits.log_entries_max,
-            self._config.limits.log_bytes_max,
+            ClockMonitor(self._config, MemberId.server(self._id), self._clock.wall_us, self.events.record),
+            HealthMonitor(core, self._config.timeouts.crash_ms, self._config.timeouts.unanswered_ms),
+            LogCompactor(self._config.limits.log_entries_max, self._config.limits.log_bytes_max),
+            self._server_hooks(),
             audit=self._audit,
-            on_staying=self.lifecycle.stay,
-            on_restart_wanted=self.lifecycle.restart,
+            recorder=self._recorder,
         )
-        monitor, timeouts = self.server.monitor, self._config.timeouts
-        monitor.silence_ms, monitor.unanswered_ms = timeouts.crash_ms, timeouts.unanswered_ms
-        monitor.is_listening = False
         self._ports = ClientPorts(
             self._config,
             self._id,
@@ -188,17 +184,13 @@ class ServerAssembly:
         # After a rejoin, a new server runs in this process. This one must not keep running next to it.
         self._stack.callback(self.server.halt)
         end_on_failure(self._loop, self._record, self.lifecycle.halt)
-        self._maybe_record()
         # Verify the import before anything is written, so that a refused file leaves no partial cell behind.
         await self._open_import()
         self._make_agreement()
         self._make_domains()
-        spool = DirectorySpool(self._paths.state("server", self._id))
-        self._stack.callback(spool.close)
-        core.buffer.store = UpdateSpool(spool)
         part_bytes_max = self._config.limits.state_part_bytes_max
         source = StateSource(self._config.cell.name, part_bytes_max, self.domains.service, self._clock.wall_us)
-        self.server.attach(self.driver, self._channel, self.domains, spool, self._provisioner.boot, source)
+        self.server.attach(self.driver, self._channel, self.domains, parts, self._provisioner.boot, source)
         # The following steps are never cancelled, so they never leave a port half open. A server whose log says that it
         # has left starts to rejoin while it is still opening its ports, and the next run would find them taken.
         await open_endpoints(
@@ -239,9 +231,39 @@ class ServerAssembly:
         )
         self._stack.callback(self._audit.close)
 
-    def _maybe_record(self) -> None:
+    def _make_core(self, update_store: UpdateSpool) -> ManagerCore:
+        skew_us = 1000 * self._config.cell.max_clock_skew_ms
+        hooks = CoreHooks(
+            is_from_the_future=lambda now_us: now_us > self._clock.wall_us() + skew_us,
+            frontier=lambda: self.driver.core.accepted_sequence,
+            incarnation=lambda: self.driver.core.identity.incarnation,
+            on_prefix=self._on_prefix if self._config.service.record else None,
+            new_buffer=self._spool.new_buffer,
+            update_store=update_store,
+        )
+        settings, log = core_settings(self._config, self._id), self._log
+        return ManagerCore(settings, hooks, monotonic_ms(), log.member_state, log.start.cell, self._clock.wall_us())
+
+    def _server_hooks(self) -> ServerHooks:
+        return ServerHooks(
+            rejoin=self.lifecycle.rejoin,
+            end_outdated=self.lifecycle.end_outdated,
+            on_staying=self.lifecycle.stay,
+            on_restart_wanted=self.lifecycle.restart,
+            before_first_answer=partial(mark_served, self._paths.state_dir),
+            on_member_state=self._on_member_state,
+            fencing=lambda: self._fencing,
+            importing=lambda: None if self._import is None else self._import.report(),
+            outage=lambda: None if self._outage is None else self._outage.report(),
+        )
+
+    def _on_prefix(self, record: RequestRecord) -> None:
+        if self._recorder is not None:
+            self._recorder.record(record)
+
+    def _open_recorder(self) -> Recorder | None:
         if not self._config.service.record:
-            return
+            return None
         limits = self._config.limits
         recorder = Recorder(
             recording_path(Path(self._config.service.record), self._id),
@@ -250,14 +272,11 @@ class ServerAssembly:
             lambda kind, data: self.events.record(kind, **data),
         )
         self._stack.callback(recorder.close)
-        self.server.recorder = recorder
-        self.server.core.read_execution.holds.add("recording")
-        self.server.core.voter.on_prefix = recorder.record
+        return recorder
 
     def _make_agreement(self) -> None:
         own = MemberId.server(self._id)
         node = make_node(self._config, own, self._log, self._options, self._clock.wall_us, self._spool.new_buffer)
-        self.server.core.membership.incarnation = node.identity.incarnation
         newest = self._config.cell.speak_at_most
         tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self._record))
@@ -265,7 +284,7 @@ class ServerAssembly:
         hello = partial(self._hello, release())
         directory, is_born = self._paths.state("server", self._id), self._log.member_state is MemberState.SERVING
         addresses = private_addresses(self._config)
-        lookup = AddressLookup(self._config, own, directory, is_born=is_born)
+        self._lookup = lookup = AddressLookup(self._config, own, directory, is_born=is_born)
         self._exchange: ProgressExchange = ProgressExchange(
             directory, self._log_report, self._on_older_copy, is_born=is_born
         )
@@ -283,7 +302,6 @@ class ServerAssembly:
             ),
         )
         self._exchange.channel = self._channel
-        self._listeners.list_servers = partial(lookup.framed_addresses, self._channel.transport.is_up)
         self._log.begin()
         self.driver: AgreementDriver = AgreementDriver(
             node,
@@ -294,6 +312,7 @@ class ServerAssembly:
                 on_deliveries=self.server.on_deliveries,
                 on_events=self.server.on_agreement_events,
                 on_failure=self._on_storage_failure,
+                on_written=None,
             ),
         )
         if self._log.member_state is MemberState.LEARNING:
@@ -317,9 +336,8 @@ class ServerAssembly:
         servers = [MemberId.server(server.id) for server in self._config.server]
         has_hosts = self._config.cell.kind == "hosts"
         diagnosis = Diagnosis(MemberId.server(self._id), servers, self._options.vouched, has_hosts=has_hosts)
-        watch = OutageWatch(diagnosis, self.server, self._exchange, self._log_report)
-        self.server.outage = watch.report
-        self.lifecycle.repeat(LOOK_S, watch.look)
+        self._outage = OutageWatch(diagnosis, self.server, self._exchange, self._log_report)
+        self.lifecycle.repeat(LOOK_S, self._outage.look)
 
     async def leave_mark(self) -> None:
         """Mark the log as complete if the server shut down cleanly. Call this after everything else is closed.
@@ -348,7 +366,7 @@ class ServerAssembly:
         if self._config.cell.witnesses:
             return
         timeouts = self._config.timeouts
-        fencing = self.server.agreement.fencing = Fencing(self._id, timeouts.fence_delay_ms, 3 * timeouts.crash_ms)
+        fencing = self._fencing = Fencing(self._id, timeouts.fence_delay_ms, 3 * timeouts.crash_ms)
         runner = FenceRunner(fencing, fence_of(self._config), self.server.declare_fenced, self.events.record)
         self._stack.push_async_callback(runner.close)
 
@@ -371,7 +389,6 @@ class ServerAssembly:
         self._log.marks.begin_import()
         connect = wrapper_connector(self._config, self._spool.new_buffer, self.server.service_watch)
         self._import = StateImport(state, file.name, first, connect, timeout_s, self._record)
-        self.server.importing = self._import.report
 
     def _make_domains(self) -> None:
         config = self._config
@@ -385,9 +402,13 @@ class ServerAssembly:
             else self._import.connect
         )
         unapplied = CellPaths.of(config).state("server", self._id) / unapplied_updates.FILE_NAME
-        self.domains: LocalDomains = LocalDomains(hypervisor, connect, self.server, weight, boot_s, unapplied)
-        recovery, recovery_weight = self.server.core.recovery, config.hypervisor.cpu_weight_recovery
-        self.domains.background_weight = lambda: recovery_weight if recovery.is_unhurried else weight
+
+        def background_weight() -> float:
+            return config.hypervisor.cpu_weight_recovery if self.server.core.is_recovery_unhurried else weight
+
+        self.domains: LocalDomains = LocalDomains(
+            hypervisor, connect, self.server, background_weight, boot_s, unapplied
+        )
         self._provisioner = Provisioner(
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log
         )
@@ -402,6 +423,9 @@ class ServerAssembly:
         self._stack.push_async_callback(self.domains.close)
 
     # -- listening ---------------------------------------------------------------------------------------------
+
+    def _list_servers(self) -> dict[int, Address]:
+        return self._lookup.framed_addresses(self._channel.transport.is_up)
 
     def _on_listening(self) -> None:
         self.server.monitor.is_listening = True

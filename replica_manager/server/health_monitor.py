@@ -8,12 +8,11 @@ from agreement.identifiers import MemberId
 from agreement.interface import AgreementNode
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.execution.power import Power
-from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.health import Condition
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import LINKS_SINCE, ClockReading, Links
+from replica_manager.protocol.peer_messages import LINKS_SINCE, Links
 from replica_manager.protocol.roles import Role
 
 LOOK_MS = 250
@@ -34,20 +33,16 @@ class _Peer(NamedTuple):
 
 
 class HealthMonitor:
-    """Watches one server. The assembly sets the public attributes."""
+    """Watches one server. Other parts of the server report what they know through the public attributes."""
 
-    def __init__(self, core: ManagerCore) -> None:
-        """Start with no known peers."""
-        self._core = core
-        self.silence_ms = 4_000
-        """A member that has sent no report for this long counts as unreachable."""
-        self.unanswered_ms = 5_000
-        self.is_listening = True
+    def __init__(self, core: ManagerCore, silence_ms: int, unanswered_ms: int) -> None:
+        """A member without a report for `silence_ms` is unreachable. No progress for `unanswered_ms` is a stall."""
+        self._core, self._silence_ms, self._unanswered_ms = core, silence_ms, unanswered_ms
+        self.is_listening = False
         """Whether the public port for clients is open."""
         self.emulation_reason = ""
         self.host_warnings: tuple[str, ...] = ()
         self.clock_conditions: tuple[Condition, ...] = ()
-        self.on_clock_reading: Callable[[MemberId, ClockReading], None] = lambda _member, _reading: None
         self._peers: dict[MemberId, _Peer] = {}
         self._clock_ms = 0
         self._looked_ms: int | None = None
@@ -75,7 +70,7 @@ class HealthMonitor:
             self._clock_ms += 0 if self._looked_ms is None else min(STEP_MS_MAX, now_ms - self._looked_ms)
             self._looked_ms = now_ms
             self._has_known_leader |= node.leader is not None
-            awaited = self._awaited_now(self._unanswered())
+            awaited = self._core.awaited_by_clients()
             if awaited != self._awaited:
                 self._awaited, self._awaited_since_ms = awaited, self._clock_ms
         is_serving = self._core.member_state is MemberState.SERVING
@@ -91,34 +86,8 @@ class HealthMonitor:
         return any(feed.power is Power.STARTING and feed.role is not Role.STARTING for feed in feeds)
 
     def _heard(self) -> frozenset[MemberId]:
-        limit_ms = self._clock_ms - self.silence_ms
+        limit_ms = self._clock_ms - self._silence_ms
         return frozenset(one for one, peer in self._peers.items() if not peer.is_reporting or peer.heard_ms > limit_ms)
-
-    def _unanswered(self) -> list[RequestRecord]:
-        """Return the requests that follow the newest one with an outcome, oldest first."""
-        requests, found = self._core.requests, []
-        for sequence in range(requests.last, self._core.buffer.prefix, -1):
-            record = requests.get(sequence)
-            if record is None:
-                continue
-            if record.is_complete or record.is_settled:
-                break
-            found.append(record)
-        return found[::-1]
-
-    def _awaited_now(self, unanswered: list[RequestRecord]) -> tuple[int, ...] | None:
-        """Return a value that stays the same while waiting clients see no progress; None if no client is waiting."""
-        core = self._core
-        # One request with conflicting votes does not block the next. Two in a row may mean that all votes conflict.
-        if len(unanswered) > 1 or (unanswered and not unanswered[0].is_contested):
-            return (unanswered[0].sequence,)
-        if core.gate.is_full:
-            return (core.admission.answered, core.buffer.prefix)
-        waiting_count = core.admission.waiting_count
-        ordered = (one for one in core.requests.records(core.buffer.prefix + 1) if not one.is_complete)
-        if waiting_count and waiting_count > sum(1 for _ in ordered):
-            return (core.admission.answered, core.buffer.prefix, core.cell.sequence)
-        return None
 
     def facts(
         self,
@@ -136,9 +105,10 @@ class HealthMonitor:
         booting = {one.number for one, report in reports.items() if report.is_booting}
         clean = [record for record in copies(cell) if not record.suspicion and record.server not in booting]
         relied_on = Role.PASSIVE if cell.mode.has_passive_replicas else Role.ACTIVE
-        unanswered, oldest = self._unanswered(), core.requests.get(core.buffer.prefix + 1)
-        held = core.resolver.held_by_restart() or next((one for one in unanswered if one.is_held), None)
-        is_unchanged = self._awaited is not None and self._awaited == self._awaited_now(unanswered)
+        status = core.status()
+        oldest = core.request(status.stable + 1)
+        held = core.held_by_restart() or next((one for one in core.unanswered() if one.is_held), None)
+        is_unchanged = self._awaited is not None and self._awaited == core.awaited_by_clients()
         return Facts(
             own=own,
             mode=cell.mode,
@@ -155,12 +125,12 @@ class HealthMonitor:
             active_count=len(cell.domains_in(Role.ACTIVE)),
             clean_domains=Counter(record.server for record in clean),
             lacking=tuple(sorted(set(cell.live_servers) - {one.server for one in clean if one.role is relied_on})),
-            is_reboot_pending=bool(cell.revival.wanted_at) or core.reboot.paused_ms is not None,
+            is_reboot_pending=bool(cell.revival.wanted_at) or status.is_paused,
             has_unapplied_update=has_unapplied_update,
             held_request=0 if held is None else held.sequence,
             undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,
-            is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self.unanswered_ms,
-            is_intake_full=core.gate.is_full,
+            is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self._unanswered_ms,
+            is_intake_full=status.is_intake_full,
             is_intake_paused=is_paused,
             version=cell.version,
             version_max=core.settings.newest_version,

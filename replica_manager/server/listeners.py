@@ -41,8 +41,16 @@ class ProcessSockets:
 class ServerListeners:
     """Creates HTTP and framed listeners with the configured limits and TLS settings."""
 
-    def __init__(self, config: Config, new_buffer: NewBuffer, record: Callable[..., object]) -> None:
-        """Load the site certificate, if one is configured. `record` logs an event.
+    def __init__(
+        self,
+        config: Config,
+        new_buffer: NewBuffer,
+        record: Callable[..., object],
+        list_servers: Callable[[], dict[int, Address]],
+    ) -> None:
+        """Load the site certificate, if one is configured.
+
+        `record` logs an event. `list_servers` returns the framed addresses of the servers, for proxies.
 
         Raises:
             CertificateUnusable: the certificate or its key cannot be used.
@@ -52,8 +60,7 @@ class ServerListeners:
         is_http = config.service.listen == "http"
         plain = FrontDoor(new_buffer=new_buffer, spool_bytes_max=config.limits.spool_bytes_max)
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
-        self.list_servers: Callable[[], dict[int, Address]] = dict
-        """Returns the framed addresses of the servers, for proxies. Set by the assembly."""
+        self._list_servers = list_servers
 
     async def watch_certificate(self) -> None:
         """Reload the site certificate, if there is one, whenever its files change."""
@@ -74,7 +81,7 @@ class ServerListeners:
         heads = self._door.head_limits
         checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
         listener = FramedListener(checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
-        listener.list_servers = self.list_servers
+        listener.list_servers = self._list_servers
         if self._door.forwards_headers:
             untrusted = UntrustedPayloads(port, limit, self._door.new_buffer, heads)
             listener.port_for = lambda peer: checked if self._is_trusted(peer) else untrusted

@@ -8,6 +8,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from agreement.changes import ServerLeft
@@ -20,6 +21,7 @@ from replica_manager.core.cell.entries import CellEntry
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.health.judgement import judge
 from replica_manager.core.manager import ManagerCore
+from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId
@@ -28,6 +30,7 @@ from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
+from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.health_monitor import HealthMonitor
@@ -45,11 +48,35 @@ from replica_manager.server.transfer.checkpoints import Checkpoints
 from replica_manager.server.transfer.part_spool import PartSpool
 from replica_manager.server.transfer.repair_shell import BootDomain, RepairShell
 from replica_manager.server.transfer.state_export import StateExport, StateSource
-from replica_manager.system.clock import Clock, SystemClock, monotonic_ms
+from replica_manager.system.clock import Clock, monotonic_ms
 from replica_manager.system.random_bytes import RandomBytes
 
 TICK_S = 0.05
 RANDOM_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerHooks:
+    """What a running server needs from its assembly. No field has a default, so omitting one is a type error."""
+
+    rejoin: Callable[[str, int], None]
+    """Makes this server join again without its persistent state. Takes the reason, and an incarnation to exceed."""
+    end_outdated: Callable[[ReleaseTooOld], None]
+    """Ends the process because this release does not support the cell's protocol version."""
+    on_staying: Callable[[], None]
+    """Called when agreement refuses this server's departure because it is the last one."""
+    on_restart_wanted: Callable[[], None]
+    """Called when this server must restart from its log to boot domains that have stopped."""
+    before_first_answer: Callable[[], None]
+    """Called once, before the first response to any client."""
+    on_member_state: Callable[[MemberState], None]
+    """Called when the member state of this server changes."""
+    fencing: Callable[[], Fencing | None]
+    """Returns None in a cell with witnesses, and until the server has been built."""
+    importing: Callable[[], dict[str, Any] | None]
+    """Returns the progress of a state import, for the status."""
+    outage: Callable[[], dict[str, Any] | None]
+    """Returns why this server cannot serve and which command helps, for the status."""
 
 
 class ReplicaServer:
@@ -63,68 +90,44 @@ class ReplicaServer:
         self,
         core: ManagerCore,
         events: EventLog,
-        stop: Callable[[str], None],
-        rejoin: Callable[[str, int], None],
-        end_outdated: Callable[[ReleaseTooOld], None],
-        before_first_answer: Callable[[], None] = lambda: None,
-        on_member_state: Callable[[MemberState], None] = lambda _standing: None,
-        clock: Clock | None = None,
-        log_entries_max: int = 20_000,
-        log_bytes_max: int = 256 * 1024 * 1024,
+        clock: Clock,
+        clocks: ClockMonitor,
+        monitor: HealthMonitor,
+        log: LogCompactor,
+        hooks: ServerHooks,
         *,
-        audit: AuditLog | None = None,
-        on_staying: Callable[[], None] = lambda: None,
-        on_restart_wanted: Callable[[], None] = lambda: None,
+        audit: AuditLog | None,
+        recorder: Recorder | None,
     ) -> None:
         """Wrap `core`. Call `attach` and then `begin` to start it.
 
         Args:
             core: makes all decisions.
             events: the event log.
-            stop: ends the process with a reason.
-            rejoin: makes this server join again without its persistent state. Takes the reason, and an incarnation that
-                the new one must exceed.
-            end_outdated: ends the process because this release does not support the cell's protocol version.
-            before_first_answer: called once, before the first response to any client.
-            on_member_state: called when the member state of this server changes.
-            clock: the wall clock; by default the system's.
-            log_entries_max: entries between two checkpoints of the cell state, at which the log is compacted.
-            log_bytes_max: the same interval in bytes of log.
+            clock: the wall clock.
+            clocks: compares that clock with those of the other members.
+            monitor: collects the facts for `health`.
+            log: decides when the log is compacted.
+            hooks: what this server needs from its assembly.
             audit: records changes of roles and membership.
-            on_staying: called when agreement refuses this server's departure because it is the last one.
-            on_restart_wanted: called when this server must restart from its log to boot domains that have stopped.
+            recorder: records the requests, if the configuration asks for that.
         """
-        self._before_first_answer: Callable[[], None] | None = before_first_answer
-        self.core = core
-        self.events = events
-        self._stop = stop
-        self._clock: Clock = clock or SystemClock()
+        self.core, self.events, self.clocks, self.monitor, self.hooks = core, events, clocks, monitor, hooks
+        self._clock, self._log, self._audit, self.recorder = clock, log, audit, recorder
+        self._has_answered = False
         self._random = RandomBytes()
         self._loop = asyncio.get_running_loop()
         self.started_s = time.monotonic()
-        self._rejoin, self._end_outdated = rejoin, end_outdated
         self._flush_handle: asyncio.Handle | None = None
         self._timer_handle: asyncio.TimerHandle | None = None
-        self._on_member_state = on_member_state
-        self._resolving: dict[int, asyncio.Future[str]] = {}
+        self._resolutions: dict[int, asyncio.Future[str]] = {}
         self._checkpoints = Checkpoints(core, self._touch, events.record)
         self._refresh_started_ms: dict[DomainId, int] = {}
-        self._log = LogCompactor(log_entries_max, log_bytes_max)
-        self._audit, self._on_staying, self._on_restart_wanted = audit, on_staying, on_restart_wanted
-        self.recorder: Recorder | None = None
-        self.importing: Callable[[], dict[str, Any] | None] = lambda: None
-        """Returns the progress of a state import, for the status. Set by the assembly."""
-        self.outage: Callable[[], dict[str, Any] | None] = lambda: None
-        """Returns why this server cannot serve and which command helps, for the status. Set by the assembly."""
-        self.drills: Callable[[], dict[str, Any] | None] = lambda: None
-        """Returns the latest drill, for the status. Set only if drills are enabled."""
-        self.pause = IntakePause(lambda: core.admission.waiting_count, events.record)
-        self.monitor = HealthMonitor(core)
+        self.pause = IntakePause(lambda: core.waiting_count, events.record)
         self.tally = Tally(lambda: core.member_state is MemberState.SERVING)
         events.count = self.tally.on_event
-        self.service_watch = ServiceWatch(events.record)
-        self.service_watch.on_failed_fill = self.halt_roll_out
         events.is_replaying = lambda: core.member_state is not MemberState.SERVING
+        self.service_watch = ServiceWatch(events.record, self.halt_roll_out)
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0
@@ -140,7 +143,6 @@ class ReplicaServer:
     ) -> None:
         """Connect the parts that call back into this server."""
         self.driver, self.channel, self.domains = driver, channel, domains
-        self.core.reads.frontier = lambda: driver.core.accepted_sequence
         self.agreement = AgreementEvents(
             self.core,
             driver,
@@ -148,12 +150,19 @@ class ReplicaServer:
             self._audit,
             record=self.events.record,
             touch=self._touch,
-            rejoin=self._rejoin,
-            end_outdated=self._end_outdated,
-            on_staying=self._on_staying,
+            rejoin=self.hooks.rejoin,
+            end_outdated=self.hooks.end_outdated,
+            on_staying=self.hooks.on_staying,
+            fencing=self.hooks.fencing,
         )
         self.peers = PeerMessaging(
-            self.core, channel, self.monitor, receive=driver.receive, record=self.events.record, touch=self._touch
+            self.core,
+            channel,
+            self.monitor,
+            on_clock_reading=lambda member, reading: self.clocks.watch.on_reading(member, reading, self.clocks.now()),
+            receive=driver.receive,
+            record=self.events.record,
+            touch=self._touch,
         )
         self.exports = StateExport(self.core, source, self._touch, self._record)
         self._repairs = RepairShell(self.core, spool, boot, self.peers.post, domains.spawn, self._touch, self._record)
@@ -302,9 +311,9 @@ class ReplicaServer:
         self._arm()
 
     def _answer(self, output: CoreOutput) -> None:
-        if self._before_first_answer is not None:
-            self._before_first_answer()
-            self._before_first_answer = None
+        if not self._has_answered:
+            self.hooks.before_first_answer()
+            self._has_answered = True
         for opening in output.openings:
             self.tally.outcomes[Outcome.UNAVAILABLE] += opening.client is None
             opening.sink.client_opened(opening.token, opening.client)
@@ -334,10 +343,10 @@ class ReplicaServer:
     def _move(self, output: CoreOutput) -> None:
         """Carry out the output that concerns membership: join, leave, restart or rejoin."""
         if output.has_new_member_state:
-            self._on_member_state(self.core.member_state)
+            self.hooks.on_member_state(self.core.member_state)
         self.agreement.propose_changes(output)
         if output.must_restart:
-            self._on_restart_wanted()
+            self.hooks.on_restart_wanted()
         if output.must_rejoin:
             self.agreement.come_back("the cell went on without this server")
 
@@ -369,31 +378,31 @@ class ReplicaServer:
 
     async def resolve(self, sequence: int, action: str) -> str:
         """Order a decision about an open request. Return why it had no effect, or an empty string."""
-        objection = self.core.resolver.objection_to(sequence, action)
+        objection = self.core.resolution_objection(sequence, action)
         if objection:
             return objection
         token = int.from_bytes(os.urandom(7))
         future: asyncio.Future[str] = self._loop.create_future()
-        self._resolving[token] = future
+        self._resolutions[token] = future
         self.core.order_resolution(sequence, action, token)
         self._touch()
         try:
             return await future
         finally:
-            self._resolving.pop(token, None)
+            self._resolutions.pop(token, None)
 
     def order_recovery(self, kind: str) -> int:
-        """Order a proactive recovery. Return the key under which `core.recovery.asked` will hold the result."""
+        """Order a proactive recovery. Return the key under which `core.recovery_answers` will hold the result."""
         token = int.from_bytes(os.urandom(7))
-        self.core.recovery.asked[token] = None
+        self.core.recovery_answers[token] = None
         self.core.order_recovery(kind, token)
         self._touch()
         return token
 
     def order_roll_out(self, images: Mapping[int, str]) -> int:
-        """Order a roll-out. Return the key under which `core.roll_out.asked` will hold the result."""
+        """Order a roll-out. Return the key under which `core.roll_out_answers` will hold the result."""
         token = int.from_bytes(os.urandom(7))
-        self.core.roll_out.asked[token] = None
+        self.core.roll_out_answers[token] = None
         self.core.order_roll_out(images, token)
         self._touch()
         return token
@@ -427,7 +436,7 @@ class ReplicaServer:
         self.driver.propose_change(ServerLeft(server, fenced=True))
 
     def _finish_resolution(self, resolved: RequestResolved) -> None:
-        future = self._resolving.get(resolved.token)
+        future = self._resolutions.get(resolved.token)
         if future is not None and not future.done():
             future.set_result(resolved.objection)
 

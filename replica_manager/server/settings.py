@@ -32,6 +32,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
     """Return the core's settings of one server."""
     limits, updates, timeouts = config.limits, config.updates, config.timeouts
     mode = mode_of(config.cell.mode, config.cell.f, config.service.determinism)
+    holds = {"configuration": not config.service.unordered_reads, "recording": bool(config.service.record)}
     return CoreSettings(
         server=server_id,
         mode=mode,
@@ -71,6 +72,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         recovery=_recovery_settings(config),
         disputes=DisputeSettings(timeouts.stall_max_ms, 1000 * config.recovery.dissent_interval_s),
         asks_for_reads=True,
+        read_holds=tuple(name for name, applies in holds.items() if applies),
     )
 
 

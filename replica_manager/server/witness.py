@@ -31,7 +31,7 @@ from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
-from replica_manager.server.control.management_port import management_socket
+from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import member_report
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
@@ -163,12 +163,12 @@ async def _open_endpoints(
         audit.open("witness", None, is_loss=False)
         spawn(tend_audit())
         transport = witness.channel.transport
-        await management_socket(
+        await start_management(
             config,
             own,
             handlers,
             audit=audit,
-            transport=transport,
+            disconnect_keys=transport.disconnect_keys,
             stop=witness.stop,
             report=report,
             stack=stack,

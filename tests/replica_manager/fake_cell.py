@@ -135,7 +135,10 @@ class FakeCell:
         """Of which a test has put a program into the catalog."""
         self.loop = loop
         self.servers = [FakeServer(0), FakeServer(1)]
-        self._sockets = [ControlSocket(self.paths.control_socket(one.number), one.handlers()) for one in self.servers]
+        self._sockets = [
+            ControlSocket(self.paths.control_socket(one.number), one.handlers(), lambda _kind, _data: None)
+            for one in self.servers
+        ]
         for socket in self._sockets:
             loop.run(socket.open())
 

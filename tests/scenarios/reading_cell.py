@@ -6,11 +6,12 @@ from itertools import count
 from exec_wrapper.protocol.wire import Execute, FromWrapper, Read, ReadDone, ToWrapper
 from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.manager import ManagerCore
+from replica_manager.core.settings import CoreSettings
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import ManagerMessage
 from replica_manager.protocol.requests import Outcome, Submission
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_domain import DomainDied, FakeDomain
 
 ACTIVE_0, PASSIVE_0 = DomainId("s0.g1"), DomainId("s0.g2")
@@ -90,7 +91,11 @@ class ReadingCell(LockstepCell):
     def __init__(self, mode: ModeName = "spare", version: int = 3, **settings: object) -> None:
         servers = range(mode_of(mode, 1).server_count)
         own = [replace(core_settings(server, 1, mode_name=mode), asks_for_reads=True, **settings) for server in servers]
-        self._begin([ManagerCore(one, 0) for one in own])
+        self.lead = 0
+        """By how many positions server 0 places its reads ahead of the agreed log."""
+        self.slow_clocks: set[int] = set()
+        """The servers for which the time of every read is too far ahead."""
+        self._begin([self._new_core(one) for one in own])
         self._randoms = count()
         self.domains = {name: ReadingDomain(name) for name in self.domains}
         self.fresh_domain = ReadingDomain
@@ -103,6 +108,17 @@ class ReadingCell(LockstepCell):
         if not settings.get("clock_start_us"):
             self.writer.send(b"set a old")
         self.tick(50)
+
+    def _new_core(self, settings: CoreSettings) -> ManagerCore:
+        server = settings.server
+        return new_core(
+            settings,
+            0,
+            frontier=lambda: (
+                self.sequence + self.lead if self.lead and not server else self.cores[server].cell.sequence
+            ),
+            is_from_the_future=lambda _now_us: server in self.slow_clocks,
+        )
 
     def random(self) -> bytes:
         """Return 16 bytes that differ in every call."""
@@ -131,7 +147,7 @@ class ReadingCell(LockstepCell):
     @property
     def counts(self) -> tuple[int, int]:
         """How many requests that were tried as reads were answered so, and how many were ordered after all."""
-        origins = [core.reads for core in self.cores]
+        origins = [core.parts.reads for core in self.cores]
         return sum(one.answered_count for one in origins), sum(one.ordered_count for one in origins)
 
     @property

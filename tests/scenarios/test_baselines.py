@@ -14,7 +14,7 @@ from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result, StableNotice, Votes
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, new_core
 from tests.simulation.fake_domain import FakeDomain
 
 BASELINES: tuple[ModeName, ...] = ("crash", "appbft")
@@ -70,8 +70,8 @@ def test_data_that_all_domains_have_on_disk_is_dropped(mode: ModeName) -> None:
     write(cell, 0, *[b"%d" % number for number in range(200)])
     cell.pass_time(6_000)
     for core in cell.cores:
-        assert core.buffer.entry_count == 0
-        assert core.requests.last - core.requests.first < 20
+        assert core.parts.buffer.entry_count == 0
+        assert core.parts.requests.last - core.parts.requests.first < 20
         assert core.cell.durable_all >= core.cell.sequence - 20
 
 
@@ -81,10 +81,10 @@ def test_a_log_is_not_cut_above_what_a_domain_has_not_synced(mode: ModeName) -> 
     cell = LockstepCell(1, mode=mode)
     write(cell, 0, b"1", b"2", b"3")
     feed = cell.cores[0].feeds[FIRST]
-    assert feed.confirmed == cell.cores[0].buffer.prefix
-    assert feed.durable_through(cell.cores[0].buffer) < feed.confirmed
+    assert feed.confirmed == cell.cores[0].parts.buffer.prefix
+    assert feed.durable_through(cell.cores[0].parts.buffer) < feed.confirmed
     cell.pass_time(3_000)
-    assert feed.durable_through(cell.cores[0].buffer) == feed.confirmed
+    assert feed.durable_through(cell.cores[0].parts.buffer) == feed.confirmed
 
 
 @pytest.mark.parametrize("f", [1, 2])
@@ -230,9 +230,8 @@ def test_a_checkpoint_and_an_export_need_no_passive_replicas(mode: ModeName) -> 
 def test_the_settings_of_a_cell_and_its_state_name_one_mode() -> None:
     """Otherwise a server could count votes by one mode and boot domains by another."""
     from replica_manager.core.cell.state import CellState
-    from replica_manager.core.manager import ManagerCore
     from tests.replica_manager.core.lockstep_cell import core_settings
 
     settings = replace(core_settings(0, 1), mode=mode_of("crash", 1))
     with pytest.raises(AssertionError, match="not of"):
-        ManagerCore(settings, 0, cell=CellState(1, 10))
+        new_core(settings, 0, cell=CellState(1, 10))

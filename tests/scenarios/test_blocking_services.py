@@ -11,11 +11,10 @@ from exec_wrapper.protocol.wire import FromWrapper, NextPart, ToWrapper
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.core.faults.state_rest import StateRest
-from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_domain import FakeDomain
 
 ACTIVE_0, PASSIVE_0, ACTIVE_1, PASSIVE_1 = (DomainId(f"s{server}.g{n}") for server in (0, 1) for n in (1, 2))
@@ -45,7 +44,7 @@ class Cell(LockstepCell):
         super().__init__()
         settings = [core_settings(server, 1) for server in (0, 1)]
         watches = [replace(own.watch, applied_timeout_ms=applied_timeout_ms) for own in settings]
-        self._begin([ManagerCore(replace(own, watch=watch), 0) for own, watch in zip(settings, watches, strict=True)])
+        self._begin([new_core(replace(own, watch=watch), 0) for own, watch in zip(settings, watches, strict=True)])
         self.domains = {name: Slow(name) for core in self.cores for name in core.feeds}
         self.fresh_domain = Slow
         for server, core in enumerate(self.cores):
@@ -205,7 +204,7 @@ def test_a_domain_need_not_confirm_a_message_until_its_snapshot_is_complete(
     Slow.is_generous = False
     cell.cores[0].order_checkpoint(7)
     cell.settle()
-    cell.cores[0].buffer.wanted_on_disk = cell.cores[0].cell.sequence  # makes the passive replica refresh
+    cell.cores[0].parts.buffer.wanted_on_disk = cell.cores[0].cell.sequence  # makes the passive replica refresh
     cell.pass_time(4_000)
     assert cell.cores[0].feeds[PASSIVE_0].applying_up_to
     assert not cell.told("domain_suspected")

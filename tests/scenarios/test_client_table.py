@@ -7,10 +7,9 @@ import pytest
 
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.client_table import ClientTable, Verdict
-from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId, DomainId
 from replica_manager.protocol.requests import Outcome, Submission
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 
 ACTIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s1.g1")
 
@@ -32,7 +31,7 @@ def test_a_the_reply_is_not_part_of_the_agreed_state() -> None:
     cell.is_lost = lambda _sender, receiver, _message: receiver == 1
     cell.submit(0, sink, client, 1, b"set a 1")
     assert outcomes(sink) == [(1, Outcome.ANSWERED)]
-    assert len(cell.cores[1].admission.replies) == 0
+    assert len(cell.cores[1].parts.admission.replies) == 0
     assert cell.cores[0].cell.encode() == cell.cores[1].cell.encode()
 
 
@@ -200,7 +199,7 @@ def test_a_repetition_of_an_open_request_is_not_refused_when_the_cell_is_full() 
 
 def test_a_request_that_agreement_refuses_is_answered_and_affects_no_other_request() -> None:
     """`ProposalQueueFull`: the entry was surely not ordered."""
-    core = ManagerCore(core_settings(0, 1), 0)
+    core = new_core(core_settings(0, 1), 0)
     sink = RecordingSink()
     client = ClientId((1).to_bytes(8) + bytes(16))
     core.submit(sink, Submission(client, 1, b"get a"), 1, bytes(16))
@@ -211,8 +210,8 @@ def test_a_request_that_agreement_refuses_is_answered_and_affects_no_other_reque
     assert [(reply.number, reply.outcome) for reply in output.replies] == [(1, Outcome.SUPERSEDED)]
     core.on_proposal_refused(output.proposals[0])
     assert [(r.number, r.outcome) for r in core.take_output().replies] == [(2, Outcome.UNAVAILABLE)]
-    assert core.admission.waiting_count == 0
-    assert core.admission.waiting_bytes == 0
+    assert core.parts.admission.waiting_count == 0
+    assert core.parts.admission.waiting_bytes == 0
 
 
 @pytest.mark.parametrize("late", [1, 2])
@@ -246,7 +245,7 @@ def test_a_reply_that_the_cache_dropped_is_taken_from_the_log_while_it_is_there(
     sink, again = RecordingSink(), RecordingSink()
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"append a x")
-    cell.cores[1].admission.replies.keep(client, 10**9, b"")
+    cell.cores[1].parts.admission.replies.keep(client, 10**9, b"")
     cell.submit(1, again, client, 1, b"append a x")
     assert again.replies[0][2:] == sink.replies[0][2:]
     for _ in range(30):

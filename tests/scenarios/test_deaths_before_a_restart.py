@@ -69,7 +69,7 @@ def test_a_request_that_one_domain_survived_stays_quarantined_and_can_be_retried
     stuck = stuck_request(cell.cores[1])
     assert stuck is not None
     assert (stuck["sequence"], stuck["held"]) == (number, True)
-    resolving = cell.cores[1].resolver
+    resolving = cell.cores[1].parts.resolver
     assert "can be retried but not skipped" in resolving.objection_to(number, "skip")
     assert resolving.objection_to(number, "retry") == ""
     assert resolving.objection_to(number + 1, "retry") == "it is not open"
@@ -93,7 +93,7 @@ def test_a_domain_that_claims_to_have_survived_a_request_exposes_no_correct_one(
     for index, payload in enumerate((b"append a x", b"append a y", b"append a z", b"set poison 1")):
         former.cores[0].submit(sinks[index], Submission(clients[index], 1, payload), 2_000_000 + index, bytes(16))
     former.settle()
-    last = former.cores[0].requests.last
+    last = former.cores[0].parts.requests.last
     former.pass_time(3_000)
     cell = RestartedCell(former.agreed, {name: former.cores[int(name[1])].feeds[name].cursor for name in (P0, P1)})
     _make_vulnerable(cell)

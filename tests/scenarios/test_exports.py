@@ -53,7 +53,7 @@ def assert_exported(cell: LockstepCell, rows: dict[bytes, bytes], server: int = 
 
 def assert_nothing_is_open(cell: LockstepCell) -> None:
     assert [core.cell.open_point for core in cell.cores] == [0] * len(cell.cores)
-    assert not any(core.export.is_under_way for core in cell.cores)
+    assert not any(core.parts.export.is_under_way for core in cell.cores)
     assert not any(spool._parts for spool in cell.spools)
 
 
@@ -91,7 +91,7 @@ def test_only_a_few_parts_are_in_flight_to_a_slow_file() -> None:
     cell = stored()
     cell.is_file_stuck = True
     export(cell)
-    filling = cell.cores[0].export.filling
+    filling = cell.cores[0].parts.export.filling
     assert filling is not None
     assert filling.progress == (0, 13)
     assert len(filling._arrived) == 0
@@ -152,7 +152,7 @@ def test_an_export_survives_a_donor_that_crashes() -> None:
 def suspect_nobody(cell: LockstepCell) -> None:
     """Otherwise a donor's own server would suspect it first, and a repair would preempt the export."""
     for core in cell.cores:
-        core.watch.on_timer = lambda *_: []  # type: ignore[method-assign]
+        core.parts.watch.on_timer = lambda *_: []  # type: ignore[method-assign]
 
 
 def test_an_export_survives_a_silent_donor() -> None:

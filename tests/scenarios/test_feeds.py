@@ -81,7 +81,7 @@ def test_l1_a_an_activated_domain_votes_on_what_was_stable_only_on_a_crashed_ser
     cell.muted.add(ACTIVE_1)
     cell.is_lost = lambda sender, _receiver, _message: sender == 0
     cell.submit(2, sink, client, 1, b"append a x")
-    at_0, at_2 = (cell.cores[server].requests.get(cell.sequence) for server in (0, 2))
+    at_0, at_2 = (cell.cores[server].parts.requests.get(cell.sequence) for server in (0, 2))
     kill(cell, ACTIVE_1)
     assert at_0 is not None
     assert at_2 is not None
@@ -158,13 +158,13 @@ def test_l1_a_with_stalls_a_request_that_was_stable_on_one_server_is_answered_af
     cell.pass_time(100)
     cell.is_lost = lambda sender, _receiver, message: sender == 0 and not isinstance(message, Position)
     for core in cell.cores[1:]:
-        core.faults.look = lambda *_args: None  # type: ignore[method-assign]
+        core.parts.faults.look = lambda *_args: None  # type: ignore[method-assign]
     cell.submit(2, sink, first, 1, b"get a")
     cell.submit(2, sink, second, 1, b"append b x")
     assert PASSIVE_0 in {record.domain for record in cell.cores[2].cell.domains_in(Role.ACTIVE)}
     assert sink.replies == []
     for core in cell.cores[1:]:
-        del core.faults.look
+        del core.parts.faults.look
     cell.muted |= {ACTIVE_0, PASSIVE_0}
     cell.order_change(ServerLeft(0, True))
     cell.pass_time(2_000)
@@ -280,7 +280,7 @@ def test_a_snapshot_contains_exactly_the_entries_before_its_position() -> None:
     reader = StateReader(point)
     for part in expected.receive(NextPart(9)):
         reader.take(part)  # type: ignore[arg-type]
-    digests = cell.cores[1].board.digests(point)
+    digests = cell.cores[1].parts.board.digests(point)
     assert digests is not None
     assert len(digests) == 4
     assert set(digests.values()) == {reader.content_digest}

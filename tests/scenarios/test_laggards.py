@@ -10,11 +10,10 @@ import pytest
 
 from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.entries import Suspected
-from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome, Submission
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 
 LAG = LagSettings(requests_max=20, bytes_max=1_000_000, timeout_ms=2_000)
 
@@ -25,7 +24,7 @@ class Cell(LockstepCell):
     def __init__(self, f: int = 1, lag: LagSettings = LAG) -> None:
         super().__init__(f)
         settings = [replace(core_settings(server, f), lag=lag) for server in range(f + 1)]
-        self._begin([ManagerCore(own, 0) for own in settings])
+        self._begin([new_core(own, 0) for own in settings])
         for server, core in enumerate(self.cores):
             for name in core.feeds:
                 core.on_domain_linked(name, self.domains[name].hello())
@@ -67,10 +66,10 @@ def test_a_server_that_makes_no_progress_is_evicted_and_its_backlog_is_dropped()
     told = cell.told("server_lags")[0]
     assert (told["lagging"], told["objection"]) == (1, "")
     core = cell.cores[0]
-    assert core.requests.kept_count > LAG.requests_max
+    assert core.parts.requests.kept_count > LAG.requests_max
     cell.order_change(ServerLeft(1, False))
     cell.ask(10)
-    assert core.requests.kept_count <= 12, "the last report interval"
+    assert core.parts.requests.kept_count <= 12, "the last report interval"
     assert cell.answered == cell.number
 
 
@@ -81,7 +80,7 @@ def test_a_server_that_catches_up_within_the_timeout_stays() -> None:
     for _ in range(8):
         cell.stand_still(1)
         cell.ask(7)
-        beyond += cell.cores[0].requests.kept_count > 5
+        beyond += cell.cores[0].parts.requests.kept_count > 5
         cell.stand_still()
         cell.ask(8)
     assert cell.leaving == []
@@ -128,13 +127,13 @@ def test_the_cell_refuses_requests_instead_of_evicting_a_server_that_it_needs() 
     assert {event["objection"] for event in cell.told("server_lags")} == {
         "another server has left without being fenced"
     }
-    kept = cell.cores[0].requests.kept_count
+    kept = cell.cores[0].parts.requests.kept_count
     assert kept == 2 * LAG.requests_max
     refused = [outcome for _, _, outcome, _ in cell.sink.replies if outcome is not Outcome.ANSWERED]
     assert set(refused) == {Outcome.UNAVAILABLE}
     cell.stand_still()
     cell.pass_time(10_000)
-    assert cell.cores[0].requests.kept_count < 5
+    assert cell.cores[0].parts.requests.kept_count < 5
     before = cell.answered
     cell.ask(3)
     assert cell.answered == before + 3, "it has caught up, and the cell goes on"
@@ -157,7 +156,7 @@ def test_requests_in_progress_count_towards_the_backlog() -> None:
     outcomes = [outcome for sink in sinks for _, _, outcome, _ in sink.replies]
     assert set(outcomes) == {Outcome.ANSWERED, Outcome.UNAVAILABLE}
     assert len(outcomes) == len(sinks), "everybody has an answer"
-    assert LAG.requests_max < cell.cores[0].requests.kept_count <= 2 * LAG.requests_max
+    assert LAG.requests_max < cell.cores[0].parts.requests.kept_count <= 2 * LAG.requests_max
 
 
 def test_the_cell_evicts_no_server_while_the_others_lack_domains() -> None:
@@ -189,8 +188,8 @@ def test_the_backlog_counters_return_to_zero() -> None:
     cell = Cell()
     cell.ask(30, b"set a " + b"x" * 100)
     for core in cell.cores:
-        complete = [record for record in core.requests.records(1) if record.kept_bytes]
-        assert core.requests.kept_count == len(complete)
-        assert core.requests.kept_bytes == sum(record.kept_bytes for record in complete)
+        complete = [record for record in core.parts.requests.records(1) if record.kept_bytes]
+        assert core.parts.requests.kept_count == len(complete)
+        assert core.parts.requests.kept_bytes == sum(record.kept_bytes for record in complete)
     cell.pass_time(5_000)
-    assert [(core.requests.kept_count, core.requests.kept_bytes) for core in cell.cores] == [(0, 0), (0, 0)]
+    assert [(core.parts.requests.kept_count, core.parts.requests.kept_bytes) for core in cell.cores] == [(0, 0), (0, 0)]

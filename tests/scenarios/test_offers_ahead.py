@@ -49,10 +49,10 @@ def test_a_lost_offer_is_repeated_in_its_round() -> None:
     client = cell.open_client(0, sink)
     cell.domains[LIAR].rows[b"a"] = b"planted"
     for core in cell.cores:
-        core.faults._order_offer = lambda *_args: None  # type: ignore[method-assign]
+        core.parts.faults._order_offer = lambda *_args: None  # type: ignore[method-assign]
     cell.submit(0, sink, client, 1, b"get a")
     for core in cell.cores:
-        del core.faults._order_offer
+        del core.parts.faults._order_offer
     assert sink.replies == []
     cell.pass_time(300)
     assert [reply[2] for reply in sink.replies] == [Outcome.ANSWERED]

@@ -227,13 +227,13 @@ def test_l13_a_number_that_is_stable_on_one_server_is_not_skipped() -> None:
     client = cell.open_client(0, sink)
     cell.is_lost = lambda sender, receiver, _message: receiver == 1
     cell.submit(0, sink, client, 1, b"append a x")
-    sequence = cell.cores[0].requests.last
+    sequence = cell.cores[0].parts.requests.last
     cell.cores[1].order_resolution(sequence, "skip", 5)
     cell.settle()
     assert {data["objection"] for data in cell.told("request_resolved")} == {IS_STABLE.format(0)}
     cell.is_lost = lambda *_: False
     cell.pass_time(1_000)
-    assert cell.cores[1].buffer.prefix >= sequence, "frozen for the question only"
+    assert cell.cores[1].parts.buffer.prefix >= sequence, "frozen for the question only"
 
 
 def test_l13_a_request_that_every_domain_has_executed_is_not_skipped() -> None:
@@ -422,7 +422,7 @@ def test_l13_a_crashing_request_behind_lost_answers_reaches_no_passive_replica(f
         submission = Submission(clients[index], 1, payload)
         cell.cores[0].submit(sinks[index], submission, 2_000_000 + index, bytes(16))
     cell.settle()
-    last = cell.cores[0].requests.last
+    last = cell.cores[0].parts.requests.last
     cell.pass_time(20_000)
     for _ in payloads:
         state = cell.cores[0].cell

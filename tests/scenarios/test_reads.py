@@ -67,7 +67,7 @@ def test_a_command_between_two_reads_sends_no_frame_that_would_wait_for_the_lane
 def test_r1_a_read_waits_for_its_position_and_sees_nothing_later():
     cell = ReadingCell()
     later = Client(cell)
-    cell.cores[0].reads.frontier = lambda: cell.sequence + 1
+    cell.lead = 1
     assert cell.reader.send(b"get a") is None
     cell.writer.queue(b"set a new")
     later.send(b"set a later")
@@ -79,7 +79,7 @@ def test_r1_a_domain_that_catches_up_by_updates_stops_at_the_position():
     cell.cores[1].order_activation(PASSIVE_1)
     cell.pause(PASSIVE_1)
     cell.settle()
-    cell.cores[1].read_execution.reader = lambda: cell.cores[1].feeds[PASSIVE_1]
+    cell.cores[1].parts.read_execution.reader = lambda: cell.cores[1].feeds[PASSIVE_1]
     cell.tick(50)
     cell.writer.send(b"set a new")
     cell.reader.send(b"get a")
@@ -147,7 +147,7 @@ def unstable_read():
     cell.delay(Votes, StableNotice)
     cell.writer.send(b"set a new")
     assert cell.reader.send(b"get a") is None
-    assert cell.cores[0].reads.agreed
+    assert cell.cores[0].parts.reads.agreed
     return cell
 
 
@@ -196,14 +196,14 @@ def test_r1_a_broken_link_orders_open_reads_at_once():
 def test_r1_no_server_takes_part_after_one_has_left():
     cell = ReadingCell()
     cell.order_change(ServerLeft(1, fenced=True))
-    assert not cell.cores[0].read_execution.is_allowed()
+    assert not cell.cores[0].parts.read_execution.is_allowed()
     cell.tick(50)
     assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 0))
 
 
 def test_r1_a_server_that_is_not_serving_refuses():
     cell = ReadingCell()
-    cell.cores[1].membership.member_state = MemberState.RESTARTING
+    cell.cores[1].parts.membership.member_state = MemberState.RESTARTING
     cell.reader.send(b"get a")
     assert cell.counts == (0, 1)
 
@@ -211,7 +211,7 @@ def test_r1_a_server_that_is_not_serving_refuses():
 def test_r1_no_server_takes_part_once_a_restart_has_begun():
     cell = ReadingCell()
     cell.order_entry(RestartBegun(1))
-    assert not any(core.read_execution.is_allowed() for core in cell.cores)
+    assert not any(core.parts.read_execution.is_allowed() for core in cell.cores)
 
 
 def test_r1_all_requests_are_ordered_during_a_roll_out():
@@ -240,9 +240,9 @@ def test_r1_a_domain_that_a_snapshot_blocks_is_sent_no_reads():
 
 def test_r1_batches_wait_in_the_order_of_their_positions():
     cell = ReadingCell()
-    cell.cores[0].reads.frontier = lambda: cell.sequence + 2
+    cell.lead = 2
     cell.writer.send(b"get a")
-    cell.cores[0].reads.frontier = lambda: cell.sequence + 1
+    cell.lead = 1
     cell.reader.send(b"get a")
     cell.order_entry(VersionRaised(3, 0))
     assert (cell.reader.result, cell.writer.result, cell.counts) == (b"old", None, (1, 0))
@@ -250,7 +250,7 @@ def test_r1_batches_wait_in_the_order_of_their_positions():
 
 def test_r1_a_server_that_needs_every_request_in_the_log_refuses():
     cell = ReadingCell()
-    cell.cores[1].read_execution.holds.add("recording")
+    cell.cores[1].parts.read_execution.holds.add("recording")
     assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
 
 
@@ -274,13 +274,13 @@ def test_r1_the_first_request_of_a_cell_with_a_set_clock_is_ordered():
 
 def test_r1_a_read_whose_time_is_too_far_ahead_is_ordered():
     cell = ReadingCell()
-    cell.cores[1].read_execution.is_from_the_future = lambda _now_us: True
+    cell.slow_clocks.add(1)
     assert (cell.reader.send(b"get a"), cell.counts) == (b"old", (0, 1))
 
 
 def test_r1_a_position_that_is_never_reached_times_out():
     cell = ReadingCell()
-    cell.cores[0].reads.frontier = lambda: cell.sequence + 100
+    cell.lead = 100
     assert cell.reader.send(b"get a") is None
     cell.pass_time(300)
     assert (cell.reader.result, cell.counts) == (b"old", (0, 1))
@@ -403,7 +403,7 @@ def test_r3_a_baseline_suspects_no_domain_because_it_cannot_replace_one():
 @pytest.mark.parametrize("fault", ["difference", "refusal", "timeout"])
 def test_r3_a_fault_pauses_reads_for_a_second(fault):
     cell = ReadingCell("appbft")
-    domain, holds = cell.domains[ACTIVE_1], cell.cores[1].read_execution.holds
+    domain, holds = cell.domains[ACTIVE_1], cell.cores[1].parts.read_execution.holds
     domain.lies_on = (ReadDone,) if fault == "difference" else ()
     cell.pause(*([ACTIVE_1] if fault == "timeout" else []))
     holds.update(["test"] if fault == "refusal" else [])
@@ -694,13 +694,13 @@ def test_disputes_whose_repetition_is_never_ordered_are_limited():
         client.queue(b"get a")
     cell.is_unread = lambda _server: True
     cell.settle()
-    assert len(cell.cores[0].reads.disputes) == origin.DISPUTES_MAX
+    assert len(cell.cores[0].parts.reads.disputes) == origin.DISPUTES_MAX
 
 
 def test_the_numbers_of_answered_reads_are_limited():
     cell = ReadingCell(client_table_entries_max=4)
     assert all(cell.is_reading() for _ in range(20))
-    assert len(cell.cores[0].reads._answered) <= 5
+    assert len(cell.cores[0].parts.reads._answered) <= 5
 
 
 # -- ticks -------------------------------------------------------------------------------------------------------
@@ -710,10 +710,10 @@ def test_an_idle_server_runs_its_timers_four_times_a_second():
     cell = ReadingCell()
     cell.tick(SETTLE_MS)
     core = cell.cores[1]
-    assert core.may_skip_timer(core.now_ms + REST_MS - 1)
-    assert not core.may_skip_timer(core.now_ms + REST_MS)
-    core.emit("role_changed")
-    assert not core.may_skip_timer(core.now_ms + 1)
+    assert core.may_skip_timer(core.parts.now_ms + REST_MS - 1)
+    assert not core.may_skip_timer(core.parts.now_ms + REST_MS)
+    core.parts.emit("role_changed")
+    assert not core.may_skip_timer(core.parts.now_ms + 1)
 
 
 @pytest.mark.parametrize("payload", [b"get a", b"set a new"])
@@ -724,5 +724,5 @@ def test_no_tick_is_skipped_once_a_reply_or_an_answer_has_been_awaited_for_a_who
     cell.pause(hung)
     assert cell.reader.send(payload) is None
     is_involved = [True, hung == ACTIVE_1 or payload.startswith(b"set")]
-    assert all(core.may_skip_timer(core.now_ms + 1) for core in cell.cores)
-    assert [not core.may_skip_timer(core.now_ms + 1) for core in cell.cores] == is_involved
+    assert all(core.may_skip_timer(core.parts.now_ms + 1) for core in cell.cores)
+    assert [not core.may_skip_timer(core.parts.now_ms + 1) for core in cell.cores] == is_involved

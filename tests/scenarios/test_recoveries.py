@@ -105,10 +105,10 @@ def test_the_observed_slowness_of_domains_outlasts_their_replacement() -> None:
     cell = stored()
     for core in cell.cores:
         for domain in (ACTIVE_0, ACTIVE_1):
-            core.faults.clock.note_lag(domain, 2_000, cell.now_ms)
+            core.parts.faults.clock.note_lag(domain, 2_000, cell.now_ms)
     recover(cell)
     assert {Role.RETIRED} == {cell.cores[0].cell.domains[domain].role for domain in (ACTIVE_0, ACTIVE_1)}
-    assert all(core.faults.clock.limit_ms > 3_000 for core in cell.cores)
+    assert all(core.parts.faults.clock.limit_ms > 3_000 for core in cell.cores)
 
 
 def test_all_initial_domains_and_their_disks_are_gone_after_two_recoveries() -> None:

@@ -339,9 +339,9 @@ def test_a_server_with_a_new_link_is_sent_all_digests_at_once() -> None:
     cell.is_lost = partial(told_first, told, 1_000_000)
     kill(cell, PASSIVE_0)
     cell.pass_time(500)
-    giver = next(core for core in cell.cores if core.answers.state_reports(core.cell.open_point))
+    giver = next(core for core in cell.cores if core.parts.answers.state_reports(core.cell.open_point))
     giver.on_peer_up(1 - cell.cores.index(giver))
-    (report,) = giver.answers.state_reports(giver.cell.open_point)
+    (report,) = giver.parts.answers.state_reports(giver.cell.open_point)
     assert report.first == 0 < len(report.part_digests)
     assert report.is_complete
     assert (1 - cell.cores.index(giver), report) in giver.take_output().sends
@@ -395,7 +395,7 @@ def test_parts_are_dropped_when_their_transfer_has_ended() -> None:
     assert isinstance(point, int)
     for core, spool in zip(cell.cores, cell.spools, strict=True):
         assert all(spool.read(point, domain, 0) is None for domain in core.cell.domains)
-        assert core.answers.state_reports(point) == []
+        assert core.parts.answers.state_reports(point) == []
 
 
 # -- what fresh domains do ---------------------------------------------------------------------------------------
@@ -442,7 +442,7 @@ def test_a_snapshot_that_an_earlier_run_ordered_is_not_used_for_a_domain_that_st
     assert cell.booting == [FRESH_0]
     cell.order_entry(RepairPoint([FRESH_0], 0, cell.sequence))
     cell.pass_time(500)
-    assert cell.cores[0].repair.filling is None
+    assert cell.cores[0].parts.repair.filling is None
     assert serves(cell)
     cell.finish_boots()
     cell.is_boot_slow = False
@@ -498,7 +498,7 @@ def test_a_fresh_domain_is_not_ready_until_all_requests_in_its_snapshot_are_stab
     cell.submit(1, sink, client, 1, b"append key-001 x")
     kill(cell, PASSIVE_0)
     cell.pass_time(200)
-    filling = cell.cores[0].repair.filling
+    filling = cell.cores[0].parts.repair.filling
     assert filling is not None
     assert filling.is_set
     assert role(cell, FRESH_0) is Role.STARTING

@@ -15,14 +15,13 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.execution import feed
-from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.cell_restart import BOOT_AGAIN_MS
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Position, Relay, Returned, StatusMessage
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.replica_manager.core.restarted_cell import RestartedCell
 from tests.simulation.fake_domain import FakeDomain
 
@@ -61,7 +60,7 @@ def _require_alive(cell: RestartedCell) -> None:
     assert completed, "the checkpoint does not end"
     assert len(set(completed[-1].values())) == 1
     assert len(completed[-1]) == 4
-    assert all(core.buffer.prefix == core.cell.sequence for core in cell.cores), "a number stays open"
+    assert all(core.parts.buffer.prefix == core.cell.sequence for core in cell.cores), "a number stays open"
 
 
 def test_disks_at_the_same_position_continue_from_there() -> None:
@@ -159,7 +158,7 @@ def test_a_server_crash_while_others_execute_again_leaves_no_number_open() -> No
     cell.order_change(ServerLeft(1, False))
     _let_slow_sleepers_execute(cell, 30_000)
     core = cell.cores[0]
-    assert core.buffer.prefix == core.cell.sequence
+    assert core.parts.buffer.prefix == core.cell.sequence
 
 
 def test_answers_to_settled_requests_are_not_kept_for_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +185,7 @@ def test_logs_that_begin_at_different_checkpoints_end_in_the_same_state() -> Non
     cell = RestartedCell(former.agreed, {**cursors, P1: former.sequence}, bases=(base, 0))
     cell.come_back()
     cell.pass_time(2_000)
-    assert all(core.buffer.prefix == core.cell.sequence for core in cell.cores), "a number stays open"
+    assert all(core.parts.buffer.prefix == core.cell.sequence for core in cell.cores), "a number stays open"
 
 
 def test_a_request_that_was_executed_and_not_answered_is_not_executed_again() -> None:
@@ -271,7 +270,7 @@ def test_a_domain_that_claims_more_than_was_ever_ordered_decides_nothing() -> No
         core.cell.version = 2  # programs of version 1 believe it
     cell.come_back()
     assert [core.cell.domains[P0].role for core in cell.cores] == [Role.RETIRED] * 2
-    assert all(core.buffer.prefix <= core.cell.sequence for core in cell.cores)
+    assert all(core.parts.buffer.prefix <= core.cell.sequence for core in cell.cores)
     cell.pass_time(20_000)
     _require_alive(cell)
 
@@ -387,7 +386,7 @@ def test_a_power_cut_while_servers_are_asked_to_skip_a_request_leaves_no_number_
 
 def test_a_server_that_replays_its_log_does_not_report_whether_a_request_is_open() -> None:
     """The request may have been stable here, and answered, before the power cut."""
-    core = ManagerCore(core_settings(0, 1), 0, MemberState.RETURNING, run_id=9)
+    core = new_core(core_settings(0, 1), 0, MemberState.RETURNING, run_id=9)
     for sequence, entry in enumerate(_asked_to_skip()[0], 1):
         core.deliver(sequence, entry)
     ordered = [decode_entry(payload) for payload in core.take_output().proposals]

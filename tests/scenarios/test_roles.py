@@ -82,7 +82,7 @@ def outcome_when_two_servers_lose_their_domains(membership: type[Membership]) ->
     """L3 (f = 2): the hypervisors of servers 0 and 1 are gone, their managers live: two faults."""
     cell = LockstepCell(2)
     for core in cell.cores:
-        core.membership.__class__ = membership
+        core.parts.membership.__class__ = membership
     kill(cell, PASSIVE_0, ACTIVE_0, PASSIVE_1, ACTIVE_1)
     for server in cell.leaving:
         cell.order_change(ServerLeft(server, True))

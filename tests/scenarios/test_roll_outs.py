@@ -249,10 +249,10 @@ def test_a_recovery_is_refused_during_a_roll_out() -> None:
 )
 def test_an_impossible_roll_out_is_refused_with_a_reason(images: dict[int, str], objection: str) -> None:
     bench = Bench()
-    bench.cell.cores[0].roll_out.asked[7] = None
+    bench.cell.cores[0].parts.roll_out.asked[7] = None
     bench.cell.cores[0].order_roll_out(images, 7)
     bench.cell.settle()
-    assert bench.cell.cores[0].roll_out.asked[7] == objection
+    assert bench.cell.cores[0].parts.roll_out.asked[7] == objection
     assert bench.state.roll_outs.current is None
 
 
@@ -260,19 +260,19 @@ def test_a_second_roll_out_is_refused_while_one_is_in_progress() -> None:
     bench = Bench()
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
     bench.cell.settle()
-    bench.cell.cores[1].roll_out.asked[8] = None
+    bench.cell.cores[1].parts.roll_out.asked[8] = None
     bench.cell.cores[1].order_roll_out({0: NEWER}, 8)
     bench.cell.settle()
-    assert bench.cell.cores[1].roll_out.asked[8] == "roll-out 1 is under way"
+    assert bench.cell.cores[1].parts.roll_out.asked[8] == "roll-out 1 is under way"
 
 
 def test_a_cell_whose_domains_are_run_by_a_command_has_nothing_to_roll_out() -> None:
     cell = stored()
     cell.pass_time(1_000)
-    cell.cores[0].roll_out.asked[7] = None
+    cell.cores[0].parts.roll_out.asked[7] = None
     cell.cores[0].order_roll_out({0: NEW}, 7)
     cell.settle()
-    assert cell.cores[0].roll_out.asked[7] == "server 0 has not told which image its domains run"
+    assert cell.cores[0].parts.roll_out.asked[7] == "server 0 has not told which image its domains run"
 
 
 def test_a_baseline_without_passive_replicas_rolls_nothing_out() -> None:
@@ -576,7 +576,7 @@ def test_where_repairs_wait_for_the_next_recovery_a_roll_out_waits_for_it_too() 
     bench.load(60_000, until=lambda: bench.state.roll_outs.settled[0] == NEW)
     bench.load(60_000, until=lambda: bench.state.recoveries.current is None)
     bench.cell.cores[1].on_domain_gone(PASSIVE_1, "killed")
-    bench.load(20_000, until=lambda: bench.cell.cores[0].roll_out.describe().startswith("waiting: server 1"))
+    bench.load(20_000, until=lambda: bench.cell.cores[0].parts.roll_out.describe().startswith("waiting: server 1"))
     recover(bench.cell)
     bench.load(120_000)
     assert bench.outcome() == ("complete", "")
@@ -588,7 +588,7 @@ def test_a_roll_out_waits_while_no_fault_is_tolerated() -> None:
     bench.cell.order_change(ServerLeft(1, True))
     bench.cell.cores[0].order_roll_out({0: NEW}, 7)
     bench.cell.pass_time(20_000)
-    assert bench.cell.cores[0].roll_out.describe() == "waiting: a server is away, and no fault is tolerated"
+    assert bench.cell.cores[0].parts.roll_out.describe() == "waiting: a server is away, and no fault is tolerated"
     assert set(bench.images().values()) == {OLD}
 
 

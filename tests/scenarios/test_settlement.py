@@ -10,7 +10,7 @@ from replica_manager.core.cell.entries import Promote
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.modes import mode_of
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, new_core
 
 A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 
@@ -20,7 +20,7 @@ class BestEffortCell(LockstepCell):
 
     def _begin(self, cores: list[ManagerCore]) -> None:
         mode = mode_of("spare", 1, "best-effort")
-        super()._begin([ManagerCore(replace(core.settings, mode=mode), 0) for core in cores])
+        super()._begin([new_core(replace(core.settings, mode=mode), 0) for core in cores])
         self.muted = set(self.domains)
 
     def answer(self, domain: DomainId, sequence: int, reply: bytes, update: bytes) -> None:
@@ -35,12 +35,12 @@ def test_a_late_vote_does_not_let_a_lagging_server_answer_a_settled_write_as_a_r
     for domain in (P0, P1):
         cell.order_entry(Promote(domain, cell.sequence))
     cell.submit(0, sink, client, 1, b"set k x")
-    number = cell.cores[0].requests.last
+    number = cell.cores[0].parts.requests.last
     cell.is_unread = lambda server: server == 0
     cell.answer(A0, number, b"read", b"")
     cell.answer(P0, number, b"written", b"k x")
     cell.answer(A1, number, b"written", b"k x")
-    assert cell.cores[1].buffer.prefix >= number > cell.cores[0].buffer.prefix
+    assert cell.cores[1].parts.buffer.prefix >= number > cell.cores[0].parts.buffer.prefix
     cell.answer(P1, number, b"read", b"")
     assert sink.replies == []
     cell.is_unread = lambda _: False

@@ -13,7 +13,7 @@ from replica_manager.protocol.peer_messages import StatusMessage, Votes
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import NEWEST_VERSION
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.replica_manager.core.restarted_cell import RestartedCell, domain_at
 
 A0, P0, A1, P1 = map(DomainId, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
@@ -42,8 +42,7 @@ def test_a_learner_starts_again_if_it_has_executed_a_skipped_request() -> None:
     cell.order_change(ServerLeft(1, True))
     for domain in (A1, P1):
         del cell.domains[domain]
-    learner = ManagerCore(core_settings(1, 1), cell.now_ms, MemberState.LEARNING)
-    learner.membership.incarnation = 77
+    learner = new_core(core_settings(1, 1), cell.now_ms, MemberState.LEARNING, incarnation=lambda: 77)
     for sequence, agreed in enumerate(cell.agreed, 1):
         learner.deliver(sequence, agreed)
     learner.take_output()
@@ -55,7 +54,7 @@ def test_a_learner_starts_again_if_it_has_executed_a_skipped_request() -> None:
     active = [record.domain for record in cell.cores[0].cell.domains_in(Role.ACTIVE)]
     cell.pause(*active)
     cell.submit(0, sink, client, 2, b"append k y")
-    number = cell.cores[0].requests.last
+    number = cell.cores[0].parts.requests.last
     read_through = {0: number + 1, 1: number}  # only server 0 has read the order to skip it
     cell.is_unread = lambda server: cell._unread[server][0][0] > read_through[server]
     cell.cores[0].order_resolution(number, "skip", 7)
@@ -79,7 +78,7 @@ def test_a_request_that_a_server_may_have_answered_before_it_left_is_not_skipped
     cell.pause(A1)
     cell.is_lost = lambda sender, _receiver, _message: sender == 0
     cell.submit(0, sink, client, 1, b"append k x")
-    number = cell.cores[1].requests.last
+    number = cell.cores[1].parts.requests.last
     assert [outcome for _, _, outcome, _ in sink.replies] == [Outcome.ANSWERED]
     cell.is_unread = lambda server: server == 0
     cell.order_change(ServerLeft(0, True))
@@ -97,11 +96,11 @@ def test_a_request_that_a_later_reply_has_revealed_is_not_skipped() -> None:
     writer, reader = cell.open_client(0, sink), cell.open_client(0, sink)
     cell.is_lost = lambda _sender, _receiver, message: isinstance(message, Votes)
     cell.submit(0, sink, writer, 1, b"set k x")
-    number = cell.cores[0].requests.last
+    number = cell.cores[0].parts.requests.last
     cell.is_lost = lambda *_: False
     cell.submit(0, sink, reader, 1, b"get k")
     assert sink.replies == [(reader, 1, Outcome.ANSWERED, b"x")]
-    assert "a later request may reflect it" in cell.cores[0].resolver.objection_to(number, "skip")
+    assert "a later request may reflect it" in cell.cores[0].parts.resolver.objection_to(number, "skip")
     cell.cores[0].order_resolution(number, "skip", 7)
     cell.settle()
     assert [bool(data["objection"]) for data in cell.told("request_resolved")] == [True, True]
@@ -118,7 +117,7 @@ def test_a_request_that_may_have_been_answered_before_a_restart_is_not_skipped()
     former.submit(0, sink, client, 1, b"append k x")
     synced = former.sequence + 1
     former.submit(0, sink, client, 2, b"append k y")
-    number = former.cores[0].requests.last
+    number = former.cores[0].parts.requests.last
     assert len(sink.replies) == 2
     cell = RestartedCell(former.agreed, dict.fromkeys((A0, P0, A1, P1), synced))
     cell.pause(A0, P0, A1, P1)
@@ -129,7 +128,7 @@ def test_a_request_that_may_have_been_answered_before_a_restart_is_not_skipped()
     assert "started again since" in objection
     cell.proceed(A0, P0, A1, P1)
     cell.pass_time(5_000)
-    assert all(core.buffer.prefix == core.cell.sequence for core in cell.cores), "it is executed"
+    assert all(core.parts.buffer.prefix == core.cell.sequence for core in cell.cores), "it is executed"
 
 
 def test_a_domain_that_executed_entries_that_all_logs_have_lost_is_retired() -> None:

@@ -78,7 +78,7 @@ class CountsFromDelivery(StallClock):
 def after_a_pause_under_load(cell: LockstepCell, clock: type[StallClock] = StallClock) -> RecordingSink:
     """M1: 90 requests are in progress when the domains of every server get no CPU time for 300 ms."""
     for core in cell.cores:
-        core.faults.clock.__class__ = clock
+        core.parts.faults.clock.__class__ = clock
     sink = RecordingSink()
     clients = with_clients(cell, sink, 90)
     pass_time(cell, 100)
@@ -153,7 +153,7 @@ def after_a_pause_of_the_managers(cell: LockstepCell, clock: type[StallClock] = 
     in the order in which it came: the timer first.
     """
     for core in cell.cores:
-        core.faults.clock.__class__ = clock
+        core.parts.faults.clock.__class__ = clock
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
     pass_time(cell, 100)
@@ -191,7 +191,7 @@ def test_the_time_that_a_stall_took_is_no_execution_time() -> None:
     cell.submit(0, sink, client, 1, b"append a x")
     pass_time(cell, 350)
     assert outcomes(sink) == [Outcome.ANSWERED]
-    assert {core.faults.clock.limit_ms for core in cell.cores} == {250}
+    assert {core.parts.faults.clock.limit_ms for core in cell.cores} == {250}
 
 
 def test_a_domain_that_is_always_slower_is_given_the_time_that_it_needs() -> None:
@@ -219,7 +219,7 @@ class NeverTimesOut(StallClock):
 def while_one_domain_takes_its_time(cell: LockstepCell, clock: type[StallClock], limit_ms: int) -> int:
     """Each answer of one domain comes when four fifths of the limit are over; return how many clients got one."""
     for core in cell.cores:
-        core.faults.clock.__class__ = clock
+        core.parts.faults.clock.__class__ = clock
     sink = RecordingSink()
     clients = with_clients(cell, sink, 60)
     cell.pause(ACTIVE_1)
@@ -228,7 +228,7 @@ def while_one_domain_takes_its_time(cell: LockstepCell, clock: type[StallClock],
     last_ms, end_ms = cell.now_ms, cell.now_ms + limit_ms
     while cell.now_ms < end_ms and len(sink.replies) < len(clients):
         cell.tick(TICK_MS)
-        limits_ms = [core.faults.clock.limit_ms for core in cell.cores]
+        limits_ms = [core.parts.faults.clock.limit_ms for core in cell.cores]
         if cell.paused[ACTIVE_1] and cell.now_ms - last_ms >= 0.8 * min(limits_ms):
             last_ms = cell.now_ms
             cell.proceed_with_one(ACTIVE_1)
@@ -262,7 +262,7 @@ class StallsEveryNumber(FaultHandling):
 
 def stalls_of_many_open_numbers(cell: LockstepCell, handling: type[FaultHandling] = FaultHandling) -> int:
     for core in cell.cores:
-        core.faults.__class__ = handling
+        core.parts.faults.__class__ = handling
     sink = RecordingSink()
     clients = with_clients(cell, sink, 40)
     cell.muted.add(ACTIVE_1)
@@ -301,7 +301,7 @@ def outcomes_when_votes_diverge(
 ) -> list[Outcome]:
     """No time passes."""
     for core in cell.cores:
-        core.faults.__class__ = handling
+        core.parts.faults.__class__ = handling
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
     for liar in liars:
@@ -446,13 +446,13 @@ class OffersAnyway(FaultHandling):
 def activations_when_another_server_has_it_stable(cell: LockstepCell, handling: type[FaultHandling]) -> int:
     """a0's vote has reached server 1, nothing reaches server 0."""
     for core in cell.cores:
-        core.faults.__class__ = handling
+        core.parts.faults.__class__ = handling
     sink = RecordingSink()
     (client,) = with_clients(cell, sink, 1)
     cell.is_lost = lambda sender, _receiver, message: sender == 1 and isinstance(message, Votes)
     pass_time(cell, 100)
     for core in cell.cores:
-        core.catch_up.on_timer = lambda *_args: None  # type: ignore[method-assign]
+        core.parts.catch_up.on_timer = lambda *_args: None  # type: ignore[method-assign]
     cell.submit(0, sink, client, 1, b"append a x")
     pass_time(cell, 300)
     assert outcomes(sink) == [Outcome.ANSWERED]
@@ -482,12 +482,12 @@ def test_l5_a_stopped_domain_is_replaced_while_a_round_for_a_stable_number_is_op
     cell.is_lost = lambda _sender, _receiver, message: isinstance(message, Votes | StableNotice)
     cell.submit(0, sink, client, 1, b"append a x")
     for core in cell.cores:
-        core.faults.offer = lambda *_args: None  # type: ignore[method-assign]
-    sequence = cell.cores[0].requests.last
+        core.parts.faults.offer = lambda *_args: None  # type: ignore[method-assign]
+    sequence = cell.cores[0].parts.requests.last
     cell.order.append(Entry(0, 1, 99, encode_entry(Stalled(sequence, sequence, [ACTIVE_0], 1, True))))
     cell.settle()
     for core in cell.cores:
-        del core.faults.offer
+        del core.parts.faults.offer
     cell.is_lost = lambda *_: False
     for server in (0, 1):
         cell.cores[server].on_peer_up(1 - server)
@@ -617,7 +617,7 @@ def cell_whose_sleeper_on_server_0_is_suspected() -> tuple[LockstepCell, Recordi
 def test_a_suspected_passive_replica_is_offered_in_the_same_round_only_if_no_other_is() -> None:
     """It is better than none. Here the manager with the clean one is slow."""
     cell, sink = cell_whose_sleeper_on_server_0_is_suspected()
-    cell.cores[1].faults.offer = lambda *_args: None  # type: ignore[method-assign]
+    cell.cores[1].parts.faults.offer = lambda *_args: None  # type: ignore[method-assign]
     pass_time(cell, 350)
     assert outcomes(sink) == []
     pass_time(cell, 150)

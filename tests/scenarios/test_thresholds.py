@@ -118,7 +118,7 @@ def test_l10_planted_the_first_counted_wins() -> None:
     """Without the rule, one of the two replies is accepted."""
     cell = LockstepCell(1)
     for core in cell.cores:
-        core.voter.__class__ = FirstCountedWins
+        core.parts.voter.__class__ = FirstCountedWins
     assert len(reply_when_two_digests_reach_the_threshold(cell).replies) == 1
 
 
@@ -161,12 +161,12 @@ def test_a_later_number_is_answered_while_an_earlier_one_is_open() -> None:
     cell.is_lost = lambda *_: True
     cell.submit(0, first, client, 1, b"get a")
     cell.is_lost = lambda *_: False
-    prefix = cell.cores[0].buffer.prefix
+    prefix = cell.cores[0].parts.buffer.prefix
     for number in range(1, 15):
         cell.submit(0, second, other, number, b"append b x")
     assert first.replies == []
     assert len(second.replies) == 14
-    assert cell.cores[0].buffer.prefix == prefix
+    assert cell.cores[0].parts.buffer.prefix == prefix
     assert cell.domains[PASSIVE_0].applied == []
 
 
@@ -178,7 +178,7 @@ def test_a_notice_of_a_peer_ends_the_vote() -> None:
     cell.is_lost = lambda *_: True
     cell.submit(0, sink, client, 1, b"set a 1")
     core = cell.cores[0]
-    record = core.requests.get(core.requests.last)
+    record = core.parts.requests.get(core.parts.requests.last)
     assert record is not None
     assert sink.replies == []
     core.on_peer_message(2, StableNotice([record.sequence], record.votes[ACTIVE_0]), 0)
@@ -193,10 +193,10 @@ def test_a_vote_that_comes_late_and_differs_is_named_and_changes_nothing() -> No
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"set a 1")
     core = cell.cores[0]
-    record = core.requests.get(core.requests.last)
+    record = core.parts.requests.get(core.parts.requests.last)
     assert record is not None
     before = record.stable_digest
-    core.voter.record_vote(PASSIVE_1, record.sequence, b"d" * 32)
+    core.parts.voter.record_vote(PASSIVE_1, record.sequence, b"d" * 32)
     cell.settle()
     assert record.stable_digest == before
     assert (0, "vote_contradicts", {"domain": PASSIVE_1, "sequence": record.sequence}) in cell.events
@@ -211,10 +211,10 @@ def test_a_second_different_vote_does_not_replace_the_first() -> None:
     cell.muted.add(ACTIVE_1)
     cell.submit(0, sink, client, 1, b"set a 1")
     core = cell.cores[0]
-    record = core.requests.get(core.requests.last)
+    record = core.parts.requests.get(core.parts.requests.last)
     assert record is not None
     for digest in (b"d" * 32, record.votes[ACTIVE_0]):
-        core.voter.record_vote(ACTIVE_1, record.sequence, digest)
+        core.parts.voter.record_vote(ACTIVE_1, record.sequence, digest)
     cell.settle()
     assert sink.replies == []
     assert record.votes[ACTIVE_1] == b"d" * 32
@@ -256,5 +256,5 @@ def test_planted_a_passive_domain_that_is_fed_what_its_neighbour_says_is_contami
     """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     for core in cell.cores:
-        core.voter.__class__ = AppliesWhatItHas
+        core.parts.voter.__class__ = AppliesWhatItHas
     assert sleepers_row_after_a_lie(cell).startswith(LIE)

@@ -32,8 +32,8 @@ def cell_whose_server_0_has_no_domain(exchange: type[ValueExchange] = ValueExcha
     cell = LockstepCell(1)
     for core in cell.cores:
         timeout_ms = core.settings.stall_start_ms // 2
-        core.values = exchange(
-            core.settings.server, core.cell, core.requests, core.feeds, core.membership.learners, timeout_ms
+        core.parts.values = exchange(
+            core.settings.server, core.cell, core.parts.requests, core.feeds, core.parts.membership.learners, timeout_ms
         )
     for domain in (PASSIVE_0, ACTIVE_0):
         cell.cores[0].on_domain_gone(domain, "killed")
@@ -52,7 +52,7 @@ def test_a_server_whose_own_domains_are_gone_answers_its_clients_at_once() -> No
     cell = cell_whose_server_0_has_no_domain()
     client = cell.open_client(0, sink)
     assert outcome_of(cell, 0, sink, client, 1) == [Outcome.ANSWERED]
-    assert cell.cores[0].buffer.prefix == cell.cores[1].buffer.prefix
+    assert cell.cores[0].parts.buffer.prefix == cell.cores[1].parts.buffer.prefix
 
 
 def test_without_pushed_values_such_a_server_answers_nothing_before_a_timer() -> None:
@@ -75,7 +75,7 @@ def test_a_server_without_domains_holds_no_updates_for_them() -> None:
         outcome_of(cell, 0, sink, client, number)
     cell.tick()
     cell.tick()
-    assert cell.cores[0].buffer.entry_count < 5
+    assert cell.cores[0].parts.buffer.entry_count < 5
 
 
 def test_one_server_alone_pushes_a_value() -> None:
@@ -179,7 +179,7 @@ def test_l12_planted_votes_that_are_sent_once_leave_the_request_open() -> None:
     """Shows that the previous test depends on its rule."""
     cell = LockstepCell(1)
     for core in cell.cores:
-        core.catch_up.__class__ = HelpsNobody
+        core.parts.catch_up.__class__ = HelpsNobody
     assert outcomes_after_lost_votes(cell) == []
 
 
@@ -204,7 +204,7 @@ def test_a_server_that_gets_needless_resends_reports_its_progress() -> None:
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"set a 1")
     core = cell.cores[1]
-    record = core.requests.get(core.buffer.prefix)
+    record = core.parts.requests.get(core.parts.buffer.prefix)
     assert record is not None
     assert record.stable_digest is not None
     core.on_peer_message(0, StableNotice([record.sequence], record.stable_digest), 0)
@@ -236,7 +236,7 @@ def lag_after_a_cut(cell: LockstepCell) -> int:
     cell.is_lost = lambda *_: False
     for _ in range(20):
         cell.tick(50)
-    return cell.cores[2].requests.last - cell.cores[2].buffer.prefix
+    return cell.cores[2].parts.requests.last - cell.cores[2].parts.buffer.prefix
 
 
 def test_l12_values_are_kept_for_a_lagging_server() -> None:
@@ -248,7 +248,7 @@ def test_l12_planted_values_dropped_after_the_local_refresh_cannot_be_fetched() 
     """Shows that the previous test depends on its rule."""
     cell = LockstepCell(2)
     for core in cell.cores:
-        core.retention.__class__ = DropsWhatItHas
+        core.parts.retention.__class__ = DropsWhatItHas
     assert lag_after_a_cut(cell) > 30
 
 
@@ -258,10 +258,10 @@ def test_a_notice_before_its_entry_is_delivered_waits_for_it() -> None:
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     core = cell.cores[0]
-    sequence = core.requests.last + 1
+    sequence = core.parts.requests.last + 1
     core.on_peer_message(1, StableNotice([sequence], b"d" * 32), 0)
     cell.submit(0, sink, client, 1, b"set a 1")
-    record = core.requests.get(sequence)
+    record = core.parts.requests.get(sequence)
     assert record is not None
     assert record.stable_digest == b"d" * 32
 
@@ -271,4 +271,4 @@ def test_repeated_votes_before_their_entry_take_no_more_memory() -> None:
     core = LockstepCell(1).cores[0]
     for _ in range(100):
         core.on_peer_message(1, Votes("s1.g1", [50], b"v" * 32), 0)
-    assert core.voter.early_vote_count == 1
+    assert core.parts.voter.early_vote_count == 1

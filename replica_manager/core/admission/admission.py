@@ -87,7 +87,7 @@ class ReplyCache:
 class Admission:
     """The connections on this server that wait for a reply or a client id."""
 
-    def __init__(self, cell: CellState, entries_max: int, request_bytes_max: int) -> None:
+    def __init__(self, cell: CellState, entries_max: int, request_bytes_max: int, small_bytes_max: int) -> None:
         """`entries_max` limits how many clients' outcomes are remembered. A larger request than `request_bytes_max` is
         refused.
         """
@@ -112,8 +112,8 @@ class Admission:
         """Total size of the undecided requests, excluding large ones."""
         self.large_bytes = 0
         """Total size of the undecided large requests, which wait on disk."""
-        self.small_bytes_max = request_bytes_max
-        """A request above this size counts as large. `Components` sets it."""
+        self.small_bytes_max = small_bytes_max
+        """A request above this size counts as large."""
         self.answered = 0
         self.reading_count = 0
         """The number of open unordered reads. `ReadOrigin` maintains it."""

@@ -107,7 +107,7 @@ class IntakeGate:
         admission: Admission,
         requests: RequestLog,
         buffer: UpdateBuffer,
-        large: LargeRequests | None = None,
+        large: LargeRequests,
     ) -> None:
         """`large` queues the requests that do not fit into one entry."""
         self._large = large
@@ -129,7 +129,7 @@ class IntakeGate:
         """Propose or refuse a request. `now_us` is the wall-clock time, and `random` is 16 random bytes."""
         if self._admission.maybe_join(sink, submission):
             return
-        if self._large is not None and len(submission.payload) > self._admission.small_bytes_max:
+        if len(submission.payload) > self._admission.small_bytes_max:
             self._large.submit(sink, submission, now_us, random, output)
             if not self.is_full:
                 self._large.maybe_order(output)
@@ -153,7 +153,7 @@ class IntakeGate:
         """Propose the refused entries again, and the next large request if its turn has come."""
         if self.deferred:
             self.release_deferred(output)
-        if self._large is not None and self._large.turns and not self.is_full:
+        if self._large.turns and not self.is_full:
             self._large.maybe_order(output)
 
     def release_deferred(self, output: CoreOutput) -> None:

@@ -51,23 +51,34 @@ class Retention:
     """Produces progress reports, checks those of other servers, and trims the request log and the update buffer."""
 
     def __init__(
-        self, cell: CellState, requests: RequestLog, buffer: UpdateBuffer, feeds: Mapping[DomainId, Feed]
+        self,
+        cell: CellState,
+        requests: RequestLog,
+        buffer: UpdateBuffer,
+        feeds: Mapping[DomainId, Feed],
+        evidence: Evidence,
+        *,
+        kept_bytes_max: int,
+        records_kept: int,
+        followers_stable: Callable[[], Mapping[int, int]],
+        is_whole_log_needed: Callable[[], bool],
     ) -> None:
+        """Start without a report.
+
+        Args:
+            evidence: keeps the requests that a local domain is still executing when their values are dropped.
+            kept_bytes_max: above this many retained bytes, nothing more is kept for a server outside `stable_all`.
+            records_kept: see `RECORDS_KEPT`.
+            followers_stable: returns the stable prefix that each live peer and learner has reported.
+            is_whole_log_needed: returns whether domains with unknown cursors may still come back from their disks.
+        """
         self._cell = cell
         self._requests = requests
         self._buffer = buffer
         self._feeds = feeds
-        self.followers_stable: Callable[[], Mapping[int, int]] = dict
-        """Returns the stable prefix that each live peer and learner has reported. `Components` sets it."""
-        self.is_whole_log_needed: Callable[[], bool] = lambda: False
-        """Returns whether domains with unknown cursors may still come back from their disks. `Components` sets it."""
-        self.kept_bytes_max = 1 << 62
-        """Above this many retained bytes, nothing more is kept for a server outside `stable_all`. `Components`
-        sets it.
-        """
-        self.evidence = Evidence()
-        """`Components` sets it to the voter's."""
-        self.records_kept = RECORDS_KEPT
+        self._evidence = evidence
+        self._kept_bytes_max, self._records_kept = kept_bytes_max, records_kept
+        self._followers_stable, self._is_whole_log_needed = followers_stable, is_whole_log_needed
         self._is_spool_blocked = False
         self._digests: dict[int, bytes] = {}
         self._last_request = 0
@@ -129,19 +140,19 @@ class Retention:
         A server without domains keeps no updates, unless the cell is restarting and its domains may come back from
         their disks.
         """
-        if self.is_whole_log_needed():
+        if self._is_whole_log_needed():
             return
         stable_all = min(self._cell.stable_all, self._buffer.prefix, *self._held_for_followers())
         needed_from = self._needed_from()
         replayed = [feed.executes_from for feed in self._present() if feed.executes_from is not None]
         overdue = [sequence for feed in self._feeds.values() for sequence in feed.executing if sequence <= stable_all]
-        self.evidence.hold(filter(None, map(self._requests.get, overdue)))
-        self.evidence.trim()
+        self._evidence.hold(filter(None, map(self._requests.get, overdue)))
+        self._evidence.trim()
         self._requests.forget_values_through(min([stable_all, *(first - 1 for first in replayed)]))
         self._requests.drop_through(min(stable_all, needed_from - 1))
-        if self._requests.first <= stable_all - self.records_kept:
+        if self._requests.first <= stable_all - self._records_kept:
             executing = [feed.confirmed for feed in self._present() if _needs_records(feed)]
-            self._requests.drop_through(min([stable_all - self.records_kept, *executing]))
+            self._requests.drop_through(min([stable_all - self._records_kept, *executing]))
         self._buffer.drop_below(needed_from)
 
     def maybe_spool(self, settings: SpoolSettings, emit: Callable[..., None]) -> None:
@@ -172,10 +183,10 @@ class Retention:
         behind starts from a snapshot and needs the values from that position on. It may learn of the position, and
         report its progress, long after the other servers have everything stable.
         """
-        if self._requests.kept_bytes > self.kept_bytes_max:
+        if self._requests.kept_bytes > self._kept_bytes_max:
             return []
         limit = self._cell.sequence - FOLLOWER_LAG_MAX
-        stable = dict(self.followers_stable())
+        stable = dict(self._followers_stable())
         point = self._cell.state_point
         # Nothing is retained for starting domains that a vanished server has left behind.
         present = stable.keys() | ({point.host} if point is not None and point.kind == REPAIR else set())

@@ -78,14 +78,13 @@ class UpdateBuffer:
     the queries about a cursor inside a segment count the whole segment as waiting.
     """
 
-    def __init__(self, prefix: int = 0) -> None:
-        """Create an empty buffer. No update up to `prefix` will be needed."""
+    def __init__(self, prefix: int = 0, store: SegmentStore | None = None) -> None:
+        """No update up to `prefix` will be needed. `spool` moves segments to `store`; without one, it moves none."""
         self.prefix = prefix
         """Every sequence number up to and including this one is stable here, and its update was added."""
         self.wanted_on_disk = 0
         """The log is too long, so domains must sync everything up to here without waiting for their next refresh."""
-        self.store: SegmentStore | None = None
-        """Where `spool` puts segments. Without a store, all updates stay in memory."""
+        self._store = store
         self.is_filling_up = False
         """Whether the last `spool` found half of the disk limit used, or the disk full."""
         self.memory_count = 0
@@ -180,8 +179,8 @@ class UpdateBuffer:
     def spool(self, settings: SpoolSettings) -> str:
         """Move the oldest updates to disk while `is_above`. Return why some must stay in memory, or an empty string."""
         obstacle = ""
-        while self.store is not None and self.is_above(settings) and not obstacle:
-            obstacle = self._add_segment(self.store, settings)
+        while self._store is not None and self.is_above(settings) and not obstacle:
+            obstacle = self._add_segment(self._store, settings)
         self.is_filling_up = bool(obstacle) or 2 * self._disk_used > settings.disk_bytes_max
         return obstacle
 
@@ -213,15 +212,15 @@ class UpdateBuffer:
         return self._segments[index] if index < len(self._segments) else None
 
     def _read(self, segment: _Segment) -> list[tuple[int, bytes]]:
-        assert self.store is not None
+        assert self._store is not None
         place = segment.place
-        return _decoder.decode(self.store.read(place)) if isinstance(place, int) else [(segment.first, place)]
+        return _decoder.decode(self._store.read(place)) if isinstance(place, int) else [(segment.first, place)]
 
     def _drop_segments(self, count: int) -> None:
-        assert self.store is not None
+        assert self._store is not None
         for segment in self._segments[:count]:
             if isinstance(segment.place, int):
-                self.store.release(segment.place)
+                self._store.release(segment.place)
         del self._segments[:count]
         self._count_disk()
 

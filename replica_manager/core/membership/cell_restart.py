@@ -434,8 +434,17 @@ class RebootMonitor:
         requests: RequestLog,
         buffer: UpdateBuffer,
         restart: CellRestart,
+        *,
+        lacks_donors: Callable[[], bool],
+        is_repairing: Callable[[], bool],
     ) -> None:
-        """A vote that has been stalled for `stall_max_ms` counts as a shortage of domains."""
+        """Start with enough domains.
+
+        Args:
+            stall_max_ms: a vote that has been stalled for this long counts as a shortage of domains.
+            lacks_donors: returns whether the remaining domains have repeatedly failed to agree on a snapshot.
+            is_repairing: returns whether a fresh domain of this server is booting or loading a snapshot.
+        """
         self._server = server
         self._stall_max_ms = stall_max_ms
         self._cell = cell
@@ -446,10 +455,7 @@ class RebootMonitor:
         """Whether the last restart has helped. The core clears it at a restart, and sets it with every reply."""
         self.paused_ms: int | None = None
         """When this server stopped answering clients; None if it has not."""
-        self.lacks_donors: Callable[[], bool] = lambda: False
-        """Returns whether the remaining domains have repeatedly failed to agree on a snapshot."""
-        self.is_repairing: Callable[[], bool] = lambda: False
-        """Returns whether a fresh domain of this server is booting or loading a snapshot."""
+        self._lacks_donors, self._is_repairing = lacks_donors, is_repairing
         self._enough_since_ms: int | None = None
         self._short_since_ms: int | None = None
         self._empty_since_ms: int | None = None
@@ -488,7 +494,7 @@ class RebootMonitor:
         """Whether the remaining domains are too few, or disagree too much, to answer or to provide a snapshot."""
         if departure_helps(self._cell):
             return False
-        if self.lacks_donors():
+        if self._lacks_donors():
             return True
         running = {self._server, *self._restart.missing}  # the other live servers are waiting for a restart
         if sum(record.server in running for record in copies(self._cell)) < self._cell.threshold:
@@ -520,7 +526,7 @@ class RebootMonitor:
         if not stays_without_domains(cell, self._server):
             has_disks = is_reviving(cell) and any(record.server == self._server for record in revivable(cell))
             return not has_disks or now_ms - self._empty_since_ms >= COMMON_CAUSE_MS
-        if now_ms - self._empty_since_ms < LEAVE_MS or self.is_repairing():
+        if now_ms - self._empty_since_ms < LEAVE_MS or self._is_repairing():
             return False
         record, peers = self._lowest_open(), self._restart.serving()
         if cell.revival.wanted_at or (record and record.deadly_at):

@@ -71,8 +71,10 @@ class Membership:
         cell: CellState,
         need: FreshNeed,
         restart: CellRestart,
+        reboot: RebootMonitor,
+        *,
+        incarnation: Callable[[], int],
         on_learners: Callable[[], None],
-        reboot: RebootMonitor | None = None,
     ) -> None:
         """Start in the member state `member_state`.
 
@@ -83,13 +85,13 @@ class Membership:
             cell: roles and membership.
             need: provides the domains with which this server joins.
             restart: boots this server's domains in a cell restart.
+            reboot: restarts the cell when too few domains are left.
+            incarnation: see `CoreHooks`.
             on_learners: called when `learners` may have changed.
-            reboot: restarts the cell when too few domains are left; None disables that on this server.
         """
         self._server = server
         self.member_state = member_state
-        self.incarnation = 1
-        """The incarnation under which this server joins or has joined; set by the caller before the first delivery."""
+        self._incarnation = incarnation
         self._cell = cell
         self._need = need
         self._restart = restart
@@ -187,7 +189,7 @@ class Membership:
         """Handle a server leaving or joining. If this server has joined, it starts serving."""
         own = self._cell.members[self._server]
         # A learner also delivers entries in which an earlier incarnation was live, so the incarnation must match.
-        if self.member_state is MemberState.LEARNING and own.is_live and own.incarnation == self.incarnation:
+        if self.member_state is MemberState.LEARNING and own.is_live and own.incarnation == self._incarnation():
             self._need.is_joining = False
             self._set_state(MemberState.SERVING, output)
             # Propose the undelivered relayed entries directly: a domain may have stopped since the request to join.
@@ -230,7 +232,7 @@ class Membership:
 
     def look_around(self, now_ms: int, output: CoreOutput) -> None:
         """Decide whether this restarted server must rejoin or the whole cell restarts, and advance that restart."""
-        paused_ms = None if self._reboot is None else self._reboot.paused_ms
+        paused_ms = self._reboot.paused_ms
         if paused_ms is not None:
             # This is still the process that paused for the restart; it has yet to exit.
             is_last = not any(map(self._cell.is_live, self._restart.serving()))
@@ -276,7 +278,7 @@ class Membership:
         roles = {record.role for record in self._cell.domains_of(self._server)}
         if Role.ACTIVE in roles or Role.PASSIVE in roles:
             return
-        if self._reboot is None or self._reboot.may_leave(self._now_ms):
+        if self._reboot.may_leave(self._now_ms):
             self._has_asked_to_leave = True
             output.events.append(NamedEvent("server_leaves", {"reason": "none of its domains can vote"}))
             output.is_leaving = True
@@ -294,8 +296,6 @@ class Membership:
 
     def _maybe_reboot(self, now_ms: int, output: CoreOutput) -> None:
         """Once all live servers have paused, or after `PAUSED_MS`, announce that this server is about to restart."""
-        if self._reboot is None:
-            return
         self._reboot.on_timer(now_ms, output)
         paused_ms = self._reboot.paused_ms
         if paused_ms is None:

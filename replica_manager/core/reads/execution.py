@@ -27,14 +27,20 @@ class ReadExecution:
     """This server's part in the reads of every origin."""
 
     def __init__(
-        self, server: int, cell: CellState, feeds: Mapping[DomainId, Feed], is_serving: Callable[[], bool]
+        self,
+        server: int,
+        cell: CellState,
+        feeds: Mapping[DomainId, Feed],
+        holds: Iterable[str],
+        *,
+        is_serving: Callable[[], bool],
+        is_from_the_future: Callable[[int], bool],
+        on_own_vote: OnOwnVote,
     ) -> None:
-        self._server, self._cell, self._feeds, self._is_serving = server, cell, feeds, is_serving
-        self.on_own_vote: OnOwnVote = lambda _reads, _domain, _index, _vote, _reply: None
-        """`ReadOrigin` sets it."""
-        self.is_from_the_future: Callable[[int], bool] = lambda _now_us: False
-        """Whether a time is more than the allowed skew ahead of this server's clock. The caller sets it."""
-        self.holds: set[str] = set()
+        """`CoreHooks` explains `is_from_the_future`."""
+        self._server, self._cell, self._feeds = server, cell, feeds
+        self._is_serving, self._is_from_the_future, self._on_own_vote = is_serving, is_from_the_future, on_own_vote
+        self.holds = set(holds)
         """Names of the activities that need every request in the log, such as a recording."""
         self.early: list[Reads] = []
         """Batches whose position has not been delivered here yet, ascending."""
@@ -68,7 +74,7 @@ class ReadExecution:
         early, delivered = self.early, self._cell.sequence
         if reads.position < delivered or (early and _is_full(early)) or not self.is_allowed():
             self.refuse(reads)
-        elif reads.origin != self._server and self.is_from_the_future(reads.now_us):
+        elif reads.origin != self._server and self._is_from_the_future(reads.now_us):
             self.refuse(reads)  # the leader lowers the timestamp when the requests are ordered (M9)
         elif reads.position > delivered:
             insort(early, reads, key=lambda one: one.position)
@@ -107,7 +113,7 @@ class ReadExecution:
         else:
             vote = sha256(reply).digest() if is_voting else CONFIRMED
         if reads.origin == self._server:
-            self.on_own_vote(reads, feed.domain, index, vote, reply)
+            self._on_own_vote(reads, feed.domain, index, vote, reply)
         elif is_voting:
             self._vote(reads, feed.domain, index, vote)
 
@@ -134,7 +140,7 @@ class ReadExecution:
 
     def _vote(self, reads: Reads, domain: DomainId, index: int, vote: bytes) -> None:
         if reads.origin == self._server:
-            self.on_own_vote(reads, domain, index, vote, b"")
+            self._on_own_vote(reads, domain, index, vote, b"")
             return
         found = self.votes.get((reads.key, reads.position))
         if found is None:

@@ -12,7 +12,7 @@ from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.output import ClientReply, CoreOutput, NamedEvent
-from replica_manager.core.reads.execution import ReadExecution
+from replica_manager.core.reads.execution import OnOwnVote, ReadExecution
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
 from replica_manager.protocol.reasons import READ_DIFFERS
@@ -75,19 +75,22 @@ class ReadOrigin:
         buffer: UpdateBuffer,
         admission: Admission,
         gate: IntakeGate,
-        execution: ReadExecution,
         clock: StallClock,
+        *,
+        make_execution: Callable[[OnOwnVote], ReadExecution],
+        frontier: Callable[[], int],
         output: Callable[[], CoreOutput],
     ) -> None:
-        """`output` returns the output that is being collected."""
-        self._server, self._cell, self._buffer, self._admission, self._gate = server, cell, buffer, admission, gate
-        self._execution, self._clock, self._output = execution, clock, output
-        execution.on_own_vote = self._on_own_vote
-        self.frontier: Callable[[], int] = lambda: cell.sequence
-        """Returns the position of the last entry that this server has voted for in agreement. The caller sets it.
+        """Start with no open read.
 
-        No other server is normally further. Any value is safe.
+        Args:
+            make_execution: creates the executing side, given the callback for its votes on this server's own reads.
+            frontier: see `CoreHooks`.
+            output: returns the output that is being collected.
         """
+        self._server, self._cell, self._buffer, self._admission, self._gate = server, cell, buffer, admission, gate
+        self._clock, self._frontier, self._output = clock, frontier, output
+        self.execution = make_execution(self._on_own_vote)
         self.prefixes: tuple[bytes, ...] = ()
         """Requests that start with one of these are tried as reads. Empty while all requests are ordered."""
         self.now_ms = 0
@@ -136,12 +139,12 @@ class ReadOrigin:
     def send(self, output: CoreOutput) -> None:
         """Name the position of the new batches, and send them to all servers."""
         unsent, self.unsent = self.unsent, []
-        position = self.frontier()
+        position = self._frontier()
         for batch in unsent:
             self._batches[batch.key], batch.position = batch, position
             payloads = [read.submission[2] for read in batch.reads.values()]
             reads = Reads(self._server, batch.key, position, batch.now_us, payloads)
-            self._execution.take(reads)
+            self.execution.take(reads)
             if batch.reads:  # else this server has refused them
                 output.sends += [(server, reads) for server in self._cell.members if server != self._server]
 
@@ -304,7 +307,7 @@ class ReadOrigin:
 
         Such a read may hang every domain. It ends with a vote or at the execution limit.
         """
-        executing = self._execution.executing()
+        executing = self.execution.executing()
         due = [
             (batch, index)
             for batch in self._batches.values()
@@ -320,10 +323,10 @@ class ReadOrigin:
         passed_ms, self._looked_ms, self.now_ms = min(now_ms - self._looked_ms, TICK_MS_MAX), now_ms, now_ms
         if self._batches:
             self._order_late(passed_ms, longest_ms)
-        cell, reader = self._cell, self._execution.reader()
+        cell, reader = self._cell, self.execution.reader()
         is_possible = (
             now_ms >= self._paused_until_ms
-            and self._execution.is_allowed()
+            and self.execution.is_allowed()
             and not (cell.clock_start_us and not cell.last_timestamp_us)  # the first ordered request sets the clock
             and len({record.server for record in cell.domains_in(Role.ACTIVE)}) == cell.mode.server_count
         )

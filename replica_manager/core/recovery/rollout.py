@@ -87,6 +87,7 @@ class RollOutDriver:
         requests: RequestLog,
         buffer: UpdateBuffer,
         booted: Mapping[DomainId, str],
+        dissenters: Container[DomainId],
     ) -> None:
         """Create the roll-out logic of one server.
 
@@ -98,6 +99,7 @@ class RollOutDriver:
             requests: the requests with their votes.
             buffer: provides the local stable prefix.
             booted: the image that each local domain booted.
+            dissenters: the domains that cannot prove an image, because they are about to be suspected.
         """
         self._server = server
         self._proving_votes = proving_votes
@@ -107,8 +109,7 @@ class RollOutDriver:
         self._buffer = buffer
         self._booted = booted
         self._ordered: dict[str, tuple[object, int]] = {}
-        self.dissenters: Container[DomainId] = ()
-        """Domains that cannot prove an image because they are about to be suspected; set by the caller."""
+        self._dissenters = dissenters
         self.proof: Proof | None = None
         """The vote count of the local domain that is proving a new image; None if there is none."""
         self.asked: dict[int, int | str | None] = {}
@@ -206,7 +207,7 @@ class RollOutDriver:
             proof is None
             or proof.votes < self._proving_votes
             or recovery is not None
-            or proof.domain in self.dissenters
+            or proof.domain in self._dissenters
         ):
             return
         entry = ProveImage(proof.domain, current.number, proof.votes)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.fragmentation import FragmentSettings
 from replica_manager.core.output import CoreOutput
-from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer, ValueBuffer, compact
+from replica_manager.protocol.large_values import NewBuffer, ValueBuffer, compact
 from replica_manager.protocol.peer_messages import Result, ResultPart, ResultReceived
 
 QUEUED_MAX = 64
@@ -43,11 +43,11 @@ class _Incoming:
 class ResultTransfer:
     """The outgoing and incoming transfers of one server, for all its peers."""
 
-    def __init__(self, settings: FragmentSettings, requests: RequestLog, run_id: int) -> None:
+    def __init__(self, settings: FragmentSettings, requests: RequestLog, run_id: int, new_buffer: NewBuffer) -> None:
         """`run_id` identifies this process run. Transfer ids count up from it, so no earlier run has used them."""
         self._settings = settings
         self._requests = requests
-        self.new_buffer: NewBuffer = MemoryBuffer
+        self.new_buffer = new_buffer
         self._outgoing: dict[int, deque[_Outgoing]] = {}
         self._incoming: dict[int, _Incoming] = {}
         self._transfer = run_id

@@ -77,15 +77,19 @@ class SettlingVoter(Voter):
         self,
         server: int,
         settings: DisputeSettings,
+        now_ms: int,
         cell: CellState,
         requests: RequestLog,
         buffer: UpdateBuffer,
         on_complete: Callable[[RequestRecord], None],
         on_finding: Callable[[Contradiction | Verdict], None],
         on_lag: Callable[[DomainId, int], None],
+        on_value_missing: Callable[[RequestRecord], None],
+        on_prefix: Callable[[RequestRecord], None] | None,
     ) -> None:
         """See `Voter`."""
-        super().__init__(cell, requests, buffer, on_complete, on_finding, on_lag)
+        super().__init__(cell, requests, buffer, on_complete, on_finding, on_lag, on_value_missing, on_prefix)
+        self.now_ms = now_ms
         self._server = server
         self._settings = settings
         self._open: dict[int, _Open] = {}

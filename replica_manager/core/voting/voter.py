@@ -56,7 +56,9 @@ class Voter:
         buffer: UpdateBuffer,
         on_complete: Callable[[RequestRecord], None],
         on_finding: Callable[[Contradiction | Verdict], None],
-        on_lag: Callable[[DomainId, int], None] = lambda _domain, _lag_ms: None,
+        on_lag: Callable[[DomainId, int], None],
+        on_value_missing: Callable[[RequestRecord], None],
+        on_prefix: Callable[[RequestRecord], None] | None,
     ) -> None:
         """Create a voter.
 
@@ -67,6 +69,8 @@ class Voter:
             on_complete: called once per request, when it is stable and its value is on this server.
             on_finding: called for contradictions, and for votes that cannot complete.
             on_lag: called with a domain that was active before the request, and its delay after the first vote (ms).
+            on_value_missing: called when a request becomes stable and its value is not on this server.
+            on_prefix: called once per request, in order, when the stable prefix reaches it and its value is still here.
         """
         self._cell = cell
         self._requests = requests
@@ -74,6 +78,8 @@ class Voter:
         self._on_complete = on_complete
         self._on_finding = on_finding
         self._on_lag = on_lag
+        self.on_value_missing = on_value_missing
+        self._on_prefix = on_prefix
         self.now_ms = 0
         """Monotonic time of the input that is being handled; set by the caller."""
         self._early: dict[int, dict[DomainId, bytes]] = {}
@@ -82,10 +88,6 @@ class Voter:
         self.early_votes_dropped = 0
         self._set_aside: set[DomainId] = set()
         self.evidence = Evidence()
-        self.on_prefix: Callable[[RequestRecord], None] | None = None
-        """Called once per request, in order, when the stable prefix reaches it and its value is still available."""
-        self.on_value_missing: Callable[[RequestRecord], None] = lambda _record: None
-        """Called when a request becomes stable and its value is not on this server."""
 
     @property
     def early_vote_count(self) -> int:
@@ -297,8 +299,8 @@ class Voter:
                 self._buffer.take_in(sequence, b"")
             elif record.is_complete and record.stable_digest is not None:
                 self._buffer.take_in(sequence, record.values[record.stable_digest][1])
-                if self.on_prefix is not None:
-                    self.on_prefix(record)
+                if self._on_prefix is not None:
+                    self._on_prefix(record)
             else:
                 return
             sequence += 1

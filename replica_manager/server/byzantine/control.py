@@ -27,7 +27,7 @@ from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
 from replica_manager.server.control.health_http import AdminServer
 from replica_manager.server.control.image_requests import image_handlers
-from replica_manager.server.control.management_port import management_socket
+from replica_manager.server.control.management_port import start_management
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.system.clock import monotonic_ms
 
@@ -56,7 +56,7 @@ async def open_endpoints(
         "set_aside": server.booting.list_all,
         "prune": server.booting.prune,
     }
-    control = management_socket(
+    control = start_management(
         config,
         own,
         handlers,

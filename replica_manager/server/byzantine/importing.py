@@ -40,7 +40,7 @@ async def importing_connector(
     first: set[DomainId] = set()
     timeout_s = config.timeouts.state_ms / 1000
     loader = StateImport(state, file.name, first, connect, timeout_s, lambda kind, data: server.record(kind, **data))
-    server.importing = loader.report
+    server.state_import = loader
 
     async def connect_and_fill(
         spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]

@@ -147,9 +147,11 @@ class _Assembly:
         hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
         weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
         unapplied = self._paths.state("server", self._id) / unapplied_updates.FILE_NAME
-        server.domains = LocalDomains(hypervisor, connect, server, weight, boot_s, unapplied)
-        unhurried = config.hypervisor.cpu_weight_recovery
-        server.domains.background_weight = lambda: unhurried if server.core.status().has_state else weight
+
+        def background_weight() -> float:
+            return config.hypervisor.cpu_weight_recovery if server.core.status().has_state else weight
+
+        server.domains = LocalDomains(hypervisor, connect, server, background_weight, boot_s, unapplied)
         server.booting = Booting(config, self._id, server.domains, server.log, server.record)
         await server.domains.open()
         self._stack.push_async_callback(server.domains.close)

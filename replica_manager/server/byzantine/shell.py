@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import AskVotes, Handover, LastVotes
@@ -28,6 +28,9 @@ from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
+
+if TYPE_CHECKING:
+    from replica_manager.server.transfer.state_import import StateImport
 
 TICK_MS_MAX = 50
 _NOBODY = -1
@@ -62,12 +65,12 @@ class ByzantineServer:
         keys.attach(self.worker)
         self.service = ""
         """The name of the service, as the newest domain reports it."""
-        self.service_watch = ServiceWatch(self.record)
+        self.service_watch = ServiceWatch(self.record, on_failed_fill=None)
         self.split_count = 0
         """The requests on which replicas differed under best-effort determinism."""
         self.started_s = time.monotonic()
-        self.importing: Callable[[], dict[str, Any] | None] = lambda: None
-        """Returns the progress of a state import, for the status."""
+        self.state_import: StateImport | None = None
+        """The import of a state file, once it has begun."""
         self.awaits_import = False
         """Whether a domain that boots must be filled from the state file."""
         self.is_running = self._is_flush_due = self._has_answered = False

@@ -173,7 +173,7 @@ class StatusSource:
             "operator_number": status.operator_number,
             "domains": [self._domain(one) for one in status.domains],
             **self._recovery(status),
-            "import": server.importing(),
+            "import": None if server.state_import is None else server.state_import.report(),
             "certificate": certificate_report(member_files(CellPaths.of(config).keys, self._own)),
             "counters": self._counters(status),
             "uptime_s": round(time.monotonic() - server.started_s, 1),

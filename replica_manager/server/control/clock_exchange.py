@@ -3,11 +3,9 @@
 import asyncio
 from typing import Any
 
-from agreement.identifiers import MemberId
 from replica_manager.core.cell.entries import ClockAccepted
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.protocol.peer_messages import ClockReading
 from replica_manager.protocol.version import CLOCKS_SINCE
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.commands import EFFECT_S, LOOK_S
@@ -26,14 +24,10 @@ class ClockExchange:
         core, channel = self._server.core, self._server.channel
         self._clocks.look(self._service_us())
         self._server.monitor.clock_conditions = self._clocks.conditions
-        for member in sorted(core.upgrade.others):
+        for member in sorted(core.other_members):
             spoken = channel.transport.version_with(member)
             if spoken is not None and spoken.version >= CLOCKS_SINCE:
                 channel.post(member, self._clocks.watch.reading_for(member, self._clocks.now()))
-
-    def on_reading(self, member: MemberId, reading: ClockReading) -> None:
-        """See `ClockWatch.on_reading`."""
-        self._clocks.watch.on_reading(member, reading, self._clocks.now())
 
     async def accept(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         """Trust this server's clock, and make the service's time follow it. This is a control socket handler.

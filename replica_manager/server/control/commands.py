@@ -88,7 +88,7 @@ class OperatorCommands:
         if not mode.has_passive_replicas:
             reason = f'mode = "{mode.name}" has no passive domains and therefore no proactive recovery'
             raise RequestRefused("no_effect", reason, "this mode is only a baseline for measurements")
-        asked, token = self._server.core.recovery.asked, self._server.order_recovery(str(kind))
+        asked, token = self._server.core.recovery_answers, self._server.order_recovery(str(kind))
         for _ in range(round(EFFECT_S / LOOK_S)):
             if asked[token] is not None:
                 break
@@ -110,7 +110,7 @@ class OperatorCommands:
         except msgspec.ValidationError as error:
             raise RequestRefused("bad_request", f"roll needs an image for each server: {error}") from error
         self._require_serving()
-        asked, token = self._server.core.roll_out.asked, self._server.order_roll_out(images)
+        asked, token = self._server.core.roll_out_answers, self._server.order_roll_out(images)
         for _ in range(round(EFFECT_S / LOOK_S)):
             if asked[token] is not None:
                 break

@@ -49,7 +49,7 @@ class ControlSocket:
         self,
         path: Path,
         handlers: Mapping[str, Handler],
-        on_event: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None,
+        on_event: Callable[[str, dict[str, Any]], None],
         access: AccessControl | None = None,
     ) -> None:
         """Create the control socket; `open` starts listening.

@@ -2,21 +2,20 @@
 
 import contextlib
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.clocks import LOOK_S
 from replica_manager.protocol.addresses import parse_address
-from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.clock_exchange import ClockExchange
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import read_log_handler
 from replica_manager.server.control.health_http import AdminServer
 from replica_manager.server.control.image_requests import image_handlers
-from replica_manager.server.control.management_port import management_socket
+from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.queries import ServerHandlers
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.server.domains.set_aside import SetAside
@@ -26,6 +25,9 @@ from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import OffsetClock
+
+if TYPE_CHECKING:
+    from replica_manager.server.control.drills.commands import DrillCommands
 
 
 async def open_endpoints(
@@ -53,19 +55,20 @@ async def open_endpoints(
         lifecycle.begin_leaving()
         server.leave_cell()
 
-    clocks = ClockMonitor(config, MemberId.server(server_id), clock.wall_us, server.events.record)
+    clocks = server.clocks
     exchange = ClockExchange(clocks, server, config.cell.max_clock_skew_ms)
-    server.monitor.on_clock_reading = exchange.on_reading
     lifecycle.repeat(LOOK_S, exchange.tick)
-    handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop, clocks)
+    drills = _drill_commands(config, server, lifecycle)
+    drill_report = None if drills is None else drills.report
+    handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
-    control = management_socket(
+    control = start_management(
         config,
         MemberId.server(server_id),
         handlers.by_name()
         | OperatorCommands(server, leave).by_name()
-        | _drill_handlers(config, server, lifecycle)
+        | ({} if drills is None else drills.by_name())
         | image_handlers(config, server_id)
         | {
             "accept_clock": exchange.accept,
@@ -76,7 +79,7 @@ async def open_endpoints(
             "prune": set_aside.prune,
         },
         audit=audit,
-        transport=server.channel.transport,
+        disconnect_keys=server.channel.transport.disconnect_keys,
         stop=lifecycle.stop,
         report=record,
         stack=stack,
@@ -88,15 +91,13 @@ async def open_endpoints(
         stack.push_async_callback(admin.close)
 
 
-def _drill_handlers(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> dict[str, Handler]:
+def _drill_commands(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> "DrillCommands | None":
     """Load the code for drills only if the configuration enables them."""
     if not config.drills.enabled:
-        return {}
+        return None
     from replica_manager.server.control.drills.commands import DrillCommands
 
-    commands = DrillCommands(config, server, lifecycle)
-    server.drills = commands.report
-    return commands.by_name()
+    return DrillCommands(config, server, lifecycle)
 
 
 def _inject_handler(config: Config, server: ReplicaServer, clock: OffsetClock, specs: DomainSpecs) -> Handler:

@@ -87,7 +87,7 @@ _MASKER = Masker()
 
 async def list_disputes(core: ManagerCore) -> list[dict[str, Any]]:
     """Return a summary of each dispute of which this server has evidence."""
-    disputes = [(kept.request, _summary(core, kept)) for kept in core.voter.evidence.kept.values()]
+    disputes = [(kept.request, _summary(core, kept)) for kept in core.evidence.values()]
     lines = await _MASKER.mask_lines([request for request, _ in disputes if request is not None])
     return [
         {**summary, "request_line": None if request is None else lines[hash(request)]} for request, summary in disputes
@@ -99,7 +99,7 @@ async def show_dispute(core: ManagerCore, parameters: dict[str, Any]) -> dict[st
     sequence, block = parameters.get("sequence"), parameters.get("block", 0)
     if not isinstance(sequence, int) or not isinstance(block, int) or not 0 <= block < 1 << 32:
         raise RequestRefused("bad_request", "dispute needs a sequence number, and a block index of at least 0")
-    kept = core.voter.evidence.kept.get(sequence)
+    kept = core.evidence.get(sequence)
     if kept is None:
         raise RequestRefused("unknown_sequence", f"this server has no evidence of a dispute on sequence {sequence}")
     key = kept.record.seed  # the same on all servers, and no control method reveals it

@@ -55,7 +55,8 @@ class AdminServer:
         snapshot: Snapshot,
         read_timeout_s: float = READ_TIMEOUT_S,
         snapshot_timeout_s: float = SNAPSHOT_TIMEOUT_S,
-        on_event: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None,
+        *,
+        on_event: Callable[[str, dict[str, Any]], None],
     ) -> None:
         """Create the HTTP server; `open` starts it.
 

@@ -29,15 +29,15 @@ from replica_manager.system.durable_files import replace_file, sync_directory
 class KeyStore:
     """The key directory of one member."""
 
-    def __init__(self, directory: Path, cell: str, member: MemberId) -> None:
+    def __init__(self, directory: Path, cell: str, member: MemberId, on_revoked: Callable[[str], None]) -> None:
+        """`on_revoked` receives the name of the operator or member whose key was newly revoked."""
         self.directory = directory
         self._cell, self._member = cell, member
         self._files = member_files(directory, member)
         self._lock = asyncio.Lock()
         self.applied = revoked_keys(directory)
         """The revoked keys that no open connection uses. Another process may add files to the directory."""
-        self.on_revoked: Callable[[str], None] = lambda _holder: None
-        """Receives the name of the operator or member whose key was newly revoked."""
+        self._on_revoked = on_revoked
 
     def by_name(self) -> dict[str, Handler]:
         """Return the handlers for the control socket."""
@@ -85,7 +85,7 @@ class KeyStore:
     def _apply(self, key: str, holder: str) -> bool:
         if is_new := key not in self.applied:
             self.applied.add(key)
-            self.on_revoked(holder)
+            self._on_revoked(holder)
         return is_new
 
     async def _verified(self, store: Callable[..., Any], *documents: str) -> Any:

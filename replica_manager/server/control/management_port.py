@@ -52,26 +52,32 @@ LOOK_S = 2.0
 """The interval for reading the key directory, and for fetching while no member has answered yet."""
 
 
-def management_socket(
+def start_management(
     config: Config,
     member: MemberId,
     handlers: Mapping[str, Handler],
     *,
     audit: AuditLog,
-    transport: PeerTransport | None = None,
     report: Report,
     stack: contextlib.AsyncExitStack,
-    disconnect_keys: Callable[[Collection[str]], None] = lambda _keys: None,
-    stop: Callable[[str], None] = lambda _reason: None,
+    disconnect_keys: Callable[[Collection[str]], None],
+    stop: Callable[[str], None],
 ) -> ControlSocket:
     """Start the management port of `member`, if it has one. Return the control socket, which the caller must open.
 
-    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both. The links of `transport` that use a
-    revoked key are closed; a member without one passes `disconnect_keys` instead. `stop` ends the member when its own
-    key is revoked.
+    Both serve `handlers` and the methods of `KeyStore`. `stack` closes both. `disconnect_keys` closes the links that
+    use a revoked key. `stop` ends the member when its own key is revoked.
     """
     paths, access = CellPaths.of(config), AccessControl(audit)
-    keys = KeyStore(paths.keys, config.cell.name, member)
+
+    def on_revoked(holder: str) -> None:
+        report("key_revoked", {"holder": holder})
+        port.end_invalid()
+        # The key decides, not the holder's name: the holder's successor may be connected already.
+        disconnect_keys(keys.applied)
+        stop_if_replaced()
+
+    keys: KeyStore = KeyStore(paths.keys, config.cell.name, member, on_revoked)
     control = ControlSocket(paths.member_socket(member), {**handlers, **keys.by_name()}, report, access)
     stack.push_async_callback(control.close)
     replacement = Replacement(config, member)
@@ -83,16 +89,32 @@ def management_socket(
     port = ManagementPort(config, member, control, keys, access, report, stop_if_replaced)
     stack.push_async_callback(port.close)
 
-    def on_revoked(holder: str) -> None:
-        report("key_revoked", {"holder": holder})
-        port.end_invalid()
-        # The key decides, not the holder's name: the holder's successor may be connected already.
-        (transport.disconnect_keys if transport else disconnect_keys)(keys.applied)
-        stop_if_replaced()
-
-    keys.on_revoked = on_revoked
     port.start()
     return control
+
+
+def management_socket(
+    config: Config,
+    member: MemberId,
+    handlers: Mapping[str, Handler],
+    *,
+    audit: AuditLog,
+    transport: PeerTransport,
+    report: Report,
+    stack: contextlib.AsyncExitStack,
+) -> ControlSocket:
+    """`start_management` as release 0.2.0 offered it, where a member ran on after its own key was revoked."""
+    disconnect = transport.disconnect_keys
+    return start_management(
+        config,
+        member,
+        handlers,
+        audit=audit,
+        report=report,
+        stack=stack,
+        disconnect_keys=disconnect,
+        stop=lambda _: None,
+    )
 
 
 class ManagementPort:
@@ -106,7 +128,7 @@ class ManagementPort:
         keys: KeyStore,
         access: AccessControl,
         report: Report,
-        on_fetched: Callable[[], None] = lambda: None,
+        on_fetched: Callable[[], None],
     ) -> None:
         self._config, self._member, self._on_fetched = config, member, on_fetched
         self._cell, self._control, self._keys = config.cell.name, control, keys

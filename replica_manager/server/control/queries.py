@@ -33,9 +33,11 @@ class ServerHandlers:
         storage: SqliteStableStorage,
         transport: PeerTransport,
         stop: Callable[[str], None],
-        clocks: ClockMonitor | None = None,
+        clocks: ClockMonitor | None,
+        drill_report: Callable[[], dict[str, Any] | None] | None,
     ) -> None:
-        """`stop` ends the server's process."""
+        """`stop` ends the server's process. `drill_report` returns the latest drill; None if drills are disabled."""
+        self._drill_report = drill_report
         self._config, self._server, self._storage = config, server, storage
         self._transport, self._stop, self._clocks = transport, stop, clocks
         self._own = MemberId.server(server.core.settings.server)
@@ -77,9 +79,9 @@ class ServerHandlers:
             "certificate": certificate_report(self._key_files),
             "clock": self._clocks.report() if self._clocks else None,
             "export": server.exports.report(),
-            "import": server.importing(),
-            "outage": server.outage(),
-            "drills": server.drills(),
+            "import": server.hooks.importing(),
+            "outage": server.hooks.outage(),
+            "drills": None if self._drill_report is None else self._drill_report(),
             "silent_servers": self._silent_servers(),
             "domains": domain_reports(core, server.domains.observed, suspended_s),
             "last_refresh": server.last_refresh,
@@ -97,7 +99,7 @@ class ServerHandlers:
         member.
         """
         core, transport = self._server.core, self._transport
-        spoken = {member: transport.version_with(member) for member in core.upgrade.others}
+        spoken = {member: transport.version_with(member) for member in core.other_members}
         return {
             "cell": core.cell.version,
             "newest": core.settings.newest_version,
@@ -114,7 +116,7 @@ class ServerHandlers:
 
     def _silent_servers(self) -> list[dict[str, Any]]:
         """Return the silent servers that block a cell without witnesses, with the state of their fencing."""
-        fencing = self._server.agreement.fencing
+        fencing = self._server.hooks.fencing()
         return [
             {"server": one.server, "fenced": one.is_fenced, "failures": one.failures, "last_failure": one.last_failure}
             for one in (fencing.suspicions if fencing is not None else ())
@@ -123,9 +125,9 @@ class ServerHandlers:
     def _counters(self) -> dict[str, float]:
         server = self._server
         agreement, peers, storage = server.driver.counters, self._transport.counters, self._storage.counters
-        settling = server.core.settling
+        status = server.core.status()
         return {
-            **({} if settling is None else {f"disputes_{c}": n for c, n in settling.disputes.case_counts.items()}),
+            **{f"disputes_{case}": count for case, count in status.dispute_counts.items()},
             "entries": agreement.entry_count,
             "slots": agreement.slot_count,
             "agreement_messages": agreement.message_count,
@@ -135,11 +137,11 @@ class ServerHandlers:
             "syncs": storage.sync_count,
             "log_bytes": storage.byte_count,
             "votes": server.peers.vote_count,
-            "answered": server.core.admission.answered,
+            "answered": status.answered_count,
             "peer_frames_sent": peers.sent_frame_count,
             "peer_bytes_sent": peers.sent_byte_count,
             "peer_frames_dropped": peers.dropped_frame_count,
-            "early_votes_dropped": server.core.voter.early_votes_dropped,
+            "early_votes_dropped": status.early_votes_dropped,
         }
 
     def explain(self, parameters: dict[str, Any]) -> dict[str, Any]:
@@ -148,7 +150,7 @@ class ServerHandlers:
         if not isinstance(sequence, int) or sequence < 1:
             raise RequestRefused("bad_request", "explain needs a sequence number of at least 1")
         if (found := explanation(self._server.core, sequence)) is None:
-            oldest, newest = self._server.core.requests.first_explained, self._server.core.requests.last
+            oldest, newest = self._server.core.status().first_explained, self._server.core.cell.sequence
             known = "has not been ordered yet" if sequence > newest else "is no longer kept on this server"
             kept = f"this server has {oldest} to {newest}" if newest >= oldest else "nothing has been ordered yet"
             raise RequestRefused("unknown_sequence", f"sequence {sequence} {known}; {kept}")

@@ -105,7 +105,7 @@ class ServiceRequests:
     @property
     def _images(self) -> frozenset[str]:
         core = self._server.core
-        return frozenset(image for domain, image in core.booting.images.items() if domain in core.feeds)
+        return core.running_images()
 
     async def _has_generic_adapter(self) -> bool:
         if runs_command(self._config):

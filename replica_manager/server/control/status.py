@@ -24,32 +24,32 @@ COMING_BACK = (MemberState.RETURNING, MemberState.RESTARTING)
 
 def cell_report(core: ManagerCore) -> dict[str, Any]:
     """Return membership, thresholds and positions."""
-    cell = core.cell
+    cell, status = core.cell, core.status()
     return {
         "mode": cell.mode.name,
         "f": cell.f,
         "f_prime": cell.f_prime,
         "threshold": cell.threshold,
         "delivered": cell.sequence,
-        "stable": core.buffer.prefix,
+        "stable": status.stable,
         "stable_all": cell.stable_all,
         "servers": [
             {"server": server, "live": member.is_live, "stable": member.stable, "durable": member.durable}
             for server, member in sorted(cell.members.items())
         ],
         "buffer": {
-            "updates": core.buffer.entry_count,
-            "bytes": core.buffer.byte_count,
-            "disk_bytes": core.buffer.disk_bytes,
+            "updates": status.buffered_updates,
+            "bytes": status.buffered_bytes,
+            "disk_bytes": status.buffered_disk_bytes,
         },
         "clients": len(cell.clients),
         "standing": core.member_state.value,
-        "waits_for": core.restart.missing if core.member_state in COMING_BACK else [],
+        "waits_for": status.awaited_servers if core.member_state in COMING_BACK else [],
         "suspected": _reasons(core, lambda record: record.suspicion if record.role is not Role.RETIRED else ""),
         "convicted": _reasons(core, lambda record: record.reason if record.reason.startswith("convicted") else ""),
         "repair": repair_report(core),
         "recovery": recovery_report(core),
-        "last_recovery": core.recovery.last,
+        "last_recovery": status.last_recovery,
         "recoveries": {"begun": cell.recoveries.begun_count, "incomplete_in_a_row": cell.recoveries.debt},
         "images": {str(server): image for server, image in sorted(cell.roll_outs.settled.items())},
         "state_format": cell.roll_outs.state_format,
@@ -57,10 +57,10 @@ def cell_report(core: ManagerCore) -> dict[str, Any]:
         "roll_outs": [_roll_out_row(one) for one in cell.roll_outs.ended],
         "rolling": _rolling(core),
         "stuck_request": stuck_request(core),
-        "open_requests": core.requests.last - core.buffer.prefix,
+        "open_requests": status.open_count,
         "reads": {
-            "answered": core.reads.answered_count,
-            "ordered": core.reads.ordered_count,
+            "answered": status.reads_answered,
+            "ordered": status.reads_ordered,
             "executing": sum(
                 len(feed.reading) + sum(len(one.reads.payloads) for one in feed.reads) for feed in core.feeds.values()
             ),
@@ -75,7 +75,7 @@ def _reasons(core: ManagerCore, reason_of: Callable[[DomainRecord], str]) -> lis
 
 def repair_report(core: ManagerCore) -> dict[str, Any] | None:
     """Return the progress of the repair on this server; None if there is none."""
-    fresh, filling = core.repair.fresh, core.repair.filling
+    fresh, filling = core.fresh_domain, core.filling
     if fresh is None:
         return None
     report: dict[str, Any] = {"domain": fresh, "step": "boots", "parts": None, "parts_total": None}
@@ -89,14 +89,14 @@ def repair_report(core: ManagerCore) -> dict[str, Any] | None:
 
 def roll_out_report(core: ManagerCore) -> dict[str, Any] | None:
     """Return the progress of the current image roll-out; None if there is none."""
-    current, proof = core.cell.roll_outs.current, core.roll_out.proof
+    current, status = core.cell.roll_outs.current, core.status()
     if current is None:
         return None
     return {
         **_roll_out_row(current),
         "outcome": "goes back" if current.halted else "under way",
-        "step": core.roll_out.describe(),
-        "votes": None if proof is None else proof.votes,
+        "step": status.roll_out_step,
+        "votes": status.proof_votes,
         "votes_wanted": core.settings.recovery.proving_votes,
     }
 
@@ -150,7 +150,7 @@ def _renewal_step(core: ManagerCore, current: Recovery, renewal: Renewal) -> str
         return f"{renewal.successor} takes over from {renewal.old}"
     if renewal.is_filled:
         return "waits for its turn"
-    filling = core.repair.filling
+    filling = core.filling
     if filling is not None and filling.domain == renewal.fresh:
         done, total = filling.progress
         return f"takes its state, {done} of {total} parts"
@@ -161,12 +161,13 @@ def _renewal_step(core: ManagerCore, current: Recovery, renewal: Renewal) -> str
 
 def stuck_request(core: ManagerCore) -> dict[str, Any] | None:
     """Return the oldest open request if it is held, contested or stalled, with its votes and the silent domains."""
-    record = core.resolver.held_by_restart() or core.requests.get(core.buffer.prefix + 1)
+    record = core.held_by_restart() or core.request(core.position.stable + 1)
     if record is None or not (record.is_held or record.is_contested or record.stalled_ms is not None):
         return None
     groups: dict[str, list[str]] = {}
-    for domain, digest in sorted(core.voter.counted_votes(record).items()):
-        groups.setdefault(digest.hex(), []).append(domain)
+    for domain, digest in sorted(record.votes.items()):
+        if core.cell.is_counted(domain):
+            groups.setdefault(digest.hex(), []).append(domain)
     silent = [one.domain for one in core.cell.domains_in(Role.ACTIVE) if one.domain not in record.votes]
     return {"sequence": record.sequence, "held": record.is_held, "votes": groups, "silent": silent}
 
@@ -187,7 +188,7 @@ def domain_reports(
         feed = core.feeds.get(domain)
         if feed is not None:
             row |= _local_row(feed, observed.get(domain), suspended_s.get(domain, 0.0))
-            row["waiting_updates"] = core.buffer.waiting_count(feed.cursor)
+            row["waiting_updates"] = core.waiting_updates(feed)
         rows.append(row)
     return rows
 
@@ -211,8 +212,7 @@ def _local_row(feed: Feed, seen: DomainObservation | None, suspended_s: float) -
 
 def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
     """Return the votes and the outcome for a sequence number; None if this server has no record of it."""
-    kept = core.voter.evidence.kept.get(sequence)
-    record = core.requests.explain(sequence) or (kept.record if kept else None)
+    record = core.explain(sequence)
     if record is None:
         return None
     if not isinstance(record, RequestRecord):

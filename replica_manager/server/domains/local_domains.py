@@ -116,7 +116,7 @@ class LocalDomains:
         hypervisor: Hypervisor,
         connect: ConnectLink,
         handler: DomainHandler,
-        background_weight: float,
+        background_weight: Callable[[], float],
         boot_limit_s: float = math.inf,
         unapplied_file: Path | None = None,
     ) -> None:
@@ -126,12 +126,11 @@ class LocalDomains:
             hypervisor: runs the domains.
             connect: connects to the wrapper in a domain.
             handler: receives the callbacks.
-            background_weight: the CPU share of domains that no client waits for, such as booting ones.
+            background_weight: returns the current CPU share of domains that no client waits for, such as booting ones.
             boot_limit_s: the timeout of `connect`. A domain that has used half of it gets a full CPU share.
             unapplied_file: see `UnappliedUpdates`.
         """
-        self.background_weight: Callable[[], float] = lambda: background_weight
-        """Returns the weight that applies now. The assembly sets it, because a planned recovery has its own."""
+        self._background_weight = background_weight
         self._boot_limit_s = boot_limit_s
         self._hypervisor = hypervisor
         self._connect = connect
@@ -184,7 +183,7 @@ class LocalDomains:
             await self._hypervisor.define(spec)
             # A fresh domain must not take CPU from serving ones. A domain with state boots when none is serving.
             is_urgent = is_filled or record.is_hurried
-            await self._set_weight(record, 1.0 if is_urgent else self.background_weight())
+            await self._set_weight(record, 1.0 if is_urgent else self._background_weight())
             await self._hypervisor.start(domain)
             answer = await self._first_answer(record)
         except HypervisorError:
@@ -204,7 +203,7 @@ class LocalDomains:
         record.service = hello.service
         if record.is_hurried and not is_filled:
             with contextlib.suppress(UnknownDomain):
-                await self._set_weight(record, self.background_weight())
+                await self._set_weight(record, self._background_weight())
         if record.is_gone:
             return False
         self._handler.on_domain_event("domain_booted", domain, boot_ms=round(1000 * (time.monotonic() - started_s)))
@@ -329,7 +328,7 @@ class LocalDomains:
             case PowerAction.SERVE:
                 await self._set_weight(record, 1.0)
             case PowerAction.YIELD:
-                await self._set_weight(record, self.background_weight())
+                await self._set_weight(record, self._background_weight())
             case PowerAction.DESTROY:
                 if record.link is not None:
                     record.link.close()
@@ -426,9 +425,9 @@ class LocalDomains:
 
     async def _follow_weight(self, record: _Domain) -> None:
         """Adjust a background domain's weight, for example when a fault makes a planned recovery urgent."""
-        if record.weight not in (1.0, self.background_weight()):
+        if record.weight not in (1.0, self._background_weight()):
             with contextlib.suppress(HypervisorError):
-                await self._set_weight(record, self.background_weight())
+                await self._set_weight(record, self._background_weight())
 
     async def _raise_weight(self, record: _Domain) -> None:
         with contextlib.suppress(HypervisorError):  # the domain keeps its current share

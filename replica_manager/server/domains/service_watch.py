@@ -38,10 +38,20 @@ class _Claims:
 class ServiceWatch:
     """The service on one server."""
 
-    def __init__(self, record: Callable[..., None], clock: Callable[[], float] = time.monotonic) -> None:
-        """`record` logs an event."""
-        self.on_failed_fill: Callable[[str], None] = lambda _reason: None
-        """Called when a domain's warm-up fails after it has loaded the state."""
+    def __init__(
+        self,
+        record: Callable[..., None],
+        on_failed_fill: Callable[[str], None] | None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Start with no notice.
+
+        Args:
+            record: logs an event.
+            on_failed_fill: halts the roll-out when a warm-up fails on the loaded state; None in a mode without one.
+            clock: monotonic time in seconds.
+        """
+        self._on_failed_fill = on_failed_fill
         self._record = record
         self._clock = clock
         self._claims: OrderedDict[str, _Claims] = OrderedDict()
@@ -68,7 +78,8 @@ class ServiceWatch:
             # The first warm-up of a fresh domain has only the image's initial state, which may be empty.
             if text and claims.warm_up_count == 2:
                 self._record("warm_up_failed", domain=domain, reason=text)
-                self.on_failed_fill(f"on {domain}, {text}")
+                if self._on_failed_fill is not None:
+                    self._on_failed_fill(f"on {domain}, {text}")
 
     def _on_stray(self, domain: str, text: str) -> None:
         now_s, kind = self._clock(), re.sub(r"\d+", "", text)

@@ -64,7 +64,7 @@ class SetAside:
             return "it holds the state of a former cell"
         if f".{DAMAGED_LOG}-" in unused.path.name and not is_forced:
             return "it is a damaged log, which may help to diagnose the disk"
-        return self._core.deletion.objection(unused.domain, is_forced=is_forced)
+        return self._core.deletion_objection(unused.domain, is_forced=is_forced)
 
     async def find(self) -> list[Unused]:
         """Return the disks and logs that are currently unused."""
@@ -95,15 +95,15 @@ class SetAside:
 
         The next process could not know that, and a cell that keeps restarting would fill the host with such disks.
         """
-        fresh = self._core.repair.fresh
+        fresh = self._core.fresh_domain
         if fresh in self._cleared and fresh in self._core.feeds and not self._core.feeds[fresh].is_filled:
             disks = await asyncio.to_thread(DomainStorage(self._config, self._server).disks)
             await asyncio.to_thread(delete_disks, [disk for disk, owner in disks if owner == fresh])
 
     async def sweep(self) -> None:
         """Delete what is no longer needed, and raise an alarm if the rest takes too much space."""
-        destroyed = self._core.deletion.destroyed_count
-        if self._swept == destroyed or not self._core.membership.is_current:
+        destroyed = self._core.destroyed_count
+        if self._swept == destroyed or not self._core.is_current:
             return
         kept = []
         for unused in await self.find():

@@ -48,8 +48,9 @@ class AgreementEvents:
         rejoin: Callable[[str, int], None],
         end_outdated: Callable[[ReleaseTooOld], None],
         on_staying: Callable[[], None],
+        fencing: Callable[[], Fencing | None],
     ) -> None:
-        """`record` logs an event; `touch` schedules a flush of the core's output. `ReplicaServer` explains the rest."""
+        """`record` logs an event; `touch` schedules a flush of the core's output. `ServerHooks` explains the rest."""
         self._core, self._driver, self._log, self._audit = core, driver, log, audit
         self._record, self._touch = record, touch
         self._rejoin, self._end_outdated, self._on_staying = rejoin, end_outdated, on_staying
@@ -60,16 +61,13 @@ class AgreementEvents:
         self.durable_version = OLDEST_VERSION
         """The protocol version recorded in the log. A release that does not support it exits with code 6."""
         self.has_left = False
-        self.fencing: Fencing | None = None
-        """Set once the server has been built, and only in a cell without witnesses."""
+        self._fencing = fencing
 
     def on_tick(self) -> None:
         """Write a checkpoint or compact the log if that is due, and send the snapshots that are due."""
         core = self._core
-        self._keep_log(
-            self._log.next_step(core.cell, core.member_state, core.retention.durable, self._driver.core.decided_bytes)
-        )
-        core.buffer.wanted_on_disk = self._log.wanted_on_disk
+        self._keep_log(self._log.next_step(core.cell, core.member_state, core.durable, self._driver.core.decided_bytes))
+        core.want_on_disk(self._log.wanted_on_disk)
         self._provide_snapshots()
         self._maybe_write_version()
 
@@ -120,16 +118,16 @@ class AgreementEvents:
             match event:
                 case LeaderChanged(configuration=number, leader=leader):
                     self._record("leader_changed", configuration=number, leader=str(leader or "none"))
-                    if self.fencing is not None and leader is not None:
-                        self.fencing.on_leader()
+                    if (fencing := self._fencing()) is not None and leader is not None:
+                        fencing.on_leader()
                 case ConfigurationChanged(configuration=configuration):
                     self._record("configuration_changed", number=configuration.number)
                 case WitnessUsed(silent=silent):
                     self._record("witness_used", silent=[str(member) for member in silent])
                 case ServerSuspected(server=server, silent_ms=silent_ms):
                     self._record("server_suspected", suspect=server, silent_ms=silent_ms)
-                    if self.fencing is not None:
-                        self.fencing.on_suspected(server, monotonic_ms())
+                    if (fencing := self._fencing()) is not None:
+                        fencing.on_suspected(server, monotonic_ms())
                 case ServerRestarted(server=server, incarnation=incarnation):
                     self._record("server_restarted", peer=server, incarnation=incarnation)
                 case Removed() | RejoinNeeded():
@@ -155,7 +153,7 @@ class AgreementEvents:
         cell = self._core.cell
         for member in self._snapshots.take_due(cell, monotonic_ms()):
             self._driver.provide_snapshot(member, cell.sequence, cell.encode())
-        self._core.fragmenter.is_paused = self._log.awaits_gap or self._snapshots.awaits_gap
+        self._core.pause_fragments(self._log.awaits_gap or self._snapshots.awaits_gap)
 
     def _on_snapshot(self, sequence: int, application: bytes) -> None:
         """Install a peer's snapshot of the cell state. The entries that it replaces are no longer available.

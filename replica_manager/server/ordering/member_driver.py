@@ -43,8 +43,11 @@ class DriverHandler:
     """Receives the events of the core. May call the driver."""
     on_failure: Callable[[Exception], None]
     """Called when the log can no longer be written. It must end the process; the fault model tolerates a crash."""
-    on_written: Callable[[], None] = lambda: None
-    """Called after each write to the log. The first write records the identity that owns the log from now on."""
+    on_written: Callable[[], None] | None
+    """Called after each write to the log. The first write records the identity that owns the log from now on.
+
+    None if nothing waits for that.
+    """
 
 
 @dataclass(slots=True)
@@ -180,7 +183,8 @@ class MemberDriver(Generic[CoreT]):
         self.counters.write_count += 1
         self.counters.write_ms.observe(duration_ms)
         self.core.on_persisted(token, self._clock_ms())
-        self._handler.on_written()
+        if self._handler.on_written is not None:
+            self._handler.on_written()
         self._touch()
 
     def _failed(self, error: Exception) -> None:

@@ -51,6 +51,7 @@ class PeerMessaging:
         channel: PeerChannel[PeerMessage],
         monitor: HealthMonitor,
         *,
+        on_clock_reading: Callable[[MemberId, ClockReading], None],
         receive: Callable[[MemberId, Message], None],
         record: Callable[..., None],
         touch: Callable[[], None],
@@ -58,12 +59,13 @@ class PeerMessaging:
         """`receive` passes a message to agreement; `record` logs an event; `touch` schedules a flush of the core."""
         self._core, self._channel, self._monitor = core, channel, monitor
         self._receive, self._record, self._touch = receive, record, touch
+        self._on_clock_reading = on_clock_reading
         self._sent_positions: dict[int, Position] = {}
         self.vote_count = 0
 
     def on_tick(self) -> None:
         """Send this server's position to every peer that does not have the current one."""
-        for server in self._peers():
+        for server in self._core.followers():
             if self._sent_positions.get(server) != self._core.position:
                 self._send_position(server)
 
@@ -75,7 +77,7 @@ class PeerMessaging:
                 if isinstance(message, Links):
                     self._monitor.on_links(member, message)
                 elif isinstance(message, ClockReading):
-                    self._monitor.on_clock_reading(member, message)
+                    self._on_clock_reading(member, message)
                 elif not isinstance(message, MANAGER_MESSAGES):
                     self._receive(member, message)
                 elif member.is_server:
@@ -92,7 +94,7 @@ class PeerMessaging:
         spoken = self._channel.transport.version_with(member)
         assert spoken is not None, "a link that is up has exchanged greetings"
         self._record("peer_up", member=str(member), version=spoken.version, release=spoken.release)
-        self._core.upgrade.on_up(member, spoken.version)
+        self._core.on_member_version(member, spoken.version)
         self._monitor.on_up(member, spoken.version)
         if member.is_server:
             self._sent_positions.pop(member.number, None)
@@ -102,7 +104,7 @@ class PeerMessaging:
     def on_down(self, member: MemberId) -> None:
         """Handle a broken link."""
         self._record("peer_down", member=str(member))
-        self._core.upgrade.on_down(member)
+        self._core.on_member_version(member, None)
         self._monitor.on_down(member)
         if member.is_server:
             self._core.on_peer_down(member.number)
@@ -122,7 +124,7 @@ class PeerMessaging:
         for message in output.broadcasts:
             if isinstance(message, Votes):
                 self.vote_count += len(message.sequences)
-        for server in self._peers():
+        for server in self._core.followers():
             if self._sent_positions.get(server) != self._core.position:
                 self._send_position(server)
             for message in output.broadcasts:
@@ -133,10 +135,6 @@ class PeerMessaging:
     def post(self, server: int, message: ManagerMessage) -> None:
         """Queue one message for a server."""
         self._channel.post(MemberId.server(server), message)
-
-    def _peers(self) -> list[int]:
-        own = self._core.settings.server
-        return [server for server in {*self._core.cell.live_servers, *self._core.membership.learners} if server != own]
 
     def _send_position(self, server: int) -> None:
         position = self._core.position

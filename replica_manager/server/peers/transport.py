@@ -23,7 +23,7 @@ from agreement.identifiers import MemberId
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
-from replica_manager.server.peers.hello import ANNOUNCEMENT_SINCE, DEFAULT_HELLO, Hello
+from replica_manager.server.peers.hello import ANNOUNCEMENT_SINCE, Hello
 from replica_manager.server.peers.interface import (
     PeerCounters,
     PeerEvent,
@@ -80,7 +80,7 @@ class TlsPeerTransport:
         frame_bytes_max: int = FRAME_BYTES_MAX,
         queue_bytes_max: int = QUEUE_BYTES_MAX,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
-        hello: Callable[[], Hello] = lambda: DEFAULT_HELLO,
+        hello: Callable[[], Hello],
         lookup: AddressLookup | None = None,
     ) -> None:
         """Create the transport; `open` starts it.

@@ -123,15 +123,14 @@ class StateExport:
 
     def report(self) -> dict[str, Any] | None:
         """Return the progress of the current export; None if there is none."""
-        writer, filling = self._writer, self._core.export.filling
+        writer, status = self._writer, self._core.status()
         if writer is None:
             return None
-        agreed = 0 if filling is None else filling.progress[1]
         return {
             "file": str(writer.path),
-            "point": self._core.export.point or None,
+            "point": status.export_point or None,
             "parts": writer.part_count,
-            "parts_agreed": agreed,
+            "parts_agreed": status.export_parts_agreed,
             "bytes": writer.byte_count,
         }
 
@@ -228,7 +227,7 @@ class StateExport:
 
     def _head(self, point: int, state_format: int) -> StateHead:
         cell, part_bytes_max, service, wall_us = self._source
-        time_us = self._core.export.service_time_us
+        time_us = self._core.status().export_time_us
         return StateHead(cell, service(), state_format, part_bytes_max, point, wall_us(), time_us)
 
     def _done(self, writer: _Writer, point: int) -> dict[str, Any]:

@@ -83,7 +83,7 @@ class RecordedCell:
         for server, core in enumerate(self.cell.cores):
             head = RecordingHead(server, 65536, 1 << 24)
             self.recorders.append(Recorder(self.path(server), head, bytes_max, self.events.record))
-            core.voter.on_prefix = self.recorders[-1].record
+            core.parts.voter._on_prefix = self.recorders[-1].record
 
     def path(self, server: int) -> Path:
         return recording_path(self._directory, server)
@@ -208,9 +208,9 @@ def test_requests_that_become_stable_out_of_order_are_recorded_in_order(recorded
     core, domain = cell.cores[0], cell.domains[DomainId("s0.g1")]
     assert domain.executed == [2, 3]
     for sequence in (3, 2):
-        record = core.requests.get(sequence)
+        record = core.parts.requests.get(sequence)
         assert record is not None
-        core.voter.record_vote(DomainId("s1.g1"), sequence, next(iter(record.values)))
+        core.parts.voter.record_vote(DomainId("s1.g1"), sequence, next(iter(record.values)))
     recorded.close()
     assert [one.sequence for one in Recording(recorded.path(0)).requests()] == [2, 3]
 

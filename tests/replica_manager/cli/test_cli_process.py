@@ -154,7 +154,7 @@ class SlowDeparture:
         self._cell = cell
         self._is_asked, self._may_answer = threading.Event(), asyncio.Event()
         cell.stop(1)
-        self._socket = ControlSocket(cell.paths.control_socket(1), {"leave": self._leave})
+        self._socket = ControlSocket(cell.paths.control_socket(1), {"leave": self._leave}, lambda _kind, _data: None)
         cell.loop.run(self._socket.open())
 
     async def _leave(self, _parameters: object) -> dict[str, object]:

@@ -52,7 +52,11 @@ class Hosts(Desk):
         for server in (0, 1):
             catalog = shutil.copytree(self.catalog.directory, directory / f"s{server}")
             self.configs.append(replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog))))
-            self.sockets.append(ControlSocket(directory / f"s{server}.sock", image_handlers(self.configs[-1], server)))
+            self.sockets.append(
+                ControlSocket(
+                    directory / f"s{server}.sock", image_handlers(self.configs[-1], server), lambda _kind, _data: None
+                )
+            )
             loop.run(self.sockets[-1].open())
 
     def connect(self, _config: Config, member: MemberId, timeout_s: float) -> ControlClient:

@@ -7,10 +7,12 @@ import contextlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from agreement.paxos.messages import Change, Entry
 from exec_wrapper.protocol.wire import Pong, StateSet, ToWrapper
 from replica_manager.core.cell.entries import CellEntry, encode_entry
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.faults.fault_handling import FaultSettings
@@ -18,12 +20,15 @@ from replica_manager.core.faults.watch import WatchSettings
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput, ExportFailed
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
-from replica_manager.core.settings import CoreSettings
+from replica_manager.core.settings import CoreHooks, CoreSettings
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.large_values import MemoryBuffer
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import ManagerMessage, Part
 from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.server.transfer.part_spool import UpdateSpool
 from tests.simulation.fake_domain import DomainDied, FakeDomain
 from tests.simulation.fake_part_spool import MemorySpool
 
@@ -78,6 +83,27 @@ def core_settings(
     )
 
 
+def new_core(
+    settings: CoreSettings,
+    now_ms: int,
+    member_state: MemberState = MemberState.SERVING,
+    cell: CellState | None = None,
+    run_id: int = 0,
+    **hooks: Any,
+) -> ManagerCore:
+    """Return a core whose caller has a correct clock and keeps everything in memory, unless `hooks` say otherwise."""
+    usual = CoreHooks(
+        is_from_the_future=lambda _now_us: False,
+        frontier=lambda: core.cell.sequence,
+        incarnation=lambda: 1,
+        on_prefix=None,
+        new_buffer=MemoryBuffer,
+        update_store=UpdateSpool(MemorySpool()),
+    )
+    core = ManagerCore(settings, replace(usual, **hooks), now_ms, member_state, cell, run_id)
+    return core
+
+
 class RecordingSink:
     """A client connection."""
 
@@ -112,7 +138,7 @@ class LockstepCell:
             core_settings(server, f, feed, faults, is_repairing=is_repairing, mode_name=mode)
             for server in range(mode_of(mode, f).server_count)
         ]
-        self._begin([ManagerCore(own, 0) for own in settings])
+        self._begin([new_core(own, 0) for own in settings])
         for server, core in enumerate(self.cores):
             for name in core.feeds:
                 core.on_domain_linked(name, self.domains[name].hello())

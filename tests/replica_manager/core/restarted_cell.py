@@ -14,7 +14,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName
 from replica_manager.protocol.peer_messages import StatusMessage
-from tests.replica_manager.core.lockstep_cell import LockstepCell, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, core_settings, new_core
 from tests.simulation.fake_domain import FakeDomain
 
 CLIENTS_MAX = 1000
@@ -115,7 +115,7 @@ def _recalled(settings: CoreSettings, agreed: Sequence[Entry | Change], base: in
     cell = CellState(settings.mode.f, CLIENTS_MAX, mode=settings.mode.name)
     for sequence, entry in enumerate(agreed[:base], 1):
         apply(cell, sequence, entry)
-    core = ManagerCore(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), run_id)
+    core = new_core(settings, 0, MemberState.RETURNING, CellState.decode(cell.encode()), run_id)
     for sequence, entry in enumerate(agreed[base:], base + 1):
         core.deliver(sequence, entry)
     return core

@@ -6,17 +6,16 @@ Source: docs/protocol.md, L12.
 import asyncio
 
 from agreement.changes import ServerLeft
-from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.member_state import MemberState
-from tests.replica_manager.core.lockstep_cell import core_settings
+from tests.replica_manager.core.lockstep_cell import core_settings, new_core
 from tests.replica_manager.core.test_malformed_peers import OneServer
 
 
 def test_a_departure_that_was_thought_of_before_another_one_is_thought_over() -> None:
     """Both come in one iteration of the event loop."""
-    core = ManagerCore(core_settings(0, 2), 0, MemberState.SERVING)
-    core.output.departures.append(2)
+    core = new_core(core_settings(0, 2), 0, MemberState.SERVING)
+    core.parts.output.departures.append(2)
     core.deliver(1, ServerLeft(1, fenced=False))
     assert core.take_output().departures == []
 

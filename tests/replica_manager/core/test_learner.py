@@ -8,7 +8,7 @@ from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Position, StatusMessage
-from tests.replica_manager.core.lockstep_cell import core_settings
+from tests.replica_manager.core.lockstep_cell import core_settings, new_core
 
 OWN, PEER = 1, 0
 EARLIER_RUN, THIS_RUN = 77, 78
@@ -16,9 +16,7 @@ EARLIER_RUN, THIS_RUN = 77, 78
 
 def learner() -> ManagerCore:
     """Return server 1, which knows nothing."""
-    core = ManagerCore(core_settings(OWN, 1), 0, MemberState.LEARNING)
-    core.membership.incarnation = THIS_RUN
-    return core
+    return new_core(core_settings(OWN, 1), 0, MemberState.LEARNING, incarnation=lambda: THIS_RUN)
 
 
 def join(incarnation: int, generation: int) -> ServerJoined:
@@ -34,10 +32,10 @@ def test_a_join_of_a_former_life_makes_nobody_serve() -> None:
     core.deliver(2, join(EARLIER_RUN, 3))
     core.deliver(3, ServerLeft(OWN, False))
     assert core.member_state is MemberState.LEARNING
-    assert OWN in core.membership.learners
+    assert OWN in core.parts.membership.learners
     core.deliver(4, join(THIS_RUN, 5))
     assert core.member_state is MemberState.SERVING
-    assert OWN not in core.membership.learners
+    assert OWN not in core.parts.membership.learners
 
 
 def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves() -> None:
@@ -47,7 +45,7 @@ def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves()
     ended = encode_entry(Stopped("s1.g6", "it crashed", 1))
     output = CoreOutput()
     output.proposals.append(ended)
-    core.membership.relay(output)
+    core.parts.membership.relay(output)
     assert (output.proposals, output.sends) == ([], []), "nobody is there to ask"
     core.deliver(2, join(THIS_RUN, 5))
     assert core.take_output().proposals.count(ended) == 1
@@ -56,8 +54,7 @@ def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves()
 
 
 def test_who_was_there_from_the_start_and_reads_that_another_one_left_goes_on_learning() -> None:
-    core = ManagerCore(core_settings(OWN, 2), 0, MemberState.LEARNING)
-    core.membership.incarnation = THIS_RUN
+    core = new_core(core_settings(OWN, 2), 0, MemberState.LEARNING, incarnation=lambda: THIS_RUN)
     core.deliver(1, ServerLeft(2, False))
     assert core.member_state is MemberState.LEARNING
 
@@ -69,7 +66,7 @@ def presences(output: CoreOutput) -> list[tuple[int, str]]:
 
 def test_who_serves_answers_one_that_asks_again() -> None:
     """What was said when the link came up may be lost, and a server that returned would wait for it for ever."""
-    core = ManagerCore(core_settings(PEER, 1), 0)
+    core = new_core(core_settings(PEER, 1), 0)
     core.on_peer_message(OWN, StatusMessage(MemberState.RETURNING.value, 0), 0)
     assert presences(core.take_output()) == [(OWN, "serving")]
     core.on_peer_message(OWN, StatusMessage(MemberState.SERVING.value, 1), 0)
@@ -80,9 +77,9 @@ def test_only_peers_that_say_so_take_entries_of_a_learner() -> None:
     """In the order as far as it is read, this server itself may be the only one that lives."""
     core = learner()
     core.deliver(1, ServerLeft(PEER, False))
-    assert core.restart.serving() == []
+    assert core.parts.restart.serving() == []
     core.on_peer_message(PEER, StatusMessage(MemberState.SERVING.value, 1), 0)
-    assert core.restart.serving() == [PEER]
+    assert core.parts.restart.serving() == [PEER]
 
 
 def test_a_learner_begins_once_it_has_read_what_its_peer_had_read_even_if_nobody_sends_requests() -> None:

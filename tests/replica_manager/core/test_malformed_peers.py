@@ -13,25 +13,34 @@ from agreement.paxos.node import Node
 from agreement.paxos.settings import AgreementSettings
 from exec_wrapper.protocol.wire import WrapperHello
 from replica_manager.core.execution.errors import LinkError
-from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import FetchResult, PeerMessage, StableNotice, Votes
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
+from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
+from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
-from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.storage.audit_log import AuditLog
+from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.transfer.state_export import StateSource
-from replica_manager.system.clock import monotonic_ms
-from tests.replica_manager.core.lockstep_cell import core_settings
+from replica_manager.system.clock import SystemClock, monotonic_ms
+from tests.replica_manager.core.lockstep_cell import core_settings, new_core
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder
 from tests.simulation.fake_hypervisor import FakeHypervisor
 from tests.simulation.fake_part_spool import MemorySpool
 from tests.simulation.fake_peer_transport import FakePeerNetwork
 from tests.simulation.fake_storage import FakeStableStorage
+
+
+class NoClocks(ClockMonitor):
+    """For a server whose peers send no clock readings."""
+
+    def __init__(self) -> None:
+        """Read no configuration."""
 
 
 class OneServer:
@@ -42,13 +51,22 @@ class OneServer:
         self.stopped: list[str] = []
         self.outdated: list[ReleaseTooOld] = []
         self.network = FakePeerNetwork()
+        core = new_core(core_settings(0, 1), 0, member_state)
+        hooks = ServerHooks(
+            rejoin=lambda reason, _incarnation: self.stopped.append(reason),
+            end_outdated=self.outdated.append,
+            on_staying=lambda: None,
+            on_restart_wanted=lambda: None,
+            before_first_answer=lambda: None,
+            on_member_state=lambda _state: None,
+            fencing=lambda: None,
+            importing=lambda: None,
+            outage=lambda: None,
+        )
+        monitor, log = HealthMonitor(core, 4_000, 5_000), LogCompactor(20_000, 1 << 28)
+        monitor.is_listening = True
         self.server = server = ReplicaServer(
-            ManagerCore(core_settings(0, 1), 0, member_state),
-            self.events,
-            self.stopped.append,
-            lambda reason, _incarnation: self.stopped.append(reason),
-            self.outdated.append,
-            audit=audit,
+            core, self.events, SystemClock(), NoClocks(), monitor, log, hooks, audit=audit, recorder=None
         )
         handler = ChannelHandler(server.on_peer_messages, server.on_peer_up, server.on_peer_down, server.on_peer_event)
         self.channel: PeerChannel[PeerMessage] = PeerChannel(
@@ -61,7 +79,7 @@ class OneServer:
             FakeStableStorage(),
             post=self.channel.post,
             flush=server.flush,
-            handler=DriverHandler(server.on_deliveries, server.on_agreement_events, lambda _: None),
+            handler=DriverHandler(server.on_deliveries, server.on_agreement_events, lambda _: None, on_written=None),
         )
         server.attach(self.driver, self.channel, _no_domains(server), MemorySpool(), _boot_nothing, NOWHERE)
 
@@ -85,7 +103,7 @@ def _no_domains(server: ReplicaServer) -> LocalDomains:
     async def connect(*_: object) -> tuple[DomainLink, WrapperHello]:
         raise LinkError("there are no domains here")
 
-    return LocalDomains(FakeHypervisor(time.monotonic, call_soon), connect, server, 0.25)
+    return LocalDomains(FakeHypervisor(time.monotonic, call_soon), connect, server, lambda: 0.25)
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,11 @@ from replica_manager.core.cell.entries import OpenClient, Request, decode_entry,
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.power import Power, PowerAction
-from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import StableNotice
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_domain import FakeDomain
 
 
@@ -66,7 +65,7 @@ def test_a_checkpoint_gives_equal_digests_of_all_domains_at_one_position(sink: R
     point = next(data["point"] for _, kind, data in cell.events if kind == "checkpoint_ordered")
     assert isinstance(point, int)
     for core in cell.cores:
-        digests = core.board.digests(point)
+        digests = core.parts.board.digests(point)
         assert digests is not None
         assert sorted(digests) == ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
         assert len(set(digests.values())) == 1
@@ -102,7 +101,7 @@ def test_refreshes_are_staggered_again_after_a_checkpoint(sink: RecordingSink) -
 
 def test_a_domain_that_ended_before_its_hello_was_heard_stays_gone() -> None:
     """Its feed would hold updates for ever."""
-    core = ManagerCore(core_settings(0, 1), 0)
+    core = new_core(core_settings(0, 1), 0)
     core.on_domain_gone(DomainId("s0.g2"), "its channel ended")
     core.on_domain_linked(DomainId("s0.g2"), FakeDomain("s0.g2").hello())
     assert [event.kind for event in core.take_output().events] == ["domain_gone"]
@@ -111,7 +110,7 @@ def test_a_domain_that_ended_before_its_hello_was_heard_stays_gone() -> None:
 
 def test_entries_of_the_manager_go_before_requests_of_clients_when_agreement_was_full(sink: RecordingSink) -> None:
     """The entry that replaces a dead domain must not wait for an overload to end: it may be what ends it."""
-    core = ManagerCore(core_settings(0, 1), 0)
+    core = new_core(core_settings(0, 1), 0)
     client = ClientId((1).to_bytes(8) + bytes(16))
     core.on_domain_gone(DomainId("s0.g1"), "killed")
     (stopped,) = core.take_output().proposals
@@ -133,7 +132,7 @@ def test_two_servers_that_believed_different_domains_are_an_alarm() -> None:
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"set a 1")
-    sequence = cell.cores[0].requests.last
+    sequence = cell.cores[0].parts.requests.last
     cell.cores[0].on_peer_message(1, StableNotice([sequence], b"d" * 32), 0)
     cell.settle()
     assert (0, "vote_exceeded") in [(server, kind) for server, kind, _ in cell.events]
@@ -175,8 +174,8 @@ def test_records_are_dropped_once_every_server_has_them_stable_and_every_domain_
     for _ in range(5):
         cell.tick()
     for core in cell.cores:
-        assert core.requests.last - core.requests.first < 40
-        assert core.buffer.entry_count < 20
+        assert core.parts.requests.last - core.parts.requests.first < 40
+        assert core.parts.buffer.entry_count < 20
 
 
 def test_an_idle_cell_comes_to_rest(sink: RecordingSink) -> None:
@@ -193,11 +192,11 @@ def test_an_idle_cell_comes_to_rest(sink: RecordingSink) -> None:
 def test_votes_that_came_before_their_entry_count(sink: RecordingSink) -> None:
     cell = LockstepCell(1)
     core = cell.cores[0]
-    sequence = core.requests.last + 2
-    core.voter.record_vote(DomainId("s1.g1"), sequence, b"x" * 32)
+    sequence = core.parts.requests.last + 2
+    core.parts.voter.record_vote(DomainId("s1.g1"), sequence, b"x" * 32)
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"get a")
-    record = core.requests.get(sequence)
+    record = core.parts.requests.get(sequence)
     assert record is not None
     assert record.votes[DomainId("s1.g1")] == b"x" * 32
     assert record.is_contested

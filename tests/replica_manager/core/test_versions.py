@@ -30,7 +30,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.storage.member_log import put_version, require_readable
 from replica_manager.server.storage.stored_state import put_checkpoint, read_checkpoint
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_storage import FakeStableStorage
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
@@ -42,7 +42,7 @@ def let_speak(cell: LockstepCell, *versions: int) -> None:
     for server, core in enumerate(cell.cores):
         for peer in range(len(cell.cores)):
             if peer != server:
-                core.upgrade.on_up(MemberId.server(peer), min(versions[server], versions[peer]))
+                core.parts.upgrade.on_up(MemberId.server(peer), min(versions[server], versions[peer]))
 
 
 def versions(cell: LockstepCell) -> list[int]:
@@ -80,15 +80,15 @@ def test_with_one_old_server_the_cell_stays_at_its_version(spoken: tuple[int, in
 def test_a_refused_raise_is_ordered_anew_and_not_tried_again_blindly() -> None:
     """Agreement's queue was full; meanwhile a member may have gone."""
     core = LockstepCell().cores[0]
-    core.upgrade.on_up(S1, 2)
+    core.parts.upgrade.on_up(S1, 2)
     core.on_timer(1_000)
     (proposal,) = core.take_output().proposals
     assert decode_entry(proposal) == VersionRaised(2, core.cell.sequence)
     core.on_proposal_refused(proposal)
-    core.upgrade.on_down(S1)
+    core.parts.upgrade.on_down(S1)
     core.on_timer(3_000)
     assert core.take_output().proposals == []
-    core.upgrade.on_up(S1, 2)
+    core.parts.upgrade.on_up(S1, 2)
     core.on_timer(3_050)
     assert core.take_output().proposals == [proposal]
 
@@ -161,7 +161,7 @@ def test_at_version_1_the_state_has_the_bytes_that_it_always_had() -> None:
 
 def held_back(member_state: MemberState = MemberState.SERVING, cell: CellState | None = None) -> ManagerCore:
     """Return a server that may speak version 1 only, as a program that knows no other one."""
-    return ManagerCore(replace(core_settings(1, 1), newest_version=1), 0, member_state, cell)
+    return new_core(replace(core_settings(1, 1), newest_version=1), 0, member_state, cell)
 
 
 def test_a_server_that_reads_in_the_order_that_the_cell_speaks_what_it_does_not_ends() -> None:
@@ -234,7 +234,7 @@ def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() ->
     core = LockstepCell().cores[0]
     core.order_activation(DomainId("s0.g2"))
     assert core.take_output().proposals
-    core.output.proposals.append(encode_entry(RAISED))
+    core.parts.output.proposals.append(encode_entry(RAISED))
     with pytest.raises(AssertionError, match="too new for version 1"):
         core.take_output()
 

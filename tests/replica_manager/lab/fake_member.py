@@ -35,7 +35,7 @@ async def main(behaviour: str, socket: Path) -> None:
             return {"state": "starting", "import": {"domain": "s0.g1", "parts": parts, "parts_total": 40}}
         return {"state": "starting" if behaviour == "slow" and next(calls, None) is not None else "serving"}
 
-    control = ControlSocket(socket, {"status": status})
+    control = ControlSocket(socket, {"status": status}, lambda _kind, _data: None)
     if behaviour != "quiet":
         await control.open()
     await ended.wait()

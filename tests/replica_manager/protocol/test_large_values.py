@@ -140,8 +140,7 @@ def queue_of(version: int) -> tuple[LargeRequests, Admission, CoreOutput]:
     """Submit a large request for each client, where two may wait."""
     cell, output = CellState(1, 10), CoreOutput()
     cell.version = version
-    admission = Admission(cell, 10, len(LARGE))
-    admission.small_bytes_max = LARGE_BYTES
+    admission = Admission(cell, 10, len(LARGE), LARGE_BYTES)
     queue = LargeRequests(cell, admission, Fragmenter(0, 1, FragmentSettings(), cell), 2 * len(LARGE))
     for client in CLIENTS:
         cell.clients.open(client, 1)
@@ -169,7 +168,7 @@ def test_a_cell_of_version_2_refuses_large_requests_and_says_why() -> None:
 def transfers() -> tuple[ResultTransfer, ResultTransfer, RequestRecord]:
     requests, record = RequestLog(), RequestRecord(1, CLIENTS[0], 1, 1, b"", b"")
     requests.append(1, record)
-    return ResultTransfer(TINY, RequestLog(), 1), ResultTransfer(TINY, requests, 1), record
+    return ResultTransfer(TINY, RequestLog(), 1, MemoryBuffer), ResultTransfer(TINY, requests, 1, MemoryBuffer), record
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -21,7 +21,8 @@ class Watched:
 
     def __init__(self) -> None:
         self.cell, self.sink = LockstepCell(), RecordingSink()
-        self.monitor = HealthMonitor(self.cell.cores[0])
+        self.monitor = HealthMonitor(self.cell.cores[0], 4_000, 5_000)
+        self.monitor.is_listening = True
         members = [Identity(member, 1) for member in (S0, S1, W0)]
         self.node = Node.bootstrap(members[0], AgreementSettings(), members, random.Random(1), 0)
         self.posted: list[MemberId] = []
@@ -75,7 +76,7 @@ def test_differing_votes_are_a_stall_only_if_the_next_request_fails_too() -> Non
     one = Watched()
     one.cell.pause(*ACTIVE)
     one.send()
-    requests = one.cell.cores[0].requests
+    requests = one.cell.cores[0].parts.requests
     next(requests.records(requests.last)).is_contested = True
     facts = one.after(60_000)
     assert (facts.is_stalled, facts.undecided_request) == (False, requests.last)

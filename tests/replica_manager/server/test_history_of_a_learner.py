@@ -4,7 +4,7 @@ from agreement.changes import ServerJoined, ServerLeft
 from replica_manager.core.cell.state import encode_joiners
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.member_state import MemberState
-from tests.replica_manager.core.lockstep_cell import core_settings
+from tests.replica_manager.core.lockstep_cell import core_settings, new_core
 
 OWN, PEER = 1, 0
 NEW_LIFE = 1_700_000_000_000_000
@@ -12,9 +12,7 @@ NEW_LIFE = 1_700_000_000_000_000
 
 def learner() -> ManagerCore:
     """Return the manager of a server without a memory."""
-    core = ManagerCore(core_settings(OWN, 1), 0, MemberState.LEARNING)
-    core.membership.incarnation = NEW_LIFE
-    return core
+    return new_core(core_settings(OWN, 1), 0, MemberState.LEARNING, incarnation=lambda: NEW_LIFE)
 
 
 def test_the_entry_with_which_a_peer_left_does_not_make_a_learner_serve() -> None:

@@ -25,14 +25,13 @@ from exec_wrapper.protocol.wire import (
 from replica_manager.core.cell.entries import RecoveryPoint, encode_entry
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.execution.power import PowerAction
-from replica_manager.core.manager import ManagerCore
 from replica_manager.hypervisor.interface import DiskLeft, DomainSpec, DomainState, HypervisorUnavailable
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
 from tests.exec_wrapper.message_strategies import from_wrapper
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_domain import FakeDomain
 from tests.simulation.fake_hypervisor import FakeHypervisor
 
@@ -88,14 +87,14 @@ def test_frames_behind_a_lie_do_no_more_harm_than_the_lie(frames: list[FromWrapp
 @pytest.mark.parametrize("cursor", [0, 2, 3, FAR])
 def test_a_cursor_beyond_the_order_is_no_cursor(cursor: int) -> None:
     """A domain that claimed to be ahead of everything would break what its feed relies on at the next checkpoint."""
-    core = ManagerCore(core_settings(0, 1), 0)
+    core = new_core(core_settings(0, 1), 0)
     core.on_domain_linked(BAD, WrapperHello(b"e" * 16, cursor, 1, True, "s", "1", "i"))
     assert [event.kind for event in core.take_output().events] == ["domain_misbehaved", "domain_gone"]
 
 
 def test_a_cursor_beyond_a_position_at_which_its_state_is_wanted_is_no_cursor() -> None:
     """Booting while a checkpoint waits, a liar cannot claim to have passed it."""
-    core = ManagerCore(core_settings(0, 1), 0)
+    core = new_core(core_settings(0, 1), 0)
     for sequence in (1, 2, 3):
         core.deliver(sequence, Entry(0, 1, sequence, encode_entry(RecoveryPoint("checkpoint", sequence - 1, 7))))
     core.on_domain_linked(BAD, WrapperHello(b"e" * 16, 2, 1, True, "s", "1", "i"))
@@ -183,7 +182,7 @@ def test_a_domain_whose_wrapper_never_makes_sense_does_not_keep_the_server_from_
             loop.call_soon(action)
 
         hypervisor = FakeHypervisor(time.monotonic, call_soon)
-        domains = LocalDomains(hypervisor, connect, heard, 0.25)
+        domains = LocalDomains(hypervisor, connect, heard, lambda: 0.25)
         await domains.open(keep_disks=False)
         for name in (BAD, DomainId("s0.g2")):
             paths = (tmp_path / f"{name}.channel", tmp_path / name, tmp_path / f"{name}.console")
@@ -226,7 +225,7 @@ def test_a_disk_that_cannot_be_deleted_does_not_keep_its_domain_from_being_gone(
         def call_soon(_delay_s: float, action: Callable[[], None]) -> None:
             loop.call_soon(action)
 
-        domains = LocalDomains(Failed(time.monotonic, call_soon), connect, heard, 0.25)
+        domains = LocalDomains(Failed(time.monotonic, call_soon), connect, heard, lambda: 0.25)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"))
         domains.power(BAD, PowerAction.DESTROY)
@@ -261,7 +260,7 @@ def test_a_hypervisor_that_is_away_for_a_moment_costs_no_domain(tmp_path: Path) 
         def call_soon(_delay_s: float, action: Callable[[], None]) -> None:
             loop.call_soon(action)
 
-        domains = LocalDomains(Restarted(time.monotonic, call_soon), connect, heard, 0.25)
+        domains = LocalDomains(Restarted(time.monotonic, call_soon), connect, heard, lambda: 0.25)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"))
         domains.power(BAD, PowerAction.SUSPEND)
@@ -298,7 +297,7 @@ def test_a_domain_that_ends_while_it_boots_keeps_the_next_one_from_booting_no_lo
             loop.call_soon(action)
 
         hypervisor = FakeHypervisor(time.monotonic, call_soon)
-        domains = LocalDomains(hypervisor, connect, heard, 0.25)
+        domains = LocalDomains(hypervisor, connect, heard, lambda: 0.25)
         await domains.open(keep_disks=False)
         boot = asyncio.ensure_future(
             domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"))
@@ -334,7 +333,7 @@ def test_the_service_has_a_name_if_no_domain_here_contradicts_it(tmp_path: Path,
         def call_soon(_delay_s: float, action: Callable[[], None]) -> None:
             loop.call_soon(action)
 
-        domains = LocalDomains(FakeHypervisor(time.monotonic, call_soon), connect, Heard(), 0.25)
+        domains = LocalDomains(FakeHypervisor(time.monotonic, call_soon), connect, Heard(), lambda: 0.25)
         await domains.open(keep_disks=False)
         for number in range(len(names)):
             paths = (tmp_path / f"{number}.channel", tmp_path / f"{number}", tmp_path / f"{number}.console")
@@ -365,7 +364,7 @@ def test_a_domain_that_is_retired_twice_is_destroyed_once(tmp_path: Path) -> Non
         def call_soon(_delay_s: float, action: Callable[[], None]) -> None:
             loop.call_soon(action)
 
-        domains = LocalDomains(FakeHypervisor(time.monotonic, call_soon), connect, heard, 0.25)
+        domains = LocalDomains(FakeHypervisor(time.monotonic, call_soon), connect, heard, lambda: 0.25)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"))
         failures: list[dict[str, Any]] = []
@@ -414,7 +413,7 @@ def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
             await boot("connect")
             return SilentLink(), WrapperHello(b"e" * 16, 1, 1, True, "s", "1", "i")
 
-        domains = LocalDomains(hypervisor, connect, Heard(), 0.1, boot_limit_s=2.0)
+        domains = LocalDomains(hypervisor, connect, Heard(), lambda: 0.1, boot_limit_s=2.0)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"), is_filled=is_filled)
         weight = hypervisor.simulated.domains[BAD].weight
@@ -434,11 +433,12 @@ def test_a_background_domain_follows_a_change_of_the_background_weight(tmp_path:
         async def connect(*_: object) -> tuple[DomainLink, WrapperHello]:
             return SilentLink(), WrapperHello(b"e" * 16, 1, 1, True, "s", "1", "i")
 
-        domains = LocalDomains(hypervisor, connect, Heard(), 0.02)
+        weight = 0.02
+        domains = LocalDomains(hypervisor, connect, Heard(), lambda: weight)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"), is_filled=False)
         assert hypervisor.simulated.domains[BAD].weight == 0.02
-        domains.background_weight = lambda: 0.1
+        weight = 0.1
         async with asyncio.timeout(10):
             while hypervisor.simulated.domains[BAD].weight != 0.1:
                 await domains.observe()
@@ -459,7 +459,7 @@ def test_a_background_domain_that_starves_gets_a_full_share(tmp_path: Path, monk
         async def connect(*_: object) -> tuple[DomainLink, WrapperHello]:
             return SilentLink(), WrapperHello(b"e" * 16, 1, 1, True, "s", "1", "i")
 
-        domains = LocalDomains(hypervisor, connect, Heard(), 0.1)
+        domains = LocalDomains(hypervisor, connect, Heard(), lambda: 0.1)
         await domains.open(keep_disks=False)
         await domains.start(DomainSpec(BAD, "i", tmp_path / "a", tmp_path / "b", tmp_path / "c"), is_filled=False)
         assert hypervisor.simulated.domains[BAD].weight == 0.1

@@ -14,7 +14,7 @@ from replica_manager.core.execution.request_log import KEPT_FOR_EXPLANATION, Req
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome, Submission
-from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_domain import FakeDomain
 
 
@@ -22,7 +22,7 @@ def retained_bytes(core: ManagerCore) -> int:
     """Requests and replies in memory."""
     return sum(
         len(record.payload) + sum(len(reply) + len(update) for reply, update in record.values.values())
-        for record in core.requests.records(1)
+        for record in core.parts.requests.records(1)
     )
 
 
@@ -37,9 +37,9 @@ def test_a_sleeping_domain_keeps_no_requests_and_replies_in_memory() -> None:
     core = cell.cores[0]
     assert retained_bytes(core) > 28 * 500
     cell.tick()
-    assert core.requests.first == 2, "the update of number 2 waits for the passive domain"
+    assert core.parts.requests.first == 2, "the update of number 2 waits for the passive domain"
     assert retained_bytes(core) < 2 * 1000
-    assert core.feeds[DomainId("s0.g2")].cursor < core.requests.last
+    assert core.feeds[DomainId("s0.g2")].cursor < core.parts.requests.last
 
 
 def test_a_domain_that_was_asleep_catches_up_after_values_were_forgotten() -> None:
@@ -59,7 +59,7 @@ def test_a_domain_that_was_asleep_catches_up_after_values_were_forgotten() -> No
 
 def test_waiting_requests_are_bounded_in_bytes_too() -> None:
     """Thousands of requests of a megabyte are more than any memory; above the bound clients are told to come back."""
-    core = ManagerCore(dataclasses.replace(core_settings(0, 1), waiting_bytes_max=2000), 0)
+    core = new_core(dataclasses.replace(core_settings(0, 1), waiting_bytes_max=2000), 0)
     sink = RecordingSink()
     for index in range(4):
         core.submit(sink, Submission(client_id(1 + index), 1, b"x" * 900), 1, bytes(16))

@@ -113,7 +113,7 @@ class Budget:
 
         One whose order was lost with its server counts for ever.
         """
-        if isinstance(server.core.roll_out.asked.get(token), str):
+        if isinstance(server.core.parts.roll_out.asked.get(token), str):
             return True
         has_ended = all(
             any(one.token == token for one in server.core.cell.roll_outs.ended) for server in self.remaining
@@ -125,6 +125,6 @@ class Budget:
             record = server.core.cell.domains.get(domain)
             if record is None:
                 continue
-            if record.role is not Role.RETIRED or server.core.buffer.prefix < record.since:
+            if record.role is not Role.RETIRED or server.core.parts.buffer.prefix < record.since:
                 return False
         return True

@@ -15,7 +15,8 @@ def in_part(name: str, planted: type[Any]) -> Plant:
     """Plant in one part of a server's core."""
 
     def plant(server: SimulatedServer) -> None:
-        getattr(server.core, name).__class__ = planted
+        owner = server.core if name.endswith("_handler") else server.core.parts
+        getattr(owner, name).__class__ = planted
 
     return plant
 

@@ -188,9 +188,9 @@ class CommonCauses:
         """A skip only if the plan of the command does not warn that the request may have been answered."""
         core = server.core
         for record in self._some(open_records(server)):
-            may_skip = record.is_held and not core.resolver.may_be_answered(record)
+            may_skip = record.is_held and not core.parts.resolver.may_be_answered(record)
             action = self._draw.choice(("skip", "retry")) if may_skip else "retry"
-            if not core.resolver.objection_to(record.sequence, action):
+            if not core.parts.resolver.objection_to(record.sequence, action):
                 core.order_resolution(record.sequence, action, self._draw.randrange(1 << 40))
 
     @staticmethod

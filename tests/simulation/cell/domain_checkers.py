@@ -51,7 +51,7 @@ def check_points(servers: "Iterable[SimulatedServer]", history: History) -> None
     """All correct domains had the same state at every checkpoint."""
     for server in servers:
         for point in range(1, server.core.cell.sequence + 1):
-            digests = server.core.board.digests(point) or {}
+            digests = server.core.parts.board.digests(point) or {}
             correct = {name: digest for name, digest in digests.items() if name not in history.faulty}
             require(len(set(correct.values())) <= 1, "checkpoints agree", f"{point}: {digests}")
 
@@ -164,7 +164,7 @@ def check_can_go_on(servers: "Iterable[SimulatedServer]", history: History) -> N
             if feed.power is Power.GONE or feed.role is Role.STARTING or feed.domain in history.faulty:
                 continue
             came_back_at = server.linked_cursors.get(feed.domain, 0)
-            for record in core.requests.records(max(core.buffer.prefix + 1, came_back_at)):
+            for record in core.parts.requests.records(max(core.parts.buffer.prefix + 1, came_back_at)):
                 is_ahead = feed.cursor <= record.sequence or record.sequence in feed.executing
                 if isinstance(feed, TentativeFeed):
                     is_ahead |= any(one.answer.sequence == record.sequence for one in feed.tentative)

@@ -311,7 +311,7 @@ class Faults:
         """Now and then the operator thinks better of it."""
         draw = self._world.random
         server, token = draw.choice(self._servers), draw.randrange(1, 1 << 40)
-        if not server.is_serving or server.core.export.is_under_way:
+        if not server.is_serving or server.core.parts.export.is_under_way:
             return
         server.core.order_export(token)
         server.touch()

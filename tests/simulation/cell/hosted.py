@@ -103,7 +103,7 @@ class HostedDomains:
         """Delete the disks that the manager's rule allows to delete."""
         server = self._server
         for domain in [one for one in self.disks if one not in server.core.feeds]:
-            if not server.core.deletion.objection(domain, is_forced=is_forced):
+            if not server.core.parts.deletion.objection(domain, is_forced=is_forced):
                 del self.disks[domain]
                 server.core.on_disk_deleted(domain)
                 server.history.event(server.number, "disk deleted")

@@ -80,7 +80,7 @@ class ImageOperator:
         image, token = f"{quality}-{self._newest}", draw.randrange(1, 1 << 40)
         server = draw.choice(able)
         chosen = draw.sample(self._servers, draw.choice((1, len(self._servers), len(self._servers))))
-        server.core.roll_out.asked[token] = None
+        server.core.parts.roll_out.asked[token] = None
         server.core.order_roll_out({one.number: image for one in chosen}, token)
         server.touch()
         if is_bad(image):

@@ -17,7 +17,7 @@ ANSWER_US = 3_000_000
 
 def open_records(server: SimulatedServer) -> list[RequestRecord]:
     """Return the requests that are not stable on a server."""
-    records = server.core.requests.records(server.core.buffer.prefix + 1)
+    records = server.core.parts.requests.records(server.core.parts.buffer.prefix + 1)
     return [record for record in records if record.stable_digest is None]
 
 
@@ -61,7 +61,7 @@ class Operator:
     def _help(self) -> None:
         """Remove the cause of a request that the cell may not skip; it has to find out by itself that it is gone."""
         for server in (one for one in self._budget.remaining if one.is_serving):
-            resolving = server.core.resolver
+            resolving = server.core.parts.resolver
             for record in filter(None, (resolving.held_by_restart(), *open_records(server)[:1])):
                 if record.is_held and record.payload in self._history.lethal and resolving.may_be_answered(record):
                     self._history.lethal.discard(record.payload)

@@ -209,6 +209,7 @@ class Options:
             ),
             lag=self.lag_settings(),
             spool=self.spool,
+            records_kept=self.records_kept,
             disputes=DISPUTES,
             resolves_held=self.resolves_held,
             asks_for_reads=self.reads is not None,

@@ -60,7 +60,7 @@ class LyingDomain(FakeDomain):
 
 def believe_the_first(server: SimulatedServer) -> None:
     """Plant a liar on server 0, and voters that believe it."""
-    server.core.voter.__class__ = BelievesTheFirst
+    server.core.parts.voter.__class__ = BelievesTheFirst
     if server.number == 0:
         liar = DomainId("s0.g1")
         server.domains[liar] = LyingDomain(liar)
@@ -132,7 +132,7 @@ class ForgetsOwnEntries(ManagerCore):
 
     def on_proposal_refused(self, payload: bytes) -> None:
         """Answer a client; forget the rest."""
-        self.admission.withdraw(self.output, payload)
+        self.parts.admission.withdraw(self.parts.output, payload)
 
 
 class SkipsAtActivation(EntryHandler):

@@ -292,8 +292,8 @@ class HelpsNobodyEver(CatchUp):
 
 def say_nothing_twice(server: SimulatedServer) -> None:
     """Votes and notices that were lost stay lost."""
-    server.core.faults.__class__ = SaysNothingInRounds
-    server.core.catch_up.__class__ = HelpsNobodyEver
+    server.core.parts.faults.__class__ = SaysNothingInRounds
+    server.core.parts.catch_up.__class__ = HelpsNobodyEver
 
 
 class GivesUpNobody(LagMonitor):
@@ -319,8 +319,8 @@ class KeepsEverything(IntakeGate):
 
 def keep_for_whoever_stands_still(server: SimulatedServer) -> None:
     """Neither bound."""
-    server.core.lag_monitor.__class__ = GivesUpNobody
-    server.core.gate.__class__ = KeepsEverything
+    server.core.parts.lag_monitor.__class__ = GivesUpNobody
+    server.core.parts.gate.__class__ = KeepsEverything
 
 
 class RaisesUnheard(VersionUpgrade):
@@ -332,7 +332,7 @@ class RaisesUnheard(VersionUpgrade):
 
 def plan_without_guards(server: SimulatedServer) -> None:
     """A planner that demotes too many, and a cell that lets it."""
-    server.core.faults.__class__ = DemotesBelowThreshold
+    server.core.parts.faults.__class__ = DemotesBelowThreshold
     server.core.cell.__class__ = Unguarded
 
 

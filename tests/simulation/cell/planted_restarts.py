@@ -29,9 +29,9 @@ class FeedsEarly(ManagerCore):
     """Feeds domains before all are back."""
 
     def _pump(self) -> None:
-        member_state, self.membership.member_state = self.membership.member_state, MemberState.SERVING
+        member_state, self.parts.membership.member_state = self.parts.membership.member_state, MemberState.SERVING
         super()._pump()
-        self.membership.member_state = member_state
+        self.parts.membership.member_state = member_state
 
 
 class SettlesNothing(CellRestart):
@@ -100,7 +100,7 @@ class ServesTooSoon(Membership):
 
     def on_membership_changed(self, output: CoreOutput) -> None:
         """Compare no incarnations."""
-        self.incarnation = self._cell.members[self._server].incarnation
+        self._incarnation = lambda: self._cell.members[self._server].incarnation
         super().on_membership_changed(output)
 
 
@@ -159,7 +159,7 @@ def feed_early(server: SimulatedServer) -> None:
 
 def drop_while_returning(server: SimulatedServer) -> None:
     """What an earlier restart has settled is dropped while this one goes on."""
-    server.core.retention.is_whole_log_needed = lambda: False
+    server.core.parts.retention._is_whole_log_needed = lambda: False
 
 
 def loses_power(times: int = 1) -> Callable[[Options], bool]:

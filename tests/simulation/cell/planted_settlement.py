@@ -102,7 +102,7 @@ def in_feeds(planted: type[TentativeFeed]) -> Plant:
 
 def in_disputes(planted: type[Disputes]) -> Plant:
     def plant(server: SimulatedServer) -> None:
-        server.core.settling.disputes.__class__ = planted
+        server.core.parts.settling.disputes.__class__ = planted
 
     return plant
 

@@ -41,7 +41,7 @@ def deliver_reply(server: "SimulatedServer", reply: ClientReply) -> None:
         sink.replied(client, number, outcome, data)
         return
     assert isinstance(sink, SimulatedClient)
-    unordered = Unordered(server.world.now_us, len(history.longest_order), core.buffer.prefix)
+    unordered = Unordered(server.world.now_us, len(history.longest_order), core.parts.buffer.prefix)
     if sink.read_ended(number, outcome, data, unordered):
         history.events.update(_circumstances(core, history) if outcome is Outcome.ANSWERED else ["read skipped"])
 
@@ -57,9 +57,9 @@ def _circumstances(core: ManagerCore, history: History) -> list[str]:
 
 def is_idle(core: ManagerCore) -> bool:
     """Whether a server keeps nothing for any read."""
-    origin, execution = core.reads, core.read_execution
+    origin, execution = core.parts.reads, core.parts.read_execution
     queues = (origin.unsent, origin.agreed, origin._batches, execution.early, execution.votes)
-    return not any((*queues, origin._reply_bytes, core.admission.reading_count))
+    return not any((*queues, origin._reply_bytes, core.parts.admission.reading_count))
 
 
 def check_reads(history: History, model: Model, server_count: int) -> None:

@@ -28,29 +28,31 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
     """
     core = server.core
     update_limit = options.refresh_updates_max + 1
-    values = sum(len(record.values) for record in core.requests.records(1))
+    values = sum(len(record.values) for record in core.parts.requests.records(1))
     unordered = server.agreement.undelivered_count if isinstance(server.agreement, Node) else 0
     is_lowest = server.number == min(core.cell.live_servers)
     found = {
         f"it is still {core.member_state.value}": core.member_state is not MemberState.SERVING,
         f"{unordered} own entries are not ordered": unordered > 0,
-        f"stable up to {core.buffer.prefix} of {core.requests.last}": core.buffer.prefix < core.requests.last,
+        f"stable up to {core.parts.buffer.prefix} of {core.parts.requests.last}": core.parts.buffer.prefix
+        < core.parts.requests.last,
         f"checkpoint {core.cell.open_point} is open": core.cell.open_point > 0,
-        "an export is under way": core.export.is_under_way,
-        "a fresh domain is under way": core.need.fresh is not None,
+        "an export is under way": core.parts.export.is_under_way,
+        "a fresh domain is under way": core.parts.need.fresh is not None,
         "a recovery is under way": core.cell.recoveries.current is not None,
         "a recovery is owed": core.cell.recoveries.debt > 0,
         # A roll-out has kept it back, or who orders it has come back just now and counts more updates than the others.
-        "a recovery is due": is_lowest and core.recovery.is_due(server.world.now_ms),
-        "a dissenter is to be replaced": core.settling is not None and bool(core.settling.disputes.dissents),
-        "the version is to be raised": core.upgrade.is_due,
+        "a recovery is due": is_lowest and core.parts.recovery.is_due(server.world.now_ms),
+        "a dissenter is to be replaced": core.parts.settling is not None
+        and bool(core.parts.settling.disputes.dissents),
+        "the version is to be raised": core.parts.upgrade.is_due,
         # It waits while a server is away, if no fault is tolerated then.
         "a roll-out is under way": core.cell.roll_outs.current is not None and core.cell.f_prime > 0,
-        f"{core.admission.waiting_count} clients wait": core.admission.waiting_count > 0,
+        f"{core.parts.admission.waiting_count} clients wait": core.parts.admission.waiting_count > 0,
         "an unordered read is open": not is_idle(core),
-        f"{core.voter.early_vote_count} votes wait for their entry": core.voter.early_vote_count > 0,
+        f"{core.parts.voter.early_vote_count} votes wait for their entry": core.parts.voter.early_vote_count > 0,
         f"{values} values are kept": values > 0,
-        f"{core.buffer.entry_count} updates are kept": core.buffer.entry_count > update_limit,
+        f"{core.parts.buffer.entry_count} updates are kept": core.parts.buffer.entry_count > update_limit,
     }
     found |= {f"{what} of {feed.domain} is owed": True for feed in core.feeds.values() for what in _owed(feed)}
     lacking = next((what for what, holds in found.items() if holds), None)

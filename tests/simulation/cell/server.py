@@ -22,7 +22,9 @@ from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.clocks import ClockWatch
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
+from replica_manager.core.settings import CoreHooks
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, StatusMessage
 from replica_manager.protocol.reasons import DISSENT
@@ -105,12 +107,17 @@ class SimulatedServer(SimulatedMember):
         if memory.member_state is MemberState.LEARNING and self.keeps_disks:
             self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
-        self.core = ManagerCore(settings, self.world.now_ms, memory.member_state, memory.cell, run_id=self.life + 1)
-        self.core.voter.on_prefix = self._on_stable
-        self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
         self.spool = MemorySpool()
-        self.core.buffer.store = UpdateSpool(self.spool)
-        self.core.retention.records_kept = self.options.records_kept
+        hooks = CoreHooks(
+            is_from_the_future=lambda now_us: now_us > self.wall_us + SKEW_US,
+            frontier=partial(frontier, self),
+            incarnation=self._incarnation,
+            on_prefix=self._on_stable,
+            new_buffer=MemoryBuffer,
+            update_store=UpdateSpool(self.spool),
+        )
+        self.core = ManagerCore(settings, hooks, self.world.now_ms, memory.member_state, memory.cell, self.life + 1)
+        self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
         self.file = ExportedFile(self)
         self.linked_cursors: dict[DomainId, int] = {}
         """Of domains that came back: what they had done before is not voted on again."""
@@ -124,10 +131,6 @@ class SimulatedServer(SimulatedMember):
         self._told: dict[int, Position] = {}
         self.history.begin_order(self.number)
         self.begin_process_run(self._make_node(memory))
-        assert isinstance(self.agreement, Node)
-        self.core.membership.incarnation = self.agreement.identity.incarnation
-        self.core.reads.frontier = partial(frontier, self)
-        self.core.read_execution.is_from_the_future = lambda now_us: now_us > self.wall_us + SKEW_US
         if memory.member_state is MemberState.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
         self.hosted.open(keep_disks=memory.member_state is MemberState.RETURNING or self.keeps_disks)
@@ -141,6 +144,10 @@ class SimulatedServer(SimulatedMember):
         for peer in self.peers:
             self._connect(peer)
         self.later(TICK_US, self._tick)
+
+    def _incarnation(self) -> int:
+        assert isinstance(self.agreement, Node)
+        return self.agreement.identity.incarnation
 
     def _make_node(self, memory: StartState) -> Node:
         settings, draw, now_ms = self.options.agreement_settings(), self.world.random, self.world.now_ms
@@ -188,7 +195,7 @@ class SimulatedServer(SimulatedMember):
     def on_link_lost(self, peer: "SimulatedServer", life: int) -> None:
         """A connection to a peer has ended, and there is no new one."""
         if peer.life == life or not peer.is_up:
-            self.notice(partial(self.core.upgrade.on_down, peer.own))
+            self.notice(partial(self.core.on_member_version, peer.own, None))
             self.notice(partial(self.core.on_peer_down, peer.number))
             self.touch()
 
@@ -261,7 +268,7 @@ class SimulatedServer(SimulatedMember):
         if self._missed is not None:
             return
         # What a joiner lacks, and what a domain of its own has yet to execute, a server keeps within other bounds.
-        self._keeps_for_others = self._keeps_for_others or bool(self.core.membership.learners)
+        self._keeps_for_others = self._keeps_for_others or bool(self.core.parts.membership.learners)
         if not self._keeps_for_itself and not self._keeps_for_others:
             self.history.kept_most = max(self.history.kept_most, self._kept_by_everybody())
         self.core.on_timer(self.world.now_ms)
@@ -271,15 +278,15 @@ class SimulatedServer(SimulatedMember):
             if self._told.get(peer) != self.core.position:
                 self._tell_position(peer)
         assert isinstance(self.agreement, Node)
-        durable, log_bytes = self.core.retention.durable, self.agreement.decided_bytes
+        durable, log_bytes = self.core.durable, self.agreement.decided_bytes
         self._keep_log(self.log.next_step(self.core.cell, self.core.member_state, durable, log_bytes))
-        self.core.buffer.wanted_on_disk = self.log.wanted_on_disk
+        self.core.want_on_disk(self.log.wanted_on_disk)
         self.touch()
         self.later(TICK_US, self._tick)
 
     def _kept_by_everybody(self) -> int:
         """Return how much every server that is there keeps, but for those that stand still."""
-        return min(peer.core.requests.kept_count for peer in self.peers if peer.is_up and peer._missed is None)
+        return min(peer.core.parts.requests.kept_count for peer in self.peers if peer.is_up and peer._missed is None)
 
     def _keep_log(self, step: LogStep | None) -> None:
         if step is None:
@@ -336,7 +343,7 @@ class SimulatedServer(SimulatedMember):
                     self._note_best_effort(delivery.sequence, proving)
 
     def _note_best_effort(self, sequence: int, proving: str) -> None:
-        cell, record = self.core.cell, self.core.requests.get(sequence)
+        cell, record = self.core.cell, self.core.parts.requests.get(sequence)
         if record is not None and choices_of(bytes(record.payload)) > 1:
             self.history.nondeterministic.add(sequence)
         if cell.settlement.replaced_at == sequence:
@@ -393,11 +400,10 @@ class SimulatedServer(SimulatedMember):
     def hear_version(self, peer: MemberId) -> None:
         """What is spoken on a link that is new."""
         version = min(self.newest_version, self.peers[peer.number].newest_version)
-        self.notice(partial(self.core.upgrade.on_up, peer, version))
+        self.notice(partial(self.core.on_member_version, peer, version))
 
     def _peers(self) -> list[int]:
-        near = {*self.core.cell.live_servers, *self.core.membership.learners}
-        return [server for server in sorted(near) if server != self.number]
+        return sorted(self.core.followers())
 
     def _tell_position(self, peer: int) -> None:
         self._told[peer] = self.core.position
@@ -417,7 +423,7 @@ class SimulatedServer(SimulatedMember):
         self.hosted.held -= {event.data["sequence"] for event in output.events if event.kind == "request_released"}
         if any(event.kind == "cell_restarted" for event in output.events):
             # A restart releases what enough domains have on their disks.
-            self.hosted.held = {record.sequence for record in self.core.requests.records(1) if record.is_held}
+            self.hosted.held = {record.sequence for record in self.core.parts.requests.records(1) if record.is_held}
         for domain, frame in output.frames:
             self.hosted.feed(domain, frame)
         for domain, action in output.power:
@@ -451,7 +457,9 @@ class SimulatedServer(SimulatedMember):
             if event.kind == "request_held":
                 self.hosted.held.add(event.data["sequence"])
             if event.kind == "cell_restarted":
-                self.hosted.held &= {record.sequence for record in self.core.requests.records(1) if record.is_held}
+                self.hosted.held &= {
+                    record.sequence for record in self.core.parts.requests.records(1) if record.is_held
+                }
             self.history.core_event(self.number, event.kind, event.data, self.world.now_us)
             if event.kind == "repaired":
                 check_can_go_on([self], self.history)

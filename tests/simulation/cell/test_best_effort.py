@@ -55,7 +55,7 @@ def test_reads_on_which_the_active_domains_agree_are_not_in_the_log():
     run = Run(1, replace(attacked(1), nondeterministic_shares=(), requests_per_client=10))
     run.go()
     cell = run.servers[0].core
-    names = [cell.requests.explain(sequence) for sequence in range(1, cell.cell.sequence + 1)]
+    names = [cell.parts.requests.explain(sequence) for sequence in range(1, cell.cell.sequence + 1)]
     writes = [one for one in run.history.operations if not one.payload.startswith(b"get")]
     assert 0 < names.count("Settle") == len(writes) < len(run.history.operations)
 
@@ -80,7 +80,7 @@ def test_a_restart_may_put_more_updates_into_the_buffer_than_its_bound():
 
     def plant(server):
         if server.life > 1:
-            server.core.settings = replace(server.core.settings, buffer_entries_max=1)
+            server.core.settings = server.core.parts.settings = replace(server.core.settings, buffer_entries_max=1)
             server.slow_down(DomainId(f"s{server.number}.g1"), 500)
 
     options = replace(attacked(1), nondeterministic_shares=(), requests_per_client=10, think_us=20_000)

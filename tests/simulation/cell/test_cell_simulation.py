@@ -184,7 +184,7 @@ def test_a_cell_in_which_something_is_due_is_not_at_rest(monkeypatch: pytest.Mon
         patch.setattr(ProactiveRecovery, "is_due", lambda *_: True)
         assert unrest(lowest, run.options) == "a recovery is due"
         assert {unrest(other, run.options) for other in others} == {None}, "they order none"
-    lowest.core.upgrade.common = lowest.core.cell.version + 1
+    lowest.core.parts.upgrade.common = lowest.core.cell.version + 1
     assert unrest(lowest, run.options) == "the version is to be raised"
 
 

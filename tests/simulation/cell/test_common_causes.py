@@ -67,7 +67,7 @@ def test_a_disk_goes_only_when_enough_other_domains_hold_the_state() -> None:
         server.kill_domain(DomainId(f"s{server.number}.g1"))
     wait(run, 0.4)
     assert {"s0.g1", "s1.g1"} <= disks(run)
-    assert "2 other domains hold the state, and 3 are needed" in run.servers[0].core.deletion.objection(None)
+    assert "2 other domains hold the state, and 3 are needed" in run.servers[0].core.parts.deletion.objection(None)
     run.go()
     assert not {"s0.g1", "s1.g1"} & disks(run)
     assert run.history.events["cell_reboots"] == 0
@@ -172,7 +172,9 @@ def test_a_request_from_before_a_power_cut_is_never_skipped_automatically() -> N
     wait(run, 1)
     run.clients[0].is_to_kill = True
     for server in run.servers:
-        server.core.settings = replace(server.core.settings, resolves_held=False)  # until they start again
+        server.core.settings = server.core.parts.settings = replace(
+            server.core.settings, resolves_held=False
+        )  # until they start again
     assert run.world.run_until(5_000_000, lambda: bool(run.history.held))
     run.faults.of_servers.lose_power(is_first=False)
     wait(run, 15)
@@ -190,7 +192,7 @@ def test_a_skipped_request_is_not_reported_as_executed_after_the_log_is_cut() ->
     run.go()
     (skipped, *_) = (one for one in run.history.operations if one.is_skipped)
     for core in (server.core for server in run.servers):
-        restarted = Admission(CellState.decode(core.cell.encode()), 10, 1000)
+        restarted = Admission(CellState.decode(core.cell.encode()), 10, 1000, 1000)
         sink, output = RecordingSink(), CoreOutput()
         restarted.wait(output, sink, Submission(skipped.client, skipped.number, skipped.payload))
         (sequence, *_) = (at for at, request in run.history.requests() if request.payload == skipped.payload)

@@ -58,7 +58,7 @@ def leader_lags(server: SimulatedServer) -> None:
     """The leader's manager receives entries late, and names the last position that it has delivered."""
     if server.number == 0:
         server.on_deliveries = lambda entries: server.later(LAG_US, partial(deliver, server, entries))
-        server.core.reads.frontier = lambda: server.core.cell.sequence
+        server.core.parts.reads._frontier = lambda: server.core.cell.sequence
 
 
 def deliver(server: SimulatedServer, entries) -> None:

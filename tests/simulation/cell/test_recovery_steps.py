@@ -70,7 +70,7 @@ def spoil_boots(run: Run, server: SimulatedServer) -> bool:
             server.misbehave(domain, NeverHello(run.world.random))
 
     server.hosted.on_boot = spoil
-    return kill_next_generation(run, server) or server.core.repair.fresh is None
+    return kill_next_generation(run, server) or server.core.parts.repair.fresh is None
 
 
 FAULTS: dict[str, Callable[[Run, SimulatedServer], bool]] = {

@@ -24,7 +24,7 @@ ROLL_OUT_ENDS = ("roll_out_complete", "rolled_back", "roll_out_incomplete")
 
 def believes_any_cursor(core: ManagerCore) -> bool:
     """Whether a domain's Hello belongs to a restart at version 1."""
-    return core.cell.version == 1 and core.membership.is_coming_back
+    return core.cell.version == 1 and core.parts.membership.is_coming_back
 
 
 def has_missed_a_roll_out(core: ManagerCore, history: "History", domain: DomainId) -> bool:

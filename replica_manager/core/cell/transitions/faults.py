@@ -213,7 +213,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
         left = [record for record in present if record.domain not in executed]
         return cell.version < FIRST_VERSION_OF_CONSENTS or len(left) >= cell.threshold
 
-    for number, token, objection in cell.poison.conclude(cell.live_servers, can_go_on):
+    for number, token, objection in cell.poison.decide_skips(cell.live_servers, can_go_on):
         domains = () if objection else tuple(map(DomainId, executed[number]))
         if not objection and is_reviving(cell):
             cell.revival.note_skip(number)

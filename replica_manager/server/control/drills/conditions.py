@@ -45,7 +45,7 @@ def redundancy_gap(core: ManagerCore, health: Health) -> str:
         return "a roll-out is in progress"
     if cell.recoveries.current is not None:
         return "a recovery is in progress"
-    if core.repair.fresh is not None or cell.domains_in(Role.STARTING):
+    if core.fresh_domain is not None or cell.domains_in(Role.STARTING):
         return "a repair is in progress"
     return next(iter(faulty_domains(core).values()), "")
 
@@ -76,4 +76,4 @@ def other_fault(core: ManagerCore, health: Health, others: Collection[DomainId])
 
 def is_dissenter(core: ManagerCore, domain: DomainId) -> bool:
     """Whether a domain was outvoted under best-effort determinism, and is not suspected yet."""
-    return core.settling is not None and domain in core.settling.disputes.dissents
+    return core.dissent_wait_ms(domain, 0) is not None

@@ -18,7 +18,7 @@ from replica_manager.protocol.identifiers import ClientId, DomainId, server_of
 from replica_manager.protocol.reasons import DISSENT
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
-from replica_manager.server.control.drills.conditions import is_dissenter, other_fault, redundancy_gap
+from replica_manager.server.control.drills.conditions import other_fault, redundancy_gap
 from replica_manager.server.control.drills.fault import Fault
 from replica_manager.server.control.service_requests import OneRequest
 from replica_manager.server.replica import ReplicaServer
@@ -81,7 +81,7 @@ class Drill:
         self._repair_timer.restart()
         self._record("drill_began", f"an operator makes {self._domain} {self.order.kind}")
         self._server.events.mark = self._mark
-        self._core.read_execution.holds.add("drill")  # only a vote on an ordered request proves a fault
+        self._core.hold_reads("drill")  # only a vote on an ordered request proves a fault
         if self._fault is not None:
             try:
                 await self._fault.start()
@@ -167,15 +167,15 @@ class Drill:
         """Note when the cell has identified the domain. This reads the cell state, since events may be suppressed."""
         state, record = self.state, self._core.cell.domains.get(self._domain)
         state.is_outvoted = fault.is_outvoted
-        is_idle = self._core.faults.lowest_open() is None
+        is_idle = not self._core.has_open_request
         if self.order.kind == "hang" and state.detected_ms is None and is_idle and not self._wait_timer.left_s():
             self.abandon(self._no_request)
         if record is None or state.verdict:
             return
         state.verdict = record.suspicion or (record.reason if record.role is Role.RETIRED else "")
-        settling = self._core.settling
-        if settling is not None and is_dissenter(self._core, self._domain) and not state.verdict:
-            wait_s = settling.disputes.replace_wait_ms(monotonic_ms()) / 1000
+        wait_ms = self._core.dissent_wait_ms(self._domain, monotonic_ms())
+        if wait_ms is not None and not state.verdict:
+            wait_s = wait_ms / 1000
             if wait_s > SETTLE_S:
                 state.verdict = DISSENT
                 state.assistance = f"retired it, as dissent_interval_s would have kept it for another {wait_s:.0f} s"
@@ -188,7 +188,7 @@ class Drill:
     def _maybe_recover(self) -> None:
         if self._config.cell.repair == "next-recovery":
             self.state.assistance = 'started a recovery, since repair = "next-recovery"'
-            del self._core.recovery.asked[self._server.order_recovery(LIGHTWEIGHT)]
+            del self._core.recovery_answers[self._server.order_recovery(LIGHTWEIGHT)]
 
     def _on_probe(self) -> None:
         """Count a probe if its outcome is in `during`. One that was answered just before `begin` is not."""
@@ -202,7 +202,7 @@ class Drill:
             return
         self.state.outcome = outcome
         self._server.events.mark = None
-        self._core.read_execution.holds.discard("drill")
+        self._core.release_reads("drill")
         if self.has_begun and self._fault is not None:
             reason = self.state.disturbance
             text = f"{self._domain} is replaced" if outcome == "restored" else f"{outcome.replace('_', ' ')}: {reason}"
@@ -275,7 +275,7 @@ async def probe_while_idle(server: ReplicaServer, path: str, on_probe: Callable[
     for number in itertools.count(1):
         newest_us = server.core.cell.last_timestamp_us
         await asyncio.sleep(max(IDLE_S, pause_s))
-        if server.core.cell.last_timestamp_us != newest_us or server.core.faults.lowest_open() is not None:
+        if server.core.cell.last_timestamp_us != newest_us or server.core.has_open_request:
             continue
         sink, sent_s = OneRequest(), time.monotonic()
         if client is None:

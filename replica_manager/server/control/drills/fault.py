@@ -90,7 +90,7 @@ class Fault:
 
     def _maybe_falsify(self, frame: Executed) -> Executed:
         core = self._server.core
-        record = core.requests.get(frame.sequence)
+        record = core.request(frame.sequence)
         if self._state.is_injected or record is None or len(frame.reply) > LARGE_BYTES:
             return frame
         lie = None if record.payload[: len(PREFIX)] == PREFIX else falsify(bytes(frame.reply))

@@ -101,7 +101,10 @@ class FakeByzantineCell(FakeCell):
         ensure_authorities(self.config, self.paths.keys)
         ensure_membership(self.config, self.paths.keys)
         self.servers = [FakeServer(number) for number in range(4)]
-        self._sockets = [ControlSocket(self.paths.control_socket(one.number), one.handlers()) for one in self.servers]
+        self._sockets = [
+            ControlSocket(self.paths.control_socket(one.number), one.handlers(), lambda _kind, _data: None)
+            for one in self.servers
+        ]
         for socket in self._sockets:
             loop.run(socket.open())
 

@@ -60,9 +60,9 @@ def test_a_number_is_skipped_when_every_live_server_consents_and_some_domain_has
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
     assert poison.consent(0, 7, is_open=True, has_fresh_domain=False) is None
-    assert poison.conclude([0, 1]) == []
+    assert poison.decide_skips([0, 1], lambda _: True) == []
     assert poison.consent(1, 7, is_open=True, has_fresh_domain=True) is None
-    assert poison.conclude([0, 1]) == [(7, 3, "")]
+    assert poison.decide_skips([0, 1], lambda _: True) == [(7, 3, "")]
     assert poison.skipped == {7}
     assert not poison.is_held(7)
     assert not poison.is_being_skipped(7)
@@ -74,7 +74,7 @@ def test_who_left_is_not_waited_for() -> None:
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
     poison.consent(1, 7, is_open=True, has_fresh_domain=True)
-    assert poison.conclude([1]) == [(7, 3, "")]
+    assert poison.decide_skips([1], lambda _: True) == [(7, 3, "")]
 
 
 def test_without_a_domain_that_has_nothing_of_it_a_number_is_not_skipped() -> None:
@@ -83,7 +83,7 @@ def test_without_a_domain_that_has_nothing_of_it_a_number_is_not_skipped() -> No
     poison.begin_skipping(7, token=3)
     for server in (0, 1):
         poison.consent(server, 7, is_open=True, has_fresh_domain=False)
-    assert poison.conclude([0, 1]) == [(7, 3, NO_FRESH_DOMAIN)]
+    assert poison.decide_skips([0, 1], lambda _: True) == [(7, 3, NO_FRESH_DOMAIN)]
     assert poison.is_held(7)
 
 
@@ -93,7 +93,7 @@ def test_a_server_that_has_it_stable_objects_for_all() -> None:
     poison.begin_skipping(7, token=3)
     assert poison.consent(1, 7, is_open=False, has_fresh_domain=True) == (3, IS_STABLE.format(1))
     assert poison.consent(0, 7, is_open=True, has_fresh_domain=True) is None
-    assert poison.conclude([0, 1]) == []
+    assert poison.decide_skips([0, 1], lambda _: True) == []
     assert not poison.skipped
 
 
@@ -106,7 +106,7 @@ def test_an_answer_to_an_earlier_order_says_nothing_about_this_one() -> None:
     poison.begin_skipping(7, token=4)
     for server in (0, 1):
         poison.consent(server, 7, is_open=True, has_fresh_domain=True, token=3, executed=["s0.g1"])
-    assert poison.conclude([0, 1]) == []
+    assert poison.decide_skips([0, 1], lambda _: True) == []
     assert poison.executed == {7: ()}
 
 

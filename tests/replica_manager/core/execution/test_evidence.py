@@ -29,7 +29,7 @@ def _request(cell: LockstepCell, *paused: DomainId) -> None:
 
 
 def _kept(cell: LockstepCell, server: int) -> list[tuple[bytes | None, set[bytes]]]:
-    kept = cell.cores[server].voter.evidence.kept.values()
+    kept = cell.cores[server].parts.voter.evidence.kept.values()
     return [(one.request, {reply for reply, _ in one.values().values()}) for one in kept]
 
 
@@ -48,7 +48,7 @@ def test_evidence_outlives_the_request_log_and_the_liar() -> None:
     _request(cell)
     cell.pass_time(5000, 500)
     assert LIAR not in cell.cores[0].feeds
-    assert cell.cores[0].requests.kept_count == 0
+    assert cell.cores[0].parts.requests.kept_count == 0
     assert (_kept(cell, 0), _kept(cell, 1)) == ([(b"get a", {b"", b"lie"})], [(b"get a", {b""})])
 
 
@@ -58,9 +58,9 @@ def test_a_vote_after_the_values_were_released_still_has_its_evidence() -> None:
     cell.settle()
     _request(cell, LIAR)
     for core in cell.cores:
-        core.faults.on_timer = lambda *_: None  # type: ignore[method-assign]  # the late domain is not replaced
+        core.parts.faults.on_timer = lambda *_: None  # type: ignore[method-assign]  # the late domain is not replaced
     cell.pass_time(3000, 100)
-    (record,) = cell.cores[0].requests.records(1)
+    (record,) = cell.cores[0].parts.requests.records(1)
     assert (record.is_complete, record.payload, record.values, _kept(cell, 0)) == (True, b"", {}, [])
     cell.proceed(LIAR)
     assert _kept(cell, 0) == [(b"get a", {b"", b"lie"})]
@@ -72,7 +72,7 @@ def test_the_vote_of_a_retired_domain_is_evidence_too() -> None:
     cell.pass_time(5000, 500)
     active = [record.domain for record in cell.cores[1].cell.domains.values() if record.role.value == "active"]
     _request(cell, *active)
-    voter, sequence = cell.cores[1].voter, cell.cores[1].requests.last
+    voter, sequence = cell.cores[1].parts.voter, cell.cores[1].parts.requests.last
     voter.record_vote(LIAR, sequence, bytes(32))
     cell.proceed(*active)
     assert LIAR in voter.evidence.kept[sequence].record.votes

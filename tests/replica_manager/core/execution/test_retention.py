@@ -15,6 +15,7 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
@@ -27,20 +28,20 @@ from replica_manager.protocol.peer_messages import FetchResult, Result, StateDig
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.state_digest import PARTS_MAX
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
-from tests.replica_manager.core.lockstep_cell import FEED, LockstepCell, RecordingSink, core_settings
+from tests.replica_manager.core.lockstep_cell import FEED, LockstepCell, RecordingSink, core_settings, new_core
 
 PASSIVE_0 = DomainId("s0.g2")
 
 
 def core_at(sequence: int) -> ManagerCore:
-    core = ManagerCore(core_settings(0, 1), 0)
+    core = new_core(core_settings(0, 1), 0)
     for number in range(1, sequence + 1):
         core.deliver(number, Entry(0, 1, number, encode_entry(OpenClient(number.to_bytes(16), 1))))
     return core
 
 
 def progress(core: ManagerCore, digest: bytes) -> Entry:
-    return Entry(1, 1, 1, encode_entry(Progress(0, core.buffer.prefix, 0, DIGEST_INTERVAL, digest)))
+    return Entry(1, 1, 1, encode_entry(Progress(0, core.parts.buffer.prefix, 0, DIGEST_INTERVAL, digest)))
 
 
 def test_a_cell_state_that_differs_from_a_peers_ends_the_process() -> None:
@@ -55,7 +56,7 @@ def test_a_sleeper_that_takes_no_updates_is_given_up_before_it_fills_the_memory(
     """Everything has a limit; the other servers' intakes do not know that this buffer is full."""
     cell = LockstepCell(1)
     for core in cell.cores:
-        core.settings = dataclasses.replace(core.settings, buffer_entries_max=25)
+        core.settings = core.parts.settings = dataclasses.replace(core.settings, buffer_entries_max=25)
     cell.muted.add(PASSIVE_0)
     sink = RecordingSink()
     client = cell.open_client(1, sink)
@@ -64,7 +65,7 @@ def test_a_sleeper_that_takes_no_updates_is_given_up_before_it_fills_the_memory(
         cell.tick(50)
     assert (0, "limit_reached") in [(server, kind) for server, kind, _ in cell.events]
     assert (PASSIVE_0, PowerAction.DESTROY) in cell.power_actions
-    assert cell.cores[0].buffer.entry_count <= 51
+    assert cell.cores[0].parts.buffer.entry_count <= 51
     assert all(outcome.name == "ANSWERED" for _, _, outcome, _ in sink.replies)
 
 
@@ -72,7 +73,7 @@ def test_a_busy_sleeper_is_not_given_up_for_what_it_has_confirmed() -> None:
     """Confirmed updates stay in the buffer until the next report; they are nobody's fault."""
     cell = LockstepCell(1)
     for core in cell.cores:
-        core.settings = dataclasses.replace(core.settings, buffer_entries_max=12)
+        core.settings = core.parts.settings = dataclasses.replace(core.settings, buffer_entries_max=12)
     sink = RecordingSink()
     client = cell.open_client(1, sink)
     for number in range(1, 120):
@@ -93,7 +94,7 @@ def test_a_value_too_large_for_a_frame_is_not_sent_and_named() -> None:
     """A frame of a domain may be configured larger than one between servers."""
     core = core_at(0)
     record = RequestRecord(1, ClientId(bytes(24)), 1, 1, bytes(32), b"p")
-    core.requests.append(1, record)
+    core.parts.requests.append(1, record)
     record.values[b"d" * 32] = (b"r" * VALUE_BYTES_MAX, b"u")
     core.on_peer_message(1, FetchResult(1, b"d" * 32), 0)
     output = core.take_output()
@@ -102,7 +103,7 @@ def test_a_value_too_large_for_a_frame_is_not_sent_and_named() -> None:
 
 
 def kept_values(core: ManagerCore) -> int:
-    return sum(len(record.values) for record in core.requests.records(1))
+    return sum(len(record.values) for record in core.parts.requests.records(1))
 
 
 def test_a_server_that_left_holds_no_values_up() -> None:
@@ -150,7 +151,7 @@ def test_updates_that_a_sleeper_has_applied_go_though_nothing_else_happens() -> 
         cell.tick()
     for core in cell.cores:
         passive = core.feeds[DomainId(f"s{core.settings.server}.g2")]
-        assert core.buffer.entry_count == core.buffer.waiting_count(passive.cursor)
+        assert core.parts.buffer.entry_count == core.parts.buffer.waiting_count(passive.cursor)
 
 
 def test_a_server_tells_that_its_disks_cover_what_the_log_waits_for_though_only_repetitions_came() -> None:
@@ -166,7 +167,7 @@ def test_a_server_tells_that_its_disks_cover_what_the_log_waits_for_though_only_
     cell.pass_time(3_000)
     assert cell.cores[0].cell.durable_all < position
     for core in cell.cores:
-        core.buffer.wanted_on_disk = position
+        core.parts.buffer.wanted_on_disk = position
     cell.pass_time(3_000)
     assert cell.cores[0].cell.durable_all >= position
     rest = cell.sequence
@@ -184,7 +185,17 @@ def test_the_log_is_kept_for_who_is_being_filled() -> None:
     for number in range(1, 13):
         buffer.take_in(number, b"u")
     fresh = Feed(DomainId("s0.g3"), Role.STARTING, FEED, 10)
-    retention = Retention(CellState(1, 10), RequestLog(), buffer, {fresh.domain: fresh})
+    retention = Retention(
+        CellState(1, 10),
+        RequestLog(),
+        buffer,
+        {fresh.domain: fresh},
+        Evidence(),
+        kept_bytes_max=0,
+        records_kept=0,
+        followers_stable=dict,
+        is_whole_log_needed=lambda: False,
+    )
     assert retention.durable == 12, "it may still get a later state"
     fresh.await_state(5)
     assert retention.durable == 4

@@ -27,9 +27,7 @@ ENTRIES_MAX = 20
 
 
 def spooling_buffer(spool: MemorySpool | None = None) -> UpdateBuffer:
-    buffer = UpdateBuffer()
-    buffer.store = UpdateSpool(spool or MemorySpool())
-    return buffer
+    return UpdateBuffer(store=UpdateSpool(spool or MemorySpool()))
 
 
 def drain(buffer: UpdateBuffer, cursor: int, bytes_max: int) -> list[tuple[int, bytes]]:
@@ -114,14 +112,14 @@ class SlowRecovery:
     def __init__(self, disk_bytes_max: int = 1 << 20, *, recovers: bool = True) -> None:
         self.cell = cell = LockstepCell(1)
         for core, spool in zip(cell.cores, cell.spools, strict=True):
-            core.settings = replace(
+            core.settings = core.parts.settings = replace(
                 core_settings(core.settings.server, 1),
                 buffer_entries_max=ENTRIES_MAX,
                 spool=SpoolSettings(disk_bytes_max, memory_entries=ENTRIES_MAX // 2),
                 progress_ms=50,
             )
-            core.gate._settings = replace(core.gate._settings, buffer_entries_max=ENTRIES_MAX)
-            core.buffer.store, core.retention.records_kept = UpdateSpool(spool), 10
+            core.parts.gate._settings = replace(core.parts.gate._settings, buffer_entries_max=ENTRIES_MAX)
+            core.parts.buffer._store, core.parts.retention._records_kept = UpdateSpool(spool), 10
         self.core, self.sink = cell.cores[0], RecordingSink()
         self.client = cell.open_client(0, self.sink)
         cell.pass_time(1_000)
@@ -129,7 +127,7 @@ class SlowRecovery:
             cell.pause(FRESH)
             self.core.order_recovery("lightweight", 1)
             cell.pass_time(500)
-            assert self.core.repair.filling is not None
+            assert self.core.parts.repair.filling is not None
 
     def write(self, count: int) -> list[Outcome]:
         """Send `count` writes, and return their outcomes."""
@@ -147,16 +145,16 @@ class SlowRecovery:
         self.core.order_checkpoint(2)
         self.cell.pass_time(500)
         assert self.cell.domains[FRESH].rows == self.cell.domains[PASSIVE].rows != {}
-        assert (self.core.buffer.disk_bytes, self.cell.spools[0]._parts) == (0, {})
+        assert (self.core.parts.buffer.disk_bytes, self.cell.spools[0]._parts) == (0, {})
         assert self.write(1) == [Outcome.ANSWERED]
 
 
 def test_a_recovery_refuses_no_request_although_far_more_updates_wait_than_fit_into_memory() -> None:
     slow = SlowRecovery()
     assert set(slow.write(5 * ENTRIES_MAX)) == {Outcome.ANSWERED}
-    assert slow.core.buffer.entry_count == 5 * ENTRIES_MAX
-    assert slow.core.buffer.memory_count <= ENTRIES_MAX // 2
-    assert slow.core.requests.last - slow.core.requests.first < 2 * ENTRIES_MAX
+    assert slow.core.parts.buffer.entry_count == 5 * ENTRIES_MAX
+    assert slow.core.parts.buffer.memory_count <= ENTRIES_MAX // 2
+    assert slow.core.parts.requests.last - slow.core.parts.requests.first < 2 * ENTRIES_MAX
     assert (len(slow.cell.told("updates_spooled")), slow.cell.told("limit_reached")) == (1, [])
     assert (FRESH, PowerAction.SERVE) not in slow.cell.power_actions
     slow.finish()
@@ -179,12 +177,12 @@ def test_nothing_goes_to_disk_for_a_replica_that_lags_without_a_transfer() -> No
     slow = SlowRecovery(recovers=False)
     slow.cell.pause(PASSIVE)
     assert slow.write(2 * ENTRIES_MAX)[-1] is Outcome.UNAVAILABLE
-    assert slow.core.buffer.disk_count == 0
+    assert slow.core.parts.buffer.disk_count == 0
 
 
 def test_a_recovery_is_unhurried_only_while_every_replica_is_sound() -> None:
-    assert not SlowRecovery(recovers=False).core.recovery.is_unhurried
+    assert not SlowRecovery(recovers=False).core.parts.recovery.is_unhurried
     slow = SlowRecovery()
-    assert slow.core.recovery.is_unhurried
+    assert slow.core.parts.recovery.is_unhurried
     slow.cell.order_entry(Suspected(PASSIVE, "late", slow.cell.sequence))
-    assert not slow.core.recovery.is_unhurried
+    assert not slow.core.parts.recovery.is_unhurried

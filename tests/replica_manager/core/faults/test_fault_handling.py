@@ -57,7 +57,16 @@ class Bench:
         }
         for feed in self.feeds.values():
             feed.on_linked(1, 0)
-        self.voter = Voter(self.cell, self.requests, self.buffer, lambda _: None, lambda _: None)
+        self.voter = Voter(
+            self.cell,
+            self.requests,
+            self.buffer,
+            lambda _: None,
+            lambda _: None,
+            lambda _domain, _lag_ms: None,
+            lambda _record: None,
+            None,
+        )
         self.rest = StateRest(5_000)
         self.faults = FaultHandling(
             server, settings, self.cell, self.requests, self.buffer, self.feeds, self.voter, self.rest

@@ -39,7 +39,16 @@ class Bench:
         }
         self.feeds[ACTIVE].on_linked(2, 2)
         self.feeds[PASSIVE].on_linked(1, 2)
-        self.voter = Voter(self.cell, self.requests, UpdateBuffer(), lambda _: None, lambda _: None)
+        self.voter = Voter(
+            self.cell,
+            self.requests,
+            UpdateBuffer(),
+            lambda _: None,
+            lambda _: None,
+            lambda _domain, _lag_ms: None,
+            lambda _record: None,
+            None,
+        )
         self.resolver = Resolver(0, self.cell, self.requests, self.feeds, self.voter)
         self.output = CoreOutput()
 

@@ -161,7 +161,7 @@ def test_a_request_that_takes_longer_than_any_may_stops_its_domain() -> None:
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"append endless x")
-    sequence = cell.cores[0].requests.last
+    sequence = cell.cores[0].parts.requests.last
     cell.pass_time(EXECUTION_LIMIT_MS - 200)
     assert cell.cores[0].cell.domains[ACTIVE_1].role is not Role.RETIRED
     cell.pass_time(1_000)

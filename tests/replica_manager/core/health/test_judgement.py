@@ -125,7 +125,7 @@ def test_a_cell_that_tolerates_less_than_f_is_never_called_serving() -> None:
 
 def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None:
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
-    watch = ServiceWatch(print)
+    watch = ServiceWatch(print, None)
     for kind in (WARM_UP_FAILED, REQUESTS_FAILING):
         watch.listener(kind)(Notice(kind, "failed"))
         judged |= {(one.kind.value, one.effect.value) for one in watch.judge(judge(cell()), [kind], 0, 0).conditions}

@@ -95,7 +95,7 @@ class Bench:
             feed.state_format = 1
             self.booted[record.domain] = OLD
         self.driver = RollOutDriver(
-            server, PROVING_VOTES, self.cell, self.feeds, self.requests, self.buffer, self.booted
+            server, PROVING_VOTES, self.cell, self.feeds, self.requests, self.buffer, self.booted, ()
         )
         self.output = CoreOutput()
 

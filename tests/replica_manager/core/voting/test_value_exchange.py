@@ -42,7 +42,14 @@ class Bench:
             feed.on_linked(1, 0)
         self.completed: list[int] = []
         self.voter = Voter(
-            self.cell, self.requests, UpdateBuffer(), lambda record: self.completed.append(record.sequence), print
+            self.cell,
+            self.requests,
+            UpdateBuffer(),
+            lambda record: self.completed.append(record.sequence),
+            print,
+            lambda _domain, _lag_ms: None,
+            lambda _record: None,
+            None,
         )
         self.learners: set[int] = set()
         self.values = ValueExchange(server, self.cell, self.requests, self.feeds, self.learners, TIMEOUT_MS)

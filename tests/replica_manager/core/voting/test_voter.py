@@ -42,9 +42,9 @@ class Bench:
             lambda record: self.completed.append(record.sequence),
             self.findings.append,
             lambda domain, lag_ms: self.lags.append((domain, lag_ms)),
+            lambda record: self.missing.append(record.sequence),
+            lambda record: self.in_prefix.append(record.sequence),
         )
-        self.voter.on_prefix = lambda record: self.in_prefix.append(record.sequence)
-        self.voter.on_value_missing = lambda record: self.missing.append(record.sequence)
 
     def deliver(self, *, is_request: bool = True) -> RequestRecord:
         """Have the next number delivered; return its record, if it is a request's."""

@@ -172,11 +172,11 @@ def test_a_second_process_of_the_same_member_is_refused_and_a_dead_socket_replac
 ) -> None:
     """A socket left by `kill -9` is replaced, but that of a running process is not."""
     with pytest.raises(AlreadyRuns):
-        loop_thread.run(ControlSocket(served.path, {}).open())
+        loop_thread.run(ControlSocket(served.path, {}, lambda _kind, _data: None).open())
     dead = tmp_path / "dead.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as left:
         left.bind(str(dead))
-    again = ControlSocket(dead, {"echo": lambda params: params})
+    again = ControlSocket(dead, {"echo": lambda params: params}, lambda _kind, _data: None)
     loop_thread.run(again.open())
     with ControlClient(dead) as client:
         assert client.call("echo") == {}

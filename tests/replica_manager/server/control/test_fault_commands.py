@@ -51,7 +51,7 @@ class Bench:
         self.events = EventLog(0, self.clock.wall_us)
         self.specs = DomainSpecs(config, 0)
         hypervisor = SubprocessHypervisor(isolation="none")
-        domains = LocalDomains(hypervisor, _connect, _Handler(), 1.0)
+        domains = LocalDomains(hypervisor, _connect, _Handler(), lambda: 1.0)
         self.commands = FaultCommands(config, self.clock, domains, self.specs, self.events)
 
     def inject(self, **parameters: Any) -> dict[str, Any]:

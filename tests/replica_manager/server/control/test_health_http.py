@@ -26,7 +26,11 @@ class Administered:
         self.status: dict[str, Any] = {"cell": "shop", "server": 0, "state": "serving", "delivered": 3}
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.server = AdminServer(
-            Address("127.0.0.1", 0), lambda: self.status, 1.0, 0.5, lambda kind, data: self.events.append((kind, data))
+            Address("127.0.0.1", 0),
+            lambda: self.status,
+            1.0,
+            0.5,
+            on_event=lambda kind, data: self.events.append((kind, data)),
         )
         loop.run(self.server.open())
 
@@ -143,6 +147,6 @@ def test_silent_clients_are_bounded_and_dropped_in_time(administered: Administer
 def test_an_address_that_cannot_be_used_is_an_operating_error(loop_thread: LoopThread) -> None:
     """The server fails at startup, with one sentence that names the address."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        server = AdminServer(Address("127.0.0.1", taken.getsockname()[1]), dict)
+        server = AdminServer(Address("127.0.0.1", taken.getsockname()[1]), dict, on_event=print)
         with pytest.raises(ProcessError, match=r"admin_address .* cannot be opened"):
             loop_thread.run(server.open())

@@ -30,7 +30,7 @@ def make_keys(directory: Path) -> Path:
 
 
 def call(directory: Path, method: str, **parameters: Any) -> Any:
-    return asyncio.run(KeyStore(directory, "c", W0).by_name()[method](parameters))
+    return asyncio.run(KeyStore(directory, "c", W0, lambda _holder: None).by_name()[method](parameters))
 
 
 def renewed(directory: Path, member: MemberId = W0, days_ahead: int = 0) -> str:

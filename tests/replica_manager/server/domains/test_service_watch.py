@@ -8,8 +8,9 @@ from replica_manager.server.domains.service_watch import MEMORY_S, STRAY_MEMORY_
 class Watched:
     def __init__(self) -> None:
         self.now_s, self.events, self.halts = 0.0, [], []
-        self.watch = ServiceWatch(lambda kind, **data: self.events.append((kind, data["reason"])), lambda: self.now_s)
-        self.watch.on_failed_fill = self.halts.append
+        self.watch = ServiceWatch(
+            lambda kind, **data: self.events.append((kind, data["reason"])), self.halts.append, lambda: self.now_s
+        )
         self.first, self.second = self.watch.listener("s0.g1"), self.watch.listener("s0.g2")
 
     def kinds(self, request_count: int = 0, dispute_count: int = 0) -> list[str]:

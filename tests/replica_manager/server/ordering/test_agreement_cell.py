@@ -19,6 +19,7 @@ from agreement.paxos.witness import Witness
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
+from replica_manager.server.peers.hello import DEFAULT_HELLO
 from replica_manager.server.peers.interface import PeerHandler
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.stable_log import SqliteStableStorage
@@ -68,10 +69,12 @@ class Member:
 
     def _transport(self, place: Place, handler: PeerHandler) -> TlsPeerTransport:
         tls = tls_of(place.directory / "keys", self.own)
-        return TlsPeerTransport(place.addresses, self.own, tls, handler, generator=random.Random(1))
+        return TlsPeerTransport(
+            place.addresses, self.own, tls, handler, generator=random.Random(1), hello=lambda: DEFAULT_HELLO
+        )
 
     def _driver(self, is_restart: bool, settings: AgreementSettings) -> MemberDriver[Node] | MemberDriver[Witness]:
-        handler = DriverHandler(self.delivered.extend, self.events.extend, self.failures.append)
+        handler = DriverHandler(self.delivered.extend, self.events.extend, self.failures.append, on_written=None)
         ports = {"post": self.channel.post, "flush": self.channel.flush, "handler": handler}
         identity, rng = Identity(self.own, 1), random.Random(self.own.number)
         if not self.own.is_server:

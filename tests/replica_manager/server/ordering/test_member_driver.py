@@ -86,6 +86,7 @@ class Bench:
                 on_deliveries=lambda deliveries: self.log.extend(f"deliver {d.sequence}" for d in deliveries),
                 on_events=lambda events: self.log.extend(type(event).__name__ for event in events),
                 on_failure=self.failures.append,
+                on_written=None,
             ),
             clock_ms=lambda: self.now_ms,
         )
@@ -190,7 +191,7 @@ def test_a_delivery_may_call_the_driver() -> None:
             if deliveries[0].sequence == 1:
                 bench.input(Output(deliveries=(delivery(2),)))
 
-        bench.driver._handler = DriverHandler(on_deliveries, handler.on_events, handler.on_failure)
+        bench.driver._handler = DriverHandler(on_deliveries, handler.on_events, handler.on_failure, on_written=None)
         bench.input(Output(deliveries=(delivery(1),)))
         await until(lambda: called == [1, 2])
 
@@ -205,7 +206,7 @@ def test_inputs_without_end_leave_turns_to_others() -> None:
             if deliveries[0].sequence < count:
                 bench.input(Output(deliveries=(delivery(deliveries[0].sequence + 1),)))
 
-        bench.driver._handler = DriverHandler(on_deliveries, handler.on_events, handler.on_failure)
+        bench.driver._handler = DriverHandler(on_deliveries, handler.on_events, handler.on_failure, on_written=None)
         bench.input(Output(deliveries=(delivery(1),)))
         turns = 0
         while bench.driver.counters.entry_count < count:

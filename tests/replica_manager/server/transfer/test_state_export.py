@@ -75,7 +75,7 @@ def run(cell: CellWithDisk, path: object, **more: object) -> list[dict[str, Any]
 def refusal(cell: CellWithDisk, path: object, **more: object) -> RequestRefused:
     with pytest.raises(RequestRefused) as raised:
         run(cell, path, **more)
-    assert not cell.cores[0].export.is_under_way
+    assert not cell.cores[0].parts.export.is_under_way
     return raised.value
 
 
@@ -205,7 +205,7 @@ def test_an_unwritable_path_is_refused_before_anything_is_ordered(cell: CellWith
     assert "exists" in str(refusal(cell, tmp_path / "f"))
     assert "No such file or directory" in str(refusal(cell, tmp_path / "no" / "f"))
     assert refusal(cell, "f").code == "bad_request"
-    cell.cores[0].membership.member_state = MemberState.LEARNING
+    cell.cores[0].parts.membership.member_state = MemberState.LEARNING
     assert refusal(cell, tmp_path / "g").code == "not_ready"
     assert cell.told("export_ordered") == []
     assert (tmp_path / "f").read_text() == "precious"
