@@ -9,6 +9,7 @@ MODULES = {
     ".commands.bench_faults": ".commands.bench",
     ".commands.bench_lanes": ".commands.bench",
     ".commands.bench_services": ".commands.bench",
+    ".demo.session_window": ".demo.run",
     ".evaluation.alone_system": ".evaluation.systems",
     ".evaluation.cell_system": ".evaluation.systems",
     ".evaluation.footprint_plot": ".evaluation.plots",

@@ -18,14 +18,15 @@ import contextlib
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from benchmarks.demo.faults import CELL_FILE, IMAGE, Milestones
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures
-from benchmarks.demo.session_window import look_now, window_figures
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes, scenario_of
 from benchmarks.harness.cell import build_image
@@ -38,7 +39,7 @@ from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.api.process import running_dashboard
 from replica_manager.cli.streams import silence
-from replica_manager.lab.cell import LocalCell, ignore
+from replica_manager.lab.cell import LocalCell, ignore, own_domains
 from replica_manager.lab.loopback_ports import free_port
 
 __all__ = [
@@ -56,6 +57,8 @@ DOMAINS = {"libvirt": "virtual machines", "lxc": "containers", "subprocess": "gr
 """How the report names the domains of each driver."""
 
 _HEADER = "# Written by `spare demo`. If it crashes, `spare cell down -c` with this file stops the cell.\n"
+OBSERVATION_AGE_S = 1.2
+"""Managers query the hypervisor once a second, so after this delay their figures are current."""
 
 
 def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
@@ -217,3 +220,75 @@ def _stay_up(settings: DemoSettings, cell: LocalCell, urls: list[str], report: R
                     await_event(threading.Event())
         scenario_of(settings.mode).await_rest(cell)
         return failure_figures(load.result(stop=True))
+
+
+# -- what the cell used during a session ---------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Moment:
+    """The cell's counters at one time."""
+
+    at_s: float
+    statuses: tuple[dict[str, Any], ...]
+
+    @property
+    def domains(self) -> dict[str, dict[str, Any]]:
+        """The status of each domain that is not retired, as reported by its own server."""
+        return {name: row for name, row in own_domains(self.statuses).items() if row["role"] != "retired"}
+
+
+def look_now(cell: LocalCell) -> Moment:
+    """Return the current counters of all servers."""
+    time.sleep(OBSERVATION_AGE_S)
+    statuses = cell.statuses()
+    return Moment(time.monotonic(), tuple(statuses))
+
+
+def window_figures(before: Moment, after: Moment) -> dict[str, Any]:
+    """Return the resources used between two moments."""
+    domains = {}
+    for name, row in after.domains.items():
+        old = before.domains.get(name, {})
+        domains[name] = {
+            "role": row["role"],
+            "cpu_seconds": _difference(row, old, "cpu_seconds"),
+            "suspended_seconds": _difference(row, old, "suspended_seconds"),
+            "written_bytes": _difference(row, old, "written_bytes"),
+        }
+    pairs = list(zip(before.statuses, after.statuses, strict=True))
+    return {
+        "window_s": round(after.at_s - before.at_s, 1),
+        "cpu_seconds": {
+            **{name: figures["cpu_seconds"] for name, figures in domains.items()},
+            **{f"manager {new['server']}": round(new["cpu_seconds"] - old["cpu_seconds"], 2) for old, new in pairs},
+        },
+        "suspended_seconds": {
+            name: figures["suspended_seconds"] for name, figures in domains.items() if figures["role"] == "passive"
+        },
+        "written_bytes": {name: int(figures["written_bytes"]) for name, figures in domains.items()},
+        "refreshes": {
+            f"s{new['server']}": new["refreshes"] - old["refreshes"] for old, new in pairs if "refreshes" in new
+        },
+        "roles": {name: figures["role"] for name, figures in domains.items()},
+        "passive_cpu_share": _passive_share(domains),
+        "counters": {
+            f"s{new['server']}": {
+                key: round(value - old["counters"].get(key, 0), 3) for key, value in new["counters"].items()
+            }
+            for old, new in pairs
+        },
+    }
+
+
+def _difference(row: dict[str, Any], old: dict[str, Any], key: str) -> float:
+    return round(float(row.get(key) or 0.0) - float(old.get(key) or 0.0), 2)
+
+
+def _passive_share(domains: dict[str, dict[str, Any]]) -> float:
+    """Return the CPU time of an average passive replica as a fraction of that of an average active one."""
+    passive, active = (
+        fmean([one["cpu_seconds"] for one in domains.values() if one["role"] == role] or [0.0])
+        for role in ("passive", "active")
+    )
+    return round(passive / active, 4) if active else 0.0

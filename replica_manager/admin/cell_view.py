@@ -47,6 +47,8 @@ _CUT_OFF = (Kind.LEFT_CELL, Kind.NO_QUORUM, Kind.NO_LEADER)
 
 Status = Mapping[str, Any]
 """A member's response to `status`."""
+Answer = Mapping[str, Any]
+"""A server's response to `status`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,3 +377,47 @@ def no_server_responds(config: Config, errors: Mapping[int, ControlError]) -> Co
         return AccessDenied("; ".join(reasons), hint)
     is_down = all(is_local(config, server) for server in servers_of(config))
     return (ControlUnavailable if is_down else Unreachable)(f"{message}: {'; '.join(reasons)}", hint)
+
+
+# -- protocol versions ---------------------------------------------------------------------------------------
+# Servers of protocol version 1 report no version. A missing version is read as 1, so that these functions also work
+# with older servers during an upgrade.
+
+
+def version_of(answer: Answer) -> int:
+    """Return the cell's protocol version as one server reports it."""
+    return int((answer.get("version") or {}).get("cell", 1))
+
+
+def version_lines(view: CellView) -> list[str]:
+    """Explain why the cell does not use the newest protocol version that a server supports; empty if it does."""
+    current = version_of(view.newest)
+    newest = max((_newest(answer) for answer in view.answers.values()), default=1)
+    if newest <= current:
+        return []
+    older = {f"s{server}" for server, answer in view.answers.items() if _newest(answer) < newest}
+    unreachable = {f"s{server}" for server in view.silent if server not in view.elsewhere}
+    for answer in view.answers.values():
+        for row in (answer.get("version") or {}).get("members", ()):
+            if row["version"] is None:
+                unreachable.add(row["member"])
+            elif row["version"] < _newest(answer):
+                older.add(row["member"])
+    reasons = [
+        _reason(older, "on an older release or with a version limit"),
+        _reason(unreachable - older, "not reachable"),
+    ]
+    return [
+        (
+            f"the cell uses protocol version {current}, not {newest}: "
+            f"{'; '.join(filter(None, reasons)) or 'about to change'}"
+        )
+    ]
+
+
+def _newest(answer: Answer) -> int:
+    return int((answer.get("version") or {}).get("newest", 1))
+
+
+def _reason(members: set[str], text: str) -> str:
+    return f"{', '.join(sorted(members))} {text}" if members else ""

@@ -1,21 +1,29 @@
-"""The routes of the REST API, and the page. Reading routes answer from memory and never wait for a member."""
+"""The web server of the dashboard: the REST API and the page. Reading routes never wait for a member."""
 
+import ipaddress
+import os
+import socket
+import sys
+import threading
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any
+from urllib.parse import urlsplit
 
+import uvicorn
 from fastapi import APIRouter, Depends, FastAPI, Query, Request
 from fastapi import Path as PathParameter
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import FileResponse, Response
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
+from starlette.responses import JSONResponse
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from replica_manager.admin.disputes import DisputeSummary
 from replica_manager.api import operations
-from replica_manager.api.guard import Guard, problem
 from replica_manager.api.models import (
     Cell,
     DisputedVote,
@@ -29,7 +37,11 @@ from replica_manager.api.models import (
 )
 from replica_manager.api.tokens import Role, role_of
 from replica_manager.api.watcher import Watcher
+from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.system.release import release
+from replica_manager.system.tcp import port_failure
 
 PREFIX = "/api/v1"
 STATIC = Path(__file__).with_name("static")
@@ -43,6 +55,27 @@ _ERRORS = {
     421: "The host name is not allowed",
     422: "A parameter is not valid",
 }
+BODY_BYTES_MAX = 4096
+"""The largest valid body is under 100 bytes."""
+SECURITY_HEADERS = {
+    # Trusted Types make the browser refuse `innerHTML` and similar sinks, whatever the page's code does.
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
+        "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+    ),
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
+CONNECTIONS_MAX = 256
+"""A browser opens up to six. Further connections get 503."""
+STOP_TIMEOUT_S = 2
+
+Tls = tuple[Path, Path]
+"""A certificate chain and its key."""
 
 
 def create_app(watcher: Watcher, tokens: Mapping[Role, str], host_names: Collection[str] = ()) -> ASGIApp:
@@ -192,3 +225,118 @@ async def get_operation(running: Running, id: Annotated[int, PathParameter(ge=1)
     if (found := next((one for one in running.recent() if one.id == id), None)) is None:
         raise HTTPException(404, f"the dashboard has no operation {id}")
     return found
+
+
+# -- checks of every request, and security headers -----------------------------------------------------------
+# The API authenticates with a bearer header and sets no cookie, so a browser never attaches credentials by itself. That
+# also keeps the token from the replicated site: cookies are shared between all ports of a host, session storage is not.
+# The checks of `Host` and `Origin` are a second line of defence.
+
+
+class Guard:
+    """ASGI middleware that refuses unknown host names, requests from other sites, and large bodies."""
+
+    def __init__(self, app: ASGIApp, host_names: Collection[str]) -> None:
+        """`host_names` are accepted in `Host`, in addition to `localhost` and IP addresses."""
+        self._app = app
+        self._host_names = {"localhost", *(name.lower() for name in host_names)}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one request."""
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).update(SECURITY_HEADERS)
+            await send(message)
+
+        await (self._refusal(scope) or self._app)(scope, receive, send_with_headers)
+
+    def _refusal(self, scope: Scope) -> JSONResponse | None:
+        headers = Headers(scope=scope)
+        if not self._is_own_host(headers.get("host", "")):
+            return problem(421, "the dashboard does not serve this host name", "allow the name with --host-name")
+        if _is_from_other_site(headers, is_page=scope["path"] == "/" and scope["method"] == "GET"):
+            return problem(403, "the dashboard refuses requests from other sites")
+        if "transfer-encoding" in headers or int(headers.get("content-length", 0)) > BODY_BYTES_MAX:
+            return problem(413, f"a request body needs a Content-Length of at most {BODY_BYTES_MAX}")
+        return None
+
+    def _is_own_host(self, host: str) -> bool:
+        """DNS rebinding needs a name that the attacker controls, so any IP address is safe. Tunnels change the port."""
+        try:
+            name = urlsplit(f"//{host}").hostname or ""
+            return name in self._host_names or ipaddress.ip_address(name) is not None
+        except ValueError:
+            return False
+
+
+def _is_from_other_site(headers: Headers, *, is_page: bool) -> bool:
+    """Another site may link to the page, and nothing more. Another port of the same host counts as another site."""
+    origin, host = headers.get("origin"), headers["host"]
+    if origin is not None and origin not in (f"http://{host}", f"https://{host}"):
+        return True
+    return not is_page and headers.get("sec-fetch-site", "none") not in ("none", "same-origin")
+
+
+def problem(status: int, message: str, hint: str = "", headers: dict[str, str] | None = None) -> JSONResponse:
+    """Return an error response; `models.Problem` describes its body."""
+    return JSONResponse({"message": message, "hint": hint}, status, headers)
+
+
+# -- the web server ------------------------------------------------------------------------------------------
+
+
+def open_port(address: Address, tls: Tls | None) -> socket.socket:
+    """Return a listening socket.
+
+    Raises:
+        ProcessError: the port cannot be opened, or tokens would cross the network unencrypted.
+        CertificateUnusable: the files in `tls` cannot be used.
+    """
+    if tls is not None:
+        SiteCertificate(*tls)
+    try:
+        family, _, _, _, resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
+        if tls is None and not ipaddress.ip_address(resolved[0]).is_loopback:
+            raise ProcessError(
+                f"{address.host} is not a loopback address, so the login token would travel unencrypted",
+                "add --tls-certificate and --tls-key, or use an SSH tunnel",
+            )
+        return socket.create_server(resolved, family=family)
+    except OSError as error:
+        message, _ = port_failure(address.text, error)
+        raise ProcessError(message, "choose another address with --listen") from error
+
+
+def url_of(listening: socket.socket, name: str, tls: Tls | None) -> str:
+    """Return the URL of the page under the host name or IP address `name`."""
+    host = "localhost" if name in ("0.0.0.0", "::") else f"[{name}]" if ":" in name else name  # noqa: S104
+    return f"{'https' if tls else 'http'}://{host}:{listening.getsockname()[1]}/"
+
+
+def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None, *, exits_with_stdin: bool = False) -> None:
+    """Serve until SIGINT or SIGTERM, or with `exits_with_stdin` until the parent exits. Requests are not logged."""
+    settings = uvicorn.Config(
+        app,
+        ssl_certfile=tls and tls[0],
+        ssl_keyfile=tls and tls[1],
+        http="h11",  # limits the size of a request's head
+        ws="none",
+        lifespan="off",
+        log_level="warning",
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        limit_concurrency=CONNECTIONS_MAX,
+        timeout_graceful_shutdown=STOP_TIMEOUT_S,
+    )
+    server = uvicorn.Server(settings)
+    if exits_with_stdin:
+        threading.Thread(target=_stop_at_end_of_input, args=(server,), daemon=True).start()
+    server.run([listening])
+
+
+def _stop_at_end_of_input(server: uvicorn.Server) -> None:
+    while os.read(sys.stdin.fileno(), 1024):
+        pass
+    server.should_exit = True

@@ -1,16 +1,18 @@
-"""`spare resolve`, `spare activate`, `spare retire`, and `spare server leave`, `spare server join`."""
+"""The commands that act on a running cell: on a request, a domain or a server, or on all of them."""
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from agreement.identifiers import MemberId
 from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
-from replica_manager.cli.output import inert, print_json, progress
+from replica_manager.cli.output import console, inert, print_json, progress, report_missing, table, time_text
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
@@ -22,6 +24,8 @@ _IS_FINAL = {"skip": True, "retry": False}
 """Whether an action of `resolve` cannot be undone, and so needs a confirmation."""
 JOIN_MARGIN_S = 120.0
 """Time allowed in addition to `boot_ms`, for contacting the cell and transferring the service state."""
+MARGIN_S = 300.0
+"""Time allowed in addition to one boot per server, for sending, comparing and loading snapshots."""
 
 
 @click.command()
@@ -227,3 +231,214 @@ def _print_result(output: str, sentence: str, document: Mapping[str, Any]) -> No
         print_json(dict(document))
     else:
         click.echo(inert(sentence, multiline=True))
+
+
+def replace_command(kind: str) -> click.Command:
+    """Return the command for `server` or `witness`."""
+
+    @click.command("replace", help=f"Move {kind} N from a lost host to a new one, while the cell serves.")
+    @click.argument("number", metavar="N", type=click.IntRange(0, 255))
+    @click.option("--host", required=True, metavar="[USER@]HOST", help="The new host.")
+    @click.option("--private-address", default="", metavar="HOST", help="Its address for members.  [default: --host]")
+    @click.option("--public-address", default="", metavar="HOST", hidden=kind != "server", help="And for clients.")
+    @host_options
+    @config_option
+    @plan_options
+    @click.pass_obj
+    def replace(
+        settings: Settings, /, options: "Options", number: int, host: str, yes: bool, dry_run: bool, **addresses: str
+    ) -> int:
+        from replica_manager.hosts.cell_file import Host
+        from replica_manager.hosts.deployment import replace_member
+
+        config, target = settings.load(), Host.parse(host)
+        member = MemberId.server(number) if kind == "server" else MemberId.witness(number)
+        if not dry_run:
+            plan = [f"revoke the key of {kind} {number} for good", f"set it up on {target.name}", f"edit {config.path}"]
+            confirm_plan(plan, yes=yes, dry_run=False)
+        replace_member(config, options, member, target, wrapped_progress(), dry_run=dry_run, **addresses)
+        click.echo("dry run: nothing was changed" if dry_run else f"{kind} {number} runs on {target.name}")
+        return ExitCode.OK
+
+    return replace
+
+
+# -- recoveries, checkpoints and drills ----------------------------------------------------------------------
+
+
+@click.command()
+@click.option("--resilient", is_flag=True, help="Also compare the state of active replicas.")
+@click.option("--timeout", "timeout_s", type=float, help="Seconds to wait.  [default: as long as there is progress]")
+@config_option
+@output_option
+@click.pass_obj
+def recover(settings: Settings, resilient: bool, timeout_s: float | None, output: str) -> int:
+    """Run a proactive recovery now.
+
+    On every server, the passive replica replaces the active one, and a new domain from a clean image becomes the
+    passive replica. Clients are not interrupted.
+
+    Waits until the recovery ends. Ctrl-C stops waiting but does not stop the recovery. The exit code is 1 if a server
+    was skipped; another recovery, which compares more states, then follows automatically.
+
+    With pbft and rebft, this command has one server after the other replace its domain, and Ctrl-C stops it.
+    """
+    config = settings.load()
+    from replica_manager.admin.operations import recover_and_wait
+
+    limit_s = timeout_s or config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
+    outcome = recover_and_wait(
+        config, is_resilient=resilient, report=progress(), limit_s=limit_s, is_fixed=bool(timeout_s)
+    )
+    if output == "json":
+        print_json(dict(outcome))
+    else:
+        left_out = "; ".join(f"server {server}: {display_reason(why)}" for server, why in outcome["given_up"].items())
+        renewed = ", ".join(f"server {server}" for server in sorted(outcome["renewed"])) or "no server"
+        number = f" {outcome['number']}" if outcome["number"] else ""
+        click.echo(f"recovery{number} ({outcome['recovery']}) renewed {renewed}")
+        if left_out:
+            click.echo(f"skipped: {inert(left_out)}", err=True)
+    return ExitCode.ERROR if outcome["given_up"] else ExitCode.OK
+
+
+@click.command()
+@config_option
+@output_option
+@click.option("--timeout", "timeout_s", type=float, default=300.0, show_default=True, help="Seconds to wait.")
+@click.pass_obj
+def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
+    """Compare the state of all domains.
+
+    Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
+    differ. It is 3 if they are equal, but a domain was lost on the way, or a server lacks one.
+    """
+    from replica_manager.admin.operations import take_checkpoint
+
+    taken = take_checkpoint(settings.load(), timeout_s)
+    is_incomplete = bool(taken.lost or taken.missing)
+    if output == "json":
+        document = {"point": taken.point, "digests": dict(taken.digests), "equal": taken.is_equal}
+        print_json(document | {"lost": dict(taken.lost), "complete": not is_incomplete})
+    else:
+        console().print(table(("DOMAIN", "STATE DIGEST"), sorted(taken.digests.items())))
+        verdict = "all equal" if taken.is_equal else "NOT EQUAL"
+        if is_incomplete:
+            absent = [*taken.lost] or [f"a domain of server {server}" for server in sorted(taken.missing)]
+            verdict = f"{'equal' if taken.is_equal else verdict}, but INCOMPLETE without {', '.join(absent)}"
+        click.echo(f"{len(taken.digests)} domains at sequence {taken.point}: {verdict}")
+    for server, reason in sorted(taken.missing.items()):
+        report_missing(f"s{server}", reason)
+    for domain, reason in taken.lost.items():
+        click.echo(inert(f"error: {domain} was lost during the checkpoint: {reason}"), err=True)
+    if taken.lost:
+        click.echo("hint: see `spare status` and `spare events` before you stop the cell", err=True)
+    return ExitCode.ERROR if not taken.is_equal else ExitCode.DEGRADED if is_incomplete else ExitCode.OK
+
+
+@click.command()
+@click.argument("kind", type=click.Choice(["lie", "hang", "crash"]))
+@click.argument("domain", required=False)
+@click.option(
+    "--wait-s",
+    type=click.IntRange(1, 3600),
+    default=60,
+    show_default=True,
+    help="How long a lie or hang waits for a request.",
+)
+@plan_options
+@config_option
+@output_option
+@click.pass_obj
+def drill(
+    settings: Settings,
+    kind: Literal["lie", "hang", "crash"],
+    domain: str | None,
+    wait_s: int,
+    yes: bool,
+    dry_run: bool,
+    output: str,
+) -> int:
+    """Make a domain fail, and report how the cell coped.
+
+    DOMAIN defaults to the last server's active one. Needs `[drills] enabled` and full redundancy. Exits with 0 only if
+    the domain was replaced and no request failed or was refused. Ctrl-C withdraws the fault if it still can.
+    """
+    config = settings.load()
+    import msgspec
+
+    from replica_manager.admin.drills import plan_drill, plan_lines, run_drill, summary_lines
+
+    order = plan_drill(config, kind, domain)
+    plan = plan_lines(config, order)
+    if dry_run and output == "json":
+        print_json({"kind": kind, "domain": order.domain, "plan": plan})
+        return ExitCode.OK
+    if not confirm_plan(plan, yes=yes, dry_run=dry_run):
+        return ExitCode.OK
+    report = run_drill(config, kind, order.domain, progress(), wait_s=wait_s)
+    if output == "json":
+        print_json(msgspec.to_builtins(report))
+    else:
+        click.echo("\n".join(summary_lines(report)))
+        if report.sequence is not None:
+            click.echo(f"`spare explain {report.sequence}` shows the lie.")
+    return ExitCode.OK if report.is_masked else ExitCode.ERROR
+
+
+# -- clocks --------------------------------------------------------------------------------------------------
+
+
+@click.group()
+def clock() -> None:
+    """Recover from wrong clocks."""
+
+
+@clock.command()
+@config_option
+@output_option
+@plan_options
+@click.pass_obj
+def accept(settings: Settings, output: str, yes: bool, dry_run: bool) -> int:
+    """Confirm that the hosts' clocks are right.
+
+    This ends the warning about a clock that has jumped. If the service's time stands still because it is ahead of the
+    clocks, it is set back to them. Times that the service has stored do not change. The exit code is 3 if a server did
+    not respond.
+    """
+    from replica_manager.admin.cell_view import look_at_servers, no_server_responds
+    from replica_manager.admin.fault_model import fault_model
+    from replica_manager.admin.operations import operations_of
+    from replica_manager.protocol.control_errors import RequestRefused
+    from replica_manager.protocol.health import SERVES, Kind, span_text
+
+    config = settings.load()
+    view = look_at_servers(config)
+    if not view.answers:
+        raise no_server_responds(config, view.silent)
+    clocks = {server: answer["clock"] for server, answer in sorted(view.answers.items()) if answer.get("clock")}
+    if not clocks:
+        raise RequestRefused("no_effect", "no server runs a release that watches its clock", "upgrade the cell")
+    if differences := [one["text"] for one in view.conditions() if one["kind"] == Kind.CLOCK_SKEW]:
+        raise RequestRefused("no_effect", "; ".join(differences), "correct the clocks first")
+    plan = [
+        f"trust the clock of server {server}, which shows {time_text(one['now_us'])}" for server, one in clocks.items()
+    ]
+    ahead_us = max(one["service_ahead_us"] for one in clocks.values())
+    if ahead_us > config.cell.max_clock_skew_ms * 1000 and fault_model(config.cell).has_cell_state:
+        step = f"set the service's time back by {span_text(ahead_us)}, so that it sees those times a second time"
+        plan.append("let the service's time continue" if config.service.clock_start_us else step)
+    # The question is asked in any case: the service's time can get ahead while the operator reads the plan.
+    if not confirm_plan(plan, yes=yes, dry_run=dry_run):
+        return ExitCode.OK
+    serving_first = sorted(clocks, key=lambda server: view.state_of(server) not in SERVES)
+    released_s = operations_of(config).accept_clocks(config, serving_first)
+    for server, error in view.silent.items():
+        click.echo(inert(f"warning: server {server} was not told: {error}"), err=True)
+    if output == "json":
+        print_json({"servers": list(clocks), "released_s": released_s})
+    else:
+        ahead = span_text(round(released_s * 1_000_000))
+        released = f"; the service's time was {ahead} ahead, and runs again" if released_s else ""
+        click.echo(f"the clocks are accepted{released}")
+    return ExitCode.DEGRADED if view.silent else ExitCode.OK

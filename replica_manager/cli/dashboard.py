@@ -43,24 +43,24 @@ def dashboard(
         raise click.UsageError("use --tls-certificate and --tls-key together")
     tls = (tls_certificate, tls_key) if tls_certificate and tls_key else None
     config, address = settings.load(), _parse_listen(listen)
-    from replica_manager.api import serving, tokens
-    from replica_manager.api.app import create_app
+    from replica_manager.api import tokens
+    from replica_manager.api.app import create_app, open_port, serve, url_of
     from replica_manager.api.watcher import Watcher
 
     directory = token_dir or tokens.default_directory(config.cell.name)
-    with serving.open_port(address, tls) as listening, contextlib.suppress(KeyboardInterrupt):
+    with open_port(address, tls) as listening, contextlib.suppress(KeyboardInterrupt):
         by_role = tokens.load_tokens(directory)
         names = (*host_names, address.host)
         with Watcher(config) as watcher:
             app = create_app(watcher, by_role, names)
-            url = serving.url_of(listening, names[0], tls)
+            url = url_of(listening, names[0], tls)
             click.echo(f"dashboard of cell {config.cell.name}: {url}")
             for role, token in by_role.items():
                 # Output that is not a terminal may be a log, which must not contain a token.
                 file = tokens.token_file(directory, role)
                 click.echo(f"{role + ':':7} {tokens.login_url(url, token) if sys.stdout.isatty() else file}")
             stop_heartbeat()
-            serving.serve(app, listening, tls, exits_with_stdin=exit_with_stdin)
+            serve(app, listening, tls, exits_with_stdin=exit_with_stdin)
 
 
 def _parse_listen(text: str) -> "Address":

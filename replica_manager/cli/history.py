@@ -14,8 +14,7 @@ from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 from replica_manager.protocol.reasons import display_reason
 
 if TYPE_CHECKING:
-    from replica_manager.admin.audit.changes import Change, Generation
-    from replica_manager.admin.audit.commands import Command
+    from replica_manager.admin.audit.changes import Change, Command, Generation
     from replica_manager.admin.audit.verification import Verification, VerifiedLog
     from replica_manager.config.schema import Config
     from replica_manager.records.events.severity import Severity
@@ -116,8 +115,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     Each audit log is a hash chain. --verify reports the first modified record of a log, missing records (also at the
     end), and positions in the agreed log at which servers contradict each other.
     """
-    from replica_manager.admin.audit.changes import changes_of, generations_of
-    from replica_manager.admin.audit.commands import commands_of
+    from replica_manager.admin.audit.changes import changes_of, commands_of, generations_of
     from replica_manager.admin.audit.verification import read_chains, read_witness_chains
     from replica_manager.admin.event_reader import newest_of
     from replica_manager.admin.fault_model import fault_model

@@ -2,7 +2,10 @@
 
 import contextlib
 import os
+import re
 import socket
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +22,10 @@ if TYPE_CHECKING:
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.config.schema import Config
     from replica_manager.protocol.addresses import Address
+
+SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
+"""The unit's `LoadCredential=`. systemd puts the prefix before the name of each file in that directory."""
+_SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 
 
 @click.command()
@@ -130,7 +137,6 @@ def proxy(
     if addresses[0] == addresses[1]:
         raise click.UsageError("--listen and --framed-listen need different ports")
     if fault_model(config.cell).has_proxy:
-        from replica_manager.cli.unit_keys import client_keys
         from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
         from replica_manager.config.paths import key_directory
 
@@ -290,3 +296,38 @@ def _enter_clients_network(config: "Config", *, is_needed: bool) -> None:
     if not namespaces.exists(name):
         raise CellNotHere(config.cell.name)
     namespaces.enter(name)
+
+
+# -- the keys of the unit `spare-proxy` ----------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def client_keys(client: str, usual: Path) -> Iterator[Path]:
+    """Yield a key directory with links to the credentials, or `usual` if the process is not given its keys that way.
+
+    The unit's user cannot read a key directory, so systemd passes the keys as credentials.
+
+    Raises:
+        SigningFileError: a credential is missing.
+    """
+    from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
+    from replica_manager.config.signing_files import SigningFileError, party_directory
+
+    shared = (MEMBERSHIP, "authority.crt")
+    place = os.environ.get("CREDENTIALS_DIRECTORY")
+    given = {path.name.removeprefix(PREFIX): path for path in Path(place).glob(f"{PREFIX}*")} if place else {}
+    if not place or (not given and os.access(usual / MEMBERSHIP, os.R_OK)):
+        yield usual
+        return
+    signing = list(filter(_SIGNING_KEY.fullmatch, given))
+    if missing := [name for name in (*shared, "tls.pem") if name not in given] + ["a signing key"] * (not signing):
+        hint = f"copy {', '.join(shared)} and the files in signing/{client} there from the cell's key directory"
+        raise SigningFileError(f"{SOURCE} lacks {', '.join(missing)}", hint)
+    with tempfile.TemporaryDirectory(prefix="proxy-keys-") as temporary:
+        directory = Path(temporary)
+        (own := party_directory(directory, client)).mkdir(parents=True)
+        for name in (*shared, "tls.pem", *signing):
+            ((directory if name in shared else own) / name).symlink_to(given[name])
+        if HANDOVERS in given:
+            (directory / HANDOVERS).symlink_to(given[HANDOVERS])
+        yield directory

@@ -43,7 +43,7 @@ def reconfigure(settings: Settings, timeout_s: float, output: str, yes: bool, dr
     steps = change(dry_run=True)
     if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
         if config.cell.kind == "one-machine":
-            from replica_manager.lab.reconfiguration import following_the_file
+            from replica_manager.lab.membership import following_the_file
 
             with following_the_file(config, report):
                 steps = change()

@@ -44,20 +44,20 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
         "service": _Lazy(".service", "service", "Describe and check an unmodified HTTP service."),
         "image": _Lazy(".image", "image", "Build, approve and roll out images."),
-        "doctor": _Lazy(".doctor", "doctor", "Show what this machine lacks, and how to get it."),
+        "doctor": _Lazy(".about", "doctor", "Show what this machine lacks, and how to get it."),
     },
     "Inspect a cell": {
         "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
         "replicas": _Lazy(".status", "replicas", "Show every domain with its role and resource usage."),
         "history": _Lazy(".history", "history", "Show the audit log: changes of roles and members."),
-        "checkpoint": _Lazy(".checkpoint", "checkpoint", "Compare the state of all domains."),
+        "checkpoint": _Lazy(".commands", "checkpoint", "Compare the state of all domains."),
     },
     "Repair a cell": {
-        "recover": _Lazy(".recover", "recover", "Start a proactive recovery."),
+        "recover": _Lazy(".commands", "recover", "Start a proactive recovery."),
         "retire": _Lazy(".commands", "retire", "Replace a domain with a fresh one."),
         "activate": _Lazy(".commands", "activate", "Make a passive domain active."),
         "resolve": _Lazy(".commands", "resolve", "Skip or retry a request that has no agreed reply."),
-        "clock": _Lazy(".clock", "clock", "Recover from wrong clocks."),
+        "clock": _Lazy(".commands", "clock", "Recover from wrong clocks."),
     },
     "Manage members, keys and data": {
         "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
@@ -68,7 +68,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "disks": _Lazy(".disks", "disks", "List and prune disks and logs that are set aside."),
     },
     PLUGIN_GROUP: {
-        "drill": _Lazy(".drill", "drill", "Make a domain lie, hang or crash, and see it masked."),
+        "drill": _Lazy(".commands", "drill", "Make a domain lie, hang or crash, and see it masked."),
     },
     "About this program": {
         "version": _Lazy(".about", "version", "Show the version."),

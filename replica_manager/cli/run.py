@@ -31,7 +31,7 @@ class _MemberGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name == "replace":
-            from replica_manager.cli.replace import replace_command
+            from replica_manager.cli.commands import replace_command
 
             return replace_command(str(self.name))
         if cmd_name not in ("join", "leave") or self.name != "server":

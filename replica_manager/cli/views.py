@@ -5,10 +5,9 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from replica_manager.admin.cell_view import CellView
+from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.trusted import merged_recovery, recovery_text, roll_out_text
-from replica_manager.admin.version_view import version_lines, version_of
 from replica_manager.admin.wording import step_text
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
 from replica_manager.protocol.health import Kind, offset_text

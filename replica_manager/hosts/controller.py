@@ -17,11 +17,10 @@ from replica_manager.hosts import workstation
 from replica_manager.hosts.cell_file import encode_like, sections
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import HostFacts, Request, Supplies, Survey
-from replica_manager.hosts.faulty_hosts import leaving_out, without_faulty_hosts
 from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import host_config, layout_of, require_deployable
 from replica_manager.hosts.planner import Plan, make_plan
-from replica_manager.hosts.safety import check, unreachable_error
+from replica_manager.hosts.safety import check, leaving_out, unreachable_error, without_faulty_hosts
 from replica_manager.system.durable_files import replace_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"

@@ -16,10 +16,14 @@ With `pbft` and `rebft`, up to `f` hosts may report anything. Rule 1 needs every
 can prevent a bootstrap but not cause one. Rule 3 is not used, because it rests on marks that a host can forge.
 """
 
+import dataclasses
+from collections.abc import Callable, Collection
+from itertools import combinations
+
 from agreement.identifiers import MemberId
 from replica_manager.hosts.cell_file import is_loopback, sections, title
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.facts import CELL_FILE, Survey
+from replica_manager.hosts.facts import CELL_FILE, HostFacts, Survey
 from replica_manager.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
 
 _SSH_HINTS = {
@@ -217,3 +221,40 @@ def _check_replacement(survey: Survey, member: MemberId) -> None:
     # That log may be from before a restore, and nothing in the protocol tells the logs of two cells apart.
     if is_first_attempt and found.has_state and survey.is_moved(member):
         raise former_host_error(survey, member)
+
+
+# -- up to `f` hosts that may lie must not block a deployment ------------------------------------------------
+# A faulty host can report whatever makes the planner refuse. If the other hosts confirm that the cell serves, and the
+# plan succeeds without that host, it is left out and stays untouched.
+
+
+def without_faulty_hosts(survey: Survey, try_plan: Callable[[Survey], object]) -> Survey:
+    """Return the survey with the fewest hosts left out for which `try_plan` raises no `DeployError`.
+
+    Raises:
+        DeployError: the refusal with all hosts, if leaving out `f` of them does not help.
+    """
+    try:
+        try_plan(survey)
+    except DeployError as error:
+        suspects = [survey.host_of(one) for one in survey.members if survey.may_be_left_out(one)]
+        for count in range(1, survey.config.cell.f + 1):
+            for names in combinations(suspects, count):
+                if _succeeds(reduced := leaving_out(survey, names, str(error)), try_plan):
+                    return reduced
+        raise
+    return survey
+
+
+def leaving_out(survey: Survey, names: Collection[str], reason: str) -> Survey:
+    """Return the survey as if these hosts could not be inspected."""
+    hosts = {name: HostFacts(error=reason) if name in names else host for name, host in survey.hosts.items()}
+    return dataclasses.replace(survey, hosts=hosts)
+
+
+def _succeeds(survey: Survey, try_plan: Callable[[Survey], object]) -> bool:
+    try:
+        try_plan(survey)
+    except DeployError:
+        return False
+    return survey.tolerates_missing_hosts

@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import Any, Final
 
+from replica_manager.admin.pki.errors import KeysError
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.supervisor.key_renewal import keep_renewed
 from replica_manager.lab.supervisor.supervisor import Report, Supervisor
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
@@ -19,6 +19,8 @@ from replica_manager.system.signals import end_signals
 
 SUPERVISOR = -1
 """The value of `server` in the supervisor's events, since the supervisor is not a server."""
+RENEWAL_INTERVAL_S: Final = 24 * 3600.0
+"""A daily check is enough, because a certificate is due for renewal a month before it expires."""
 
 
 @contextlib.asynccontextmanager
@@ -54,3 +56,32 @@ async def keep(config: Config) -> int:
         finally:
             renewing.cancel()
     return 0
+
+
+# -- renewal of certificates; on hosts, a timer runs `spare keys renew` --------------------------------------
+
+
+async def keep_renewed(config: Config, report: Callable[[str, Mapping[str, Any]], None]) -> None:
+    """Renew the certificates that are due, now and then once a day.
+
+    Members use a new certificate for their next connection, without a restart.
+
+    Args:
+        config: complete configuration of the cell.
+        report: receives the events `certificates_renewed` and `renewal_failed`.
+    """
+    while True:
+        try:
+            renewed = await asyncio.to_thread(_renew, config)
+        except KeysError as error:
+            report("renewal_failed", {"reason": str(error)})
+        else:
+            if renewed:
+                report("certificates_renewed", {"members": ", ".join(renewed)})
+        await asyncio.sleep(RENEWAL_INTERVAL_S)
+
+
+def _renew(config: Config) -> Sequence[str]:
+    from replica_manager.lab.up import issue_keys
+
+    return issue_keys(config, CellPaths.of(config).keys)

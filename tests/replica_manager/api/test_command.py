@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from replica_manager.admin.pki.operators import add_operator
+from replica_manager.api.app import open_port
 from replica_manager.api.process import running_dashboard
-from replica_manager.api.serving import open_port
 from replica_manager.api.tokens import load_tokens
 from replica_manager.api.watcher import Watcher
 from replica_manager.config.schema import Config

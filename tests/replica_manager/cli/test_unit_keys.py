@@ -6,7 +6,7 @@ import pytest
 
 from replica_manager.admin.pki.cell_keys import ensure_authorities
 from replica_manager.admin.pki.signing_keys import ensure_membership
-from replica_manager.cli.unit_keys import PREFIX, SOURCE, client_keys
+from replica_manager.cli.proxy import PREFIX, SOURCE, client_keys
 from replica_manager.client.voting_client import Credentials
 from replica_manager.config.loader import load
 from replica_manager.config.signing_files import SigningFileError

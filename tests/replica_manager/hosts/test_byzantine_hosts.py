@@ -19,11 +19,11 @@ from replica_manager.hosts import deployment
 from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.errors import DeployError, HostsFailed
 from replica_manager.hosts.facts import HostFacts, MemberFacts, Request, Supplies, Survey
-from replica_manager.hosts.faulty_hosts import without_faulty_hosts
 from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import referenced_files
 from replica_manager.hosts.new_cell import create_cell
 from replica_manager.hosts.planner import Plan, make_plan
+from replica_manager.hosts.safety import without_faulty_hosts
 from tests.replica_manager.admin.byzantine.fake_servers import report_of
 from tests.replica_manager.hosts.fake_hosts import FRESH, FakeHosts
 from tests.replica_manager.hosts.test_former_hosts import HostsWithKeys

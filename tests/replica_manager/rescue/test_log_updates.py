@@ -10,7 +10,7 @@ import pytest
 from exec_wrapper.adapters.stores.journal import Journal
 from replica_manager.config.schema import Config
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.rescue.log_updates import complete_journal
+from replica_manager.rescue.disks import complete_journal
 from tests.replica_manager.client.web_cell import TIMEOUT_S, web_cell
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from replica_manager.admin.audit.commands import commands_of
+from replica_manager.admin.audit.changes import commands_of
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_messages import Request
 from replica_manager.records.audit.chain import read_chain

@@ -13,7 +13,7 @@ import pytest
 
 from agreement.identifiers import MemberId
 from replica_manager.admin import connections
-from replica_manager.admin.audit.commands import Command, commands_of
+from replica_manager.admin.audit.changes import Command, commands_of
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.cell_keys import replace_member_key
