@@ -70,8 +70,8 @@ def test_a_recovery_with_many_values_reports_its_phases_and_the_managers_memory(
     assert tuple(found["phases_s"]) == PHASES
     for server in ("manager 0", "manager 1"):
         assert found["manager_peak_bytes"][server] >= found["manager_peak_bytes_when_filled"][server] > 10_000_000
-    anew = bench(tmp_path, "--part", "large-state", "--values", "1000", "--fresh")["large_state"]
-    assert anew["began_us"] > found["ended_us"]
+    again = bench(tmp_path, "--part", "large-state", "--values", "1000", "--fresh")["large_state"]
+    assert again["began_us"] > found["ended_us"]
 
 
 @pytest.mark.long

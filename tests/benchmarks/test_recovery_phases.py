@@ -23,7 +23,7 @@ def role(at_s: float, teller: int, domain: str, role: str, reason: str) -> dict[
 
 def of_server(server: int, number: int, booting_s: float, filled_s: float, switched_s: float) -> list[dict[str, Any]]:
     """Return a server's events for a recovery that began at 10 s and whose snapshot was ordered at 30 s."""
-    fresh, sleeper, old = (f"s{server}.g{generation}" for generation in (3, 2, 1))
+    fresh, passive_domain, old = (f"s{server}.g{generation}" for generation in (3, 2, 1))
     other = 1 - server
     return [
         event(10 + server / 10, server, "recovery_began", number=number, recovery="lightweight", token=1),
@@ -31,14 +31,14 @@ def of_server(server: int, number: int, booting_s: float, filled_s: float, switc
         event(booting_s + 5, server, "domain_ready", domain=fresh),
         event(30 + server / 10, server, "recovery_ordered", point=7),
         event(30.5 + server, server, "filling_began", domain=fresh, point=7),
-        event(31.8 + server / 10, server, "state_given", domain=sleeper, point=7),
+        event(31.8 + server / 10, server, "state_given", domain=passive_domain, point=7),
         event(32 + server, server, "repair_state_agreed", domain=fresh, point=7, parts=12),
         event(filled_s - 1, server, "state_handed_over", domain=fresh, point=7),
         event(filled_s, server, "next_filled", domain=fresh),
         role(switched_s, server, fresh, "passive", f"recovery {number}"),
-        role(switched_s, server, sleeper, "active", f"recovery {number}"),
-        role(switched_s - 0.01, other, sleeper, "active", f"recovery {number}"),
-        role(switched_s + 1, server, old, "retired", f"replaced by {sleeper}"),
+        role(switched_s, server, passive_domain, "active", f"recovery {number}"),
+        role(switched_s - 0.01, other, passive_domain, "active", f"recovery {number}"),
+        role(switched_s + 1, server, old, "retired", f"replaced by {passive_domain}"),
     ]
 
 

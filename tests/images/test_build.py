@@ -41,18 +41,18 @@ def test_a_build_from_scratch_gives_the_same_image(
     assert _work_directories(fresh_catalog)
     reports: list[BuildProgress] = []
 
-    anew = build("key-value", fresh_catalog, reports.append, is_refresh=True, project_root=sources)
+    rebuilt = build("key-value", fresh_catalog, reports.append, is_refresh=True, project_root=sources)
 
     earlier = key_value_image
-    if earlier.manifest.packages != anew.manifest.packages:  # Debian has published newer ones in the meantime
+    if earlier.manifest.packages != rebuilt.manifest.packages:  # Debian has published newer ones in the meantime
         earlier = build("key-value", fresh_catalog, lambda progress: None, is_refresh=True, project_root=sources)
-    assert anew.digest == earlier.digest
-    assert _visible(fresh_catalog) == [anew.directory.name]
-    assert sorted(path.name for path in anew.directory.iterdir()) == sorted(FEW_FILES)
+    assert rebuilt.digest == earlier.digest
+    assert _visible(fresh_catalog) == [rebuilt.directory.name]
+    assert sorted(path.name for path in rebuilt.directory.iterdir()) == sorted(FEW_FILES)
     assert not _work_directories(fresh_catalog)
-    fresh_catalog.verify(anew)
+    fresh_catalog.verify(rebuilt)
     _check_reports(reports)
-    _check_manifest(anew)
+    _check_manifest(rebuilt)
 
 
 def _check_reports(reports: list[BuildProgress]) -> None:

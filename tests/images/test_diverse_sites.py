@@ -66,7 +66,7 @@ def _live(guest: BootedGuest) -> CellRun:
     return CellRun(at_first, first_half, in_the_middle, second_half, guest.take_state(len(REQUESTS), len(REQUESTS) + 1))
 
 
-def _live_again(guest: BootedGuest, other: CellRun) -> None:
+def _run_again(guest: BootedGuest, other: CellRun) -> None:
     """Begin with the state that another domain had in the middle: it is that state, and leads to the same end."""
     guest.set_state(HALF + 1, other.in_the_middle)
     assert guest.take_state(HALF, HALF + 1) == other.in_the_middle
@@ -80,19 +80,19 @@ def test_every_reply_update_and_part_of_the_state_has_the_same_bytes(
     """From the data set on, through a hundred requests; and a state of either lives on in the other."""
     with booted(mariadb_image) as mariadb, booted(postgres_image) as postgres:
         assert mariadb.connect().image == mariadb_image.image_id
-        mariadb_life = _live(mariadb)
-        answers = [*mariadb_life.first_half, *mariadb_life.second_half]
+        mariadb_run = _live(mariadb)
+        answers = [*mariadb_run.first_half, *mariadb_run.second_half]
         assert sum(bool(answer.update) for answer in answers) > len(answers) // 4
-        assert len(mariadb_life.at_first) > 10
-        assert mariadb_life.at_first != mariadb_life.in_the_middle != mariadb_life.at_last
+        assert len(mariadb_run.at_first) > 10
+        assert mariadb_run.at_first != mariadb_run.in_the_middle != mariadb_run.at_last
 
         assert postgres.connect().image == postgres_image.image_id
-        postgres_life = _live(postgres)
-        for mine, theirs in zip([*postgres_life.first_half, *postgres_life.second_half], answers, strict=True):
+        postgres_run = _live(postgres)
+        for mine, theirs in zip([*postgres_run.first_half, *postgres_run.second_half], answers, strict=True):
             assert mine == theirs, REQUESTS[theirs.sequence - 1]
-        assert postgres_life == mariadb_life
-        _live_again(postgres, mariadb_life)
-        _live_again(mariadb, postgres_life)
+        assert postgres_run == mariadb_run
+        _run_again(postgres, mariadb_run)
+        _run_again(mariadb, postgres_run)
 
 
 def test_the_images_have_no_server_program_kernel_or_python_in_common(

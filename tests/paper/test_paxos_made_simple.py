@@ -138,7 +138,7 @@ def test_without_a_vote_in_the_quorum_the_leader_is_free_to_propose_its_own() ->
     assert first == batch_of(b"x")
 
 
-def cell_with_a_choice_nobody_has_learned() -> LocalCell:
+def cell_with_an_unlearned_choice() -> LocalCell:
     """Both servers have voted for `x` durably, every answer is lost, and the leader is cut off."""
     cell = elected_cell()
     cell.propose(S0, b"x")
@@ -154,7 +154,7 @@ def test_the_next_leader_proposes_a_value_that_was_chosen_but_not_learned() -> N
 
     Source: Paxos Made Simple, section 2.2, P2b.
     """
-    cell = cell_with_a_choice_nobody_has_learned()
+    cell = cell_with_an_unlearned_choice()
     cell.propose(S1, b"y")
     cell.advance_until(lambda: len(cell.payloads(S1)) == 2)
     proposed = [message for _, _, message in cell.sent if isinstance(message, Accept) and message.slot == 0]
@@ -167,7 +167,7 @@ def test_a_chosen_value_stays_chosen_when_the_leader_changes() -> None:
 
     Source: Paxos Made Simple, section 2.2, P2 and P2a.
     """
-    cell = cell_with_a_choice_nobody_has_learned()
+    cell = cell_with_an_unlearned_choice()
     cell.propose(S1, b"y")
     cell.advance_until(lambda: len(cell.payloads(S1)) == 2)
     assert cell.payloads(S1) == [b"x", b"y"]

@@ -163,7 +163,7 @@ def test_a_cursor_beyond_the_log_does_not_remove_the_protection_of_later_request
     cell.proceed(slow)
     cell.pass_time(3_000)
     alive = [one for one in cell.cores[0].cell.domains.values() if one.role is not Role.RETIRED]
-    assert len(alive) >= 2, "the sleepers have met it"
+    assert len(alive) >= 2, "it has reached the passive replicas"
 
 
 @pytest.mark.parametrize("after_ms", [0, 1_000])

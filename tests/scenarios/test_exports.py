@@ -149,7 +149,7 @@ def test_an_export_survives_a_donor_that_crashes() -> None:
     assert_exported(cell, rows)
 
 
-def suspect_nobody(cell: LockstepCell) -> None:
+def disable_suspicion(cell: LockstepCell) -> None:
     """Otherwise a donor's own server would suspect it first, and a repair would preempt the export."""
     for core in cell.cores:
         core.parts.watch.on_timer = lambda *_: []  # type: ignore[method-assign]
@@ -160,7 +160,7 @@ def test_an_export_survives_a_silent_donor() -> None:
     cell = stored()
     rows = dict(cell.domains[ACTIVE_0].rows)
     cell.muted.add(PASSIVE_1)
-    suspect_nobody(cell)
+    disable_suspicion(cell)
     export(cell)
     cell.pass_time(TIMEOUT_MS + 200)
     assert_exported(cell, rows)
@@ -169,7 +169,7 @@ def test_an_export_survives_a_silent_donor() -> None:
 def test_a_donor_that_sends_parts_slowly_does_not_block_an_export_forever() -> None:
     """Each of its parts is in time, but the other donor finished long ago, so all domains are asked."""
     cell = stored()
-    suspect_nobody(cell)
+    disable_suspicion(cell)
     cell.cores[0].order_export(TOKEN)
     cell.pass_time_with_a_slow_domain(PASSIVE_1, 40_000, 4_000)
     assert len(cell.exported) == 1

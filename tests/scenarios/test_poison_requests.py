@@ -93,8 +93,8 @@ def test_l13_a_request_that_killed_more_than_f_domains_is_fed_to_no_further_one(
     state = cell.cores[0].cell
     assert {state.domains[name].role for name in (ACTIVE_0, ACTIVE_1)} == {Role.RETIRED}
     assert {state.domains[name].role for name in (PASSIVE_0, PASSIVE_1)} == {Role.ACTIVE}
-    for sleeper in (PASSIVE_0, PASSIVE_1):
-        assert cell.domains[sleeper].rows == {b"a": b"xxx"}
+    for passive_domain in (PASSIVE_0, PASSIVE_1):
+        assert cell.domains[passive_domain].rows == {b"a": b"xxx"}
     assert poisoned.outcomes() == []
 
 
@@ -120,9 +120,9 @@ def test_l13_a_replacement_gets_the_crashing_request_only_after_another_domain_h
     cell.pass_time(5_000)
     assert cell.told("request_held")
     assert cell.told("domain_suspected") == []
-    for sleeper in (PASSIVE_0, PASSIVE_1):
-        assert cell.cores[0].cell.domains[sleeper].role is not Role.RETIRED
-        assert cell.domains[sleeper].rows == {b"a": b"x"}
+    for passive_domain in (PASSIVE_0, PASSIVE_1):
+        assert cell.cores[0].cell.domains[passive_domain].role is not Role.RETIRED
+        assert cell.domains[passive_domain].rows == {b"a": b"x"}
     assert len(sink.replies) == 1
 
 
@@ -157,7 +157,7 @@ def test_l13_donors_are_not_blamed_during_a_quarantine_and_send_their_snapshots_
     """They cannot reach the snapshot position before an operator has decided."""
     poisoned = PoisonedCell(is_repairing=True)
     poisoned.cell.pass_time(50_000)
-    assert poisoned.cell.told("repair_ordered"), "each server wants a sleeper"
+    assert poisoned.cell.told("repair_ordered"), "each server wants a passive replica"
     assert poisoned.cell.told("domain_suspected") == []
     assert poisoned.cell.told("repair_retried") == []
     poisoned.resolve("skip")
@@ -172,8 +172,8 @@ def test_l13_a_skipped_request_has_an_error_reply_and_no_update_and_the_cell_con
     assert {resolved["objection"] for resolved in poisoned.resolve("skip")} == {""}
     assert poisoned.outcomes() == [Outcome.SKIPPED]
     assert poisoned.next_outcome() is Outcome.ANSWERED
-    for sleeper in (PASSIVE_0, PASSIVE_1):
-        assert poisoned.cell.domains[sleeper].rows == {b"a": b"xxxy"}
+    for passive_domain in (PASSIVE_0, PASSIVE_1):
+        assert poisoned.cell.domains[passive_domain].rows == {b"a": b"xxxy"}
 
 
 def test_l13_a_client_that_repeats_a_skipped_request_gets_the_same_reply() -> None:
@@ -287,7 +287,7 @@ class SlowRequest:
         return self.reader_sink.replies[-1][3]
 
 
-def _require_nobody_blamed(cell: LockstepCell) -> None:
+def _require_no_domain_blamed(cell: LockstepCell) -> None:
     assert cell.told("vote_contradicts") == []
     assert len(cell.cores[0].cell.domains_in(Role.ACTIVE)) == 2
 
@@ -304,7 +304,7 @@ def test_l13_no_client_sees_what_a_skipped_request_did() -> None:
     cell.settle()
     assert (slow.outcomes()[-1], slow.read(2)) == (Outcome.SKIPPED, b"old")
     assert [reply for *_, reply in slow.reader_sink.replies] == [b"old"] * 2
-    _require_nobody_blamed(cell)
+    _require_no_domain_blamed(cell)
 
 
 def test_l13_a_domain_that_executed_a_skipped_request_is_not_blamed_for_its_later_votes() -> None:
@@ -313,7 +313,7 @@ def test_l13_a_domain_that_executed_a_skipped_request_is_not_blamed_for_its_late
     slow.cell.proceed(ACTIVE_0)
     slow.order("skip", 9)
     assert slow.read(2) == b"old"
-    _require_nobody_blamed(slow.cell)
+    _require_no_domain_blamed(slow.cell)
 
 
 def test_l13_a_withdrawn_skip_lets_the_request_be_answered() -> None:
@@ -332,7 +332,7 @@ def test_l13_a_withdrawn_skip_lets_the_request_be_answered() -> None:
     assert slow.objections() == {9: OVERTAKEN, 10: ""}
     assert slow.outcomes() == [Outcome.ANSWERED] * 2
     assert slow.read(2) == b"new"
-    _require_nobody_blamed(cell)
+    _require_no_domain_blamed(cell)
 
 
 def test_l13_a_domain_that_crashed_before_a_skip_is_not_blamed_for_its_later_votes() -> None:
@@ -342,7 +342,7 @@ def test_l13_a_domain_that_crashed_before_a_skip_is_not_blamed_for_its_later_vot
     slow.cell.cores[0].on_domain_gone(ACTIVE_0, "killed by SIGKILL")
     slow.order("skip", 9)
     assert slow.read(2) == b"old"
-    _require_nobody_blamed(slow.cell)
+    _require_no_domain_blamed(slow.cell)
     assert slow.cell.cores[0].cell.domains[ACTIVE_0].reason == "killed by SIGKILL"
 
 

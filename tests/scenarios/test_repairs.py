@@ -125,7 +125,7 @@ class RetiresOnSuspicion(DomainTable):
         return self.change(record, Role.RETIRED, reason, 0)  # type: ignore[return-value]
 
 
-def sleepers_of_server_0_at_the_worst(cell: LockstepCell, table: type[DomainTable]) -> int:
+def fewest_passive_domains_of_server_0(cell: LockstepCell, table: type[DomainTable]) -> int:
     for core in cell.cores:
         core.cell.table.__class__ = table
     cell.order_entry(Suspected(PASSIVE_0, "late", 0))
@@ -141,12 +141,12 @@ def sleepers_of_server_0_at_the_worst(cell: LockstepCell, table: type[DomainTabl
 
 def test_m12_a_suspected_passive_replica_is_replaced_first_and_retired_after() -> None:
     """Never destroyed on suspicion alone: it may be the one that is needed meanwhile."""
-    assert sleepers_of_server_0_at_the_worst(stored(), DomainTable) == 1
+    assert fewest_passive_domains_of_server_0(stored(), DomainTable) == 1
 
 
 def test_m12_planted_a_suspect_that_is_retired_at_once_leaves_a_server_without_passive_replica() -> None:
     """Shows that the previous test depends on its rule."""
-    assert sleepers_of_server_0_at_the_worst(stored(), RetiresOnSuspicion) == 0
+    assert fewest_passive_domains_of_server_0(stored(), RetiresOnSuspicion) == 0
 
 
 def test_repair_may_be_left_to_the_next_recovery() -> None:

@@ -37,7 +37,7 @@ def _former(requests: int = REQUESTS, *, reads: int = 0) -> tuple[LockstepCell, 
     for number in range(1, requests + 1):
         cell.submit(0, sink, client, number, b"append k%d x" % (number % 3))
     for token in (1, 2) if reads else ():
-        cell.cores[0].order_checkpoint(token)  # wakes every sleeper: the first time for updates, then for a sync
+        cell.cores[0].order_checkpoint(token)  # wakes passive replicas: first for updates, then for a sync
         cell.pass_time(3_000)
     for number in range(requests + 1, requests + reads + 1):
         cell.submit(0, sink, client, number, b"get k1")
@@ -107,7 +107,7 @@ def test_a_domain_that_is_demoted_before_it_has_caught_up_still_executes_settled
     _require_alive(cell)
 
 
-def _restarted_with_slow_sleepers(version: int) -> RestartedCell:
+def _restarted_with_slow_passive_domains(version: int) -> RestartedCell:
     """A cell whose passive replicas have long to execute what the active domains had on their disks."""
     former = LockstepCell()
     former.order_entry(VersionRaised(version, 0))
@@ -121,11 +121,11 @@ def _restarted_with_slow_sleepers(version: int) -> RestartedCell:
     cell = RestartedCell(former.agreed, {A0: end - 3, A1: end - 12, P0: 110, P1: 120})
     cell.pause(P0, P1)
     cell.come_back()
-    _let_slow_sleepers_execute(cell, 500)
+    _let_slow_replicas_execute(cell, 500)
     return cell
 
 
-def _let_slow_sleepers_execute(cell: RestartedCell, ms: int) -> None:
+def _let_slow_replicas_execute(cell: RestartedCell, ms: int) -> None:
     for _ in range(ms // 50):
         cell.tick(50)
         for name in (P0, P1):
@@ -138,12 +138,12 @@ def _let_slow_sleepers_execute(cell: RestartedCell, ms: int) -> None:
 @pytest.mark.parametrize("victim", [P0, A1])
 def test_a_crash_while_settled_requests_are_executed_again_blocks_no_domain(victim: DomainId, version: int) -> None:
     """The request may have crashed the domain, but another domain survived it earlier and will not vote again."""
-    cell = _restarted_with_slow_sleepers(version)
+    cell = _restarted_with_slow_passive_domains(version)
     core = cell.cores[int(victim[1])]
     cell.paused.pop(victim, None)
     core.on_domain_gone(victim, "killed")
     cell.settle()
-    _let_slow_sleepers_execute(cell, 30_000)
+    _let_slow_replicas_execute(cell, 30_000)
     cell.proceed(*cell.paused)
     cell.pass_time(20_000)
     _require_alive(cell)
@@ -151,12 +151,12 @@ def test_a_crash_while_settled_requests_are_executed_again_blocks_no_domain(vict
 
 def test_a_server_crash_while_others_execute_again_leaves_no_number_open() -> None:
     """Two of three that could vote on a number were on it."""
-    cell = _restarted_with_slow_sleepers(2)
+    cell = _restarted_with_slow_passive_domains(2)
     cell.is_unread = lambda server: server == 1
     cell.is_lost = lambda sender, receiver, _: 1 in (sender, receiver)
     cell.paused.pop(P1, None)
     cell.order_change(ServerLeft(1, False))
-    _let_slow_sleepers_execute(cell, 30_000)
+    _let_slow_replicas_execute(cell, 30_000)
     core = cell.cores[0]
     assert core.parts.buffer.prefix == core.cell.sequence
 

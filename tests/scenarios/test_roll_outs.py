@@ -378,7 +378,7 @@ def test_an_image_that_crashes_is_halted() -> None:
     bench.assert_on(OLD)
 
 
-@pytest.mark.parametrize("moment", ["booting", "booted", "filled", "switched", "proving", "sleeper", "second"])
+@pytest.mark.parametrize("moment", ["booting", "booted", "filled", "switched", "proving", "passive", "second"])
 def test_an_operator_can_halt_a_roll_out_at_any_moment(moment: str) -> None:
     """Domains that are booting the new image are retired, and those that run it are replaced."""
     bench = Bench()
@@ -396,7 +396,7 @@ def test_an_operator_can_halt_a_roll_out_at_any_moment(moment: str) -> None:
             "filled": recovery is not None and any(one.is_filled for one in recovery.renewals),
             "switched": roles(bench.cell).get(FRESH_0) is Role.ACTIVE,
             "proving": recovery is None and bool(current.proving),
-            "sleeper": recovery is not None and recovery.place is Role.PASSIVE,
+            "passive": recovery is not None and recovery.place is Role.PASSIVE,
             "second": recovery is not None and recovery.renewals[0].server == 1,
         }[moment]
 

@@ -136,8 +136,8 @@ def test_l13_a_request_that_hangs_domains_is_quarantined_and_passive_replicas_ke
     assert told(cell, "vote_stalled") == []
     pass_time(cell, 5_000)
     assert told(cell, "request_held")
-    sleepers = (PASSIVE_0, PASSIVE_1, PASSIVE_2)
-    assert [cell.domains[name].executed for name in sleepers] == [[], [], []]
+    passive_domains = (PASSIVE_0, PASSIVE_1, PASSIVE_2)
+    assert [cell.domains[name].executed for name in passive_domains] == [[], [], []]
     assert outcomes(sink) == []
 
 
@@ -580,9 +580,9 @@ def test_m11_passive_replicas_are_woken_and_fed_at_half_the_limit() -> None:
     assert not cell.running[PASSIVE_0]
     pass_time(cell, 200)
     assert told(cell, "vote_stalled") == []
-    for sleeper in (PASSIVE_0, PASSIVE_1):
-        assert cell.running[sleeper]
-        assert cell.domains[sleeper].rows == {b"b": b"x"}
+    for passive_domain in (PASSIVE_0, PASSIVE_1):
+        assert cell.running[passive_domain]
+        assert cell.domains[passive_domain].rows == {b"b": b"x"}
     cell.muted.clear()
 
 
@@ -602,7 +602,7 @@ def test_m11_a_replica_that_was_woken_needlessly_is_suspended_again() -> None:
     assert not cell.running[PASSIVE_1]
 
 
-def cell_whose_sleeper_on_server_0_is_suspected() -> tuple[LockstepCell, RecordingSink]:
+def cell_with_a_suspected_passive_domain() -> tuple[LockstepCell, RecordingSink]:
     """a1 is silent, and a request is open."""
     cell = LockstepCell(1, is_repairing=False)
     cell.order_entry(Suspected(PASSIVE_0, "late", 0))
@@ -616,7 +616,7 @@ def cell_whose_sleeper_on_server_0_is_suspected() -> tuple[LockstepCell, Recordi
 
 def test_a_suspected_passive_replica_is_offered_in_the_same_round_only_if_no_other_is() -> None:
     """It is better than none. Here the manager with the clean one is slow."""
-    cell, sink = cell_whose_sleeper_on_server_0_is_suspected()
+    cell, sink = cell_with_a_suspected_passive_domain()
     cell.cores[1].parts.faults.offer = lambda *_args: None  # type: ignore[method-assign]
     pass_time(cell, 350)
     assert outcomes(sink) == []
@@ -628,7 +628,7 @@ def test_a_suspected_passive_replica_is_offered_in_the_same_round_only_if_no_oth
 
 def test_a_clean_passive_replica_is_taken_before_a_suspected_one() -> None:
     """Whichever server hears of the round first."""
-    cell, sink = cell_whose_sleeper_on_server_0_is_suspected()
+    cell, sink = cell_with_a_suspected_passive_domain()
     pass_time(cell, 350)
     assert outcomes(sink) == [Outcome.ANSWERED]
     assert roles(cell, Role.ACTIVE) == {ACTIVE_0, ACTIVE_1, PASSIVE_1}

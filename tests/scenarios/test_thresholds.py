@@ -235,7 +235,7 @@ class AppliesWhatItHas(Voter):
         self.advance_prefix()
 
 
-def sleepers_row_after_a_lie(cell: LockstepCell) -> bytes:
+def passive_row_after_a_lie(cell: LockstepCell) -> bytes:
     """a0 writes a wrong row, and its vote reaches nobody; its passive neighbour is woken for a checkpoint."""
     corrupt(cell, ACTIVE_0)
     cell.is_lost = lambda *_: True
@@ -249,7 +249,7 @@ def sleepers_row_after_a_lie(cell: LockstepCell) -> bytes:
 
 def test_a_passive_domain_applies_no_update_that_is_not_stable() -> None:
     """Source: docs/protocol.md, L10."""
-    assert sleepers_row_after_a_lie(LockstepCell(1)) == b""
+    assert passive_row_after_a_lie(LockstepCell(1)) == b""
 
 
 def test_planted_a_passive_domain_that_is_fed_what_its_neighbour_says_is_contaminated() -> None:
@@ -257,4 +257,4 @@ def test_planted_a_passive_domain_that_is_fed_what_its_neighbour_says_is_contami
     cell = LockstepCell(1)
     for core in cell.cores:
         core.parts.voter.__class__ = AppliesWhatItHas
-    assert sleepers_row_after_a_lie(cell).startswith(LIE)
+    assert passive_row_after_a_lie(cell).startswith(LIE)

@@ -293,12 +293,12 @@ def test_a_domain_comes_back_with_its_own_disk(directory: Path) -> None:
     """A cell restart boots it from there, in another process of the manager too; the image's own files never change."""
     spec = container_spec(directory, 1, COUNT_LIVES)
 
-    async def first_life(hypervisor: Hypervisor) -> None:
+    async def first_run(hypervisor: Hypervisor) -> None:
         await started(hypervisor, spec)
         assert "lives 1" in await said(spec)
         await hypervisor.destroy(spec.domain_id, keep_disk=True)
 
-    async def second_life(hypervisor: Hypervisor) -> None:
+    async def second_run(hypervisor: Hypervisor) -> None:
         spec.console_path.unlink()
         again = await started(hypervisor, dataclasses.replace(spec, reuse_disk=True))
         assert "lives 2" in await said(again)
@@ -306,8 +306,8 @@ def test_a_domain_comes_back_with_its_own_disk(directory: Path) -> None:
         fresh = await started(hypervisor, container_spec(directory, 1, COUNT_LIVES))
         assert "lives 1" in await said(fresh)
 
-    run(directory, first_life)
-    run(directory, second_life)
+    run(directory, first_run)
+    run(directory, second_run)
     assert spec.disk_base is not None
     assert not (spec.disk_base / "lives").exists()
 
@@ -441,10 +441,10 @@ def test_a_killed_frozen_container_is_gone_at_once(directory: Path) -> None:
     """A simulated power cut kills suspended domains as well."""
     with manager_with_containers(directory):
         paths = CellPaths(directory / "state", directory)
-        sleeper = find_domains(paths)["s0.g2"]
-        kill_at_once([sleeper])
-        wait_until_ended([sleeper], WAIT_TIMEOUT_S)
-        assert not is_alive(sleeper)
+        passive_domain = find_domains(paths)["s0.g2"]
+        kill_at_once([passive_domain])
+        wait_until_ended([passive_domain], WAIT_TIMEOUT_S)
+        assert not is_alive(passive_domain)
         assert "s0.g1" in find_domains(paths)
     partition(directory).kill()
     partition(directory).remove()
@@ -460,12 +460,12 @@ def test_containers_outlive_a_killed_manager_and_its_daemon_does_not(directory: 
         time.sleep(0.02)
     assert partition(directory).containers() == ["s0.g1", "s0.g2"]
 
-    async def next_life(hypervisor: Hypervisor) -> None:
+    async def next_run(hypervisor: Hypervisor) -> None:
         states = {domain_id: look.state for domain_id, look in (await hypervisor.observe()).items()}
         assert states == {"s0.g1": DomainState.RUNNING, "s0.g2": DomainState.SUSPENDED}
         for domain_id in states:
             await hypervisor.destroy(domain_id)
 
-    run(directory, next_life)
+    run(directory, next_run)
     assert list((directory / "storage").iterdir()) == []
     assert partition(directory).processes() == []
