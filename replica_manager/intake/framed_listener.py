@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import cast
+from typing import NamedTuple, cast
 
 from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.intake.arrival import Arrival, HeldBytes
@@ -201,6 +201,13 @@ class FramedConnection(asyncio.Protocol):
         self._out.clear()
 
 
+class Untrusted(NamedTuple):
+    """A stricter port for all clients but the trusted ones."""
+
+    port: IntakePort
+    is_exempt: Callable[[IpAddress | None], bool]
+
+
 class FramedListener:
     """The factory for framed connections. Enforces the limits that they share."""
 
@@ -212,6 +219,9 @@ class FramedListener:
         on_rejected: Callable[[str], None],
         now_ms: Callable[[], float],
         door: FrontDoor | None = None,
+        *,
+        untrusted: Untrusted | None = None,
+        list_servers: Callable[[], dict[int, Address]] | None = None,
     ) -> None:
         """Create the listener.
 
@@ -222,12 +232,11 @@ class FramedListener:
             on_rejected: called with the reason when a connection is refused or aborted.
             now_ms: monotonic clock.
             door: the listener settings.
+            untrusted: where the requests of untrusted clients go instead of `port`; None if all are treated alike.
+            list_servers: returns the content of `ServerList`; None for an empty list.
         """
         self.port = port
-        self.port_for: Callable[[IpAddress | None], IntakePort] = lambda _peer: self.port
-        """Returns the port for a connection from the given address. The listener's owner may replace it."""
-        self.list_servers: Callable[[], dict[int, Address]] = dict
-        """Returns the content of `ServerList`. The listener's owner may replace it."""
+        self._untrusted, self._list_servers = untrusted, list_servers
         self.request_bytes_max = request_bytes_max
         self.on_rejected = on_rejected
         self.now_ms = now_ms
@@ -241,6 +250,14 @@ class FramedListener:
     def connection(self) -> FramedConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""
         return FramedConnection(self)
+
+    def port_for(self, peer: IpAddress | None) -> IntakePort:
+        """Return the port for a connection from `peer`."""
+        return self.port if self._untrusted is None or self._untrusted.is_exempt(peer) else self._untrusted.port
+
+    def list_servers(self) -> dict[int, Address]:
+        """Return the content of `ServerList`."""
+        return {} if self._list_servers is None else self._list_servers()
 
     def admit(self, connection: FramedConnection) -> bool:
         """Register a connection. Return False if the connection limit is reached."""

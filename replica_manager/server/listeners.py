@@ -11,7 +11,7 @@ from replica_manager.config.member_addresses import framed_address, public_addre
 from replica_manager.config.schema import Config
 from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.forwarding import IpAddress
-from replica_manager.intake.framed_listener import FramedListener
+from replica_manager.intake.framed_listener import FramedListener, Untrusted
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
@@ -80,12 +80,11 @@ class ServerListeners:
         limit = request_bytes_max(self._config)
         heads = self._door.head_limits
         checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
-        listener = FramedListener(checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
-        listener.list_servers = self._list_servers
+        untrusted = None
         if self._door.forwards_headers:
-            untrusted = UntrustedPayloads(port, limit, self._door.new_buffer, heads)
-            listener.port_for = lambda peer: checked if self._is_trusted(peer) else untrusted
-        return listener
+            untrusted = Untrusted(UntrustedPayloads(port, limit, self._door.new_buffer, heads), self._is_trusted)
+        parts = (checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
+        return FramedListener(*parts, untrusted=untrusted, list_servers=self._list_servers)
 
     def _is_trusted(self, peer: IpAddress | None) -> bool:
         """Return whether a framed client may report client addresses: it must be local or a trusted proxy."""

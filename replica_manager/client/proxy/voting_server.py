@@ -18,7 +18,7 @@ from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.schema import Config
 from replica_manager.intake.client_payloads import ClientPayloads
-from replica_manager.intake.framed_listener import FramedListener
+from replica_manager.intake.framed_listener import FramedListener, Untrusted
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
@@ -78,11 +78,11 @@ class VotingProxy(ProxyFront):
         clients = FramedClients(self.port, FRAMED_CLIENTS_MAX, lambda: os.urandom(CLIENT_ID_BYTES))
         door, is_http = self._door, self._settings.config.service.listen == "http"
         checked = HttpPayloads(clients, limit, door.head_limits) if is_http else ClientPayloads(clients)
-        listener = FramedListener(checked, limit, self._connections_max, self._on_rejected, monotonic_ms, door)
+        untrusted = None
         if is_http and door.forwards_headers:
-            untrusted = UntrustedPayloads(clients, limit, door.new_buffer, door.head_limits)
-            listener.port_for = lambda peer: checked if door.trusts(peer) else untrusted
-        return listener
+            untrusted = Untrusted(UntrustedPayloads(clients, limit, door.new_buffer, door.head_limits), door.trusts)
+        parts = (checked, limit, self._connections_max, self._on_rejected, monotonic_ms, door)
+        return FramedListener(*parts, untrusted=untrusted)
 
     async def _follow_file(self) -> None:
         watch = FileWatch(self._settings.config)

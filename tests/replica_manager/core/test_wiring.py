@@ -22,8 +22,8 @@ ROOT = Path(__file__).parents[3]
 CORE, SERVER = ROOT / "replica_manager/core", ROOT / "replica_manager/server"
 INSIDE = {"parts", "domain_handler", "entry_handler", "peer_handler", "command_handler"}
 """The attributes of `ManagerCore` that only the core may use."""
-OF_OTHER_PACKAGES = {"events.is_replaying", "listener.port_for"}
-"""Hooks of the event log and of the framed listener, which the server still assigns."""
+OF_OTHER_PACKAGES = {"events.is_replaying"}
+"""A hook of the event log, which the server still assigns."""
 
 
 def trees(*packages: Path) -> Iterator[tuple[Path, ast.Module]]:
