@@ -9,8 +9,9 @@ Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Re
         for the Masses" (2017), §5.3.2 for weights.
 
 `replica.Replica` is a server. A client needs only `membership`, `messages`, `certificates` and `epochs`.
+`docs/byzantine-protocol.md` has the rules.
 
-| Module | Rules |
+| Module | Job |
 | --- | --- |
 | `pending`, `voting`, `slots` | the normal case, and which servers are passive |
 | `pacing` | entries that serve no client |

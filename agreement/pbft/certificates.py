@@ -1,4 +1,7 @@
-"""Makes and checks signatures and certificates. Each signature is verified only once."""
+"""Makes and checks signatures and certificates. Each signature is verified only once.
+
+Rules: `docs/byzantine-protocol.md`, P1 and P2.
+"""
 
 import struct
 from collections.abc import Mapping

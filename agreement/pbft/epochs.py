@@ -2,7 +2,9 @@
 
 The certificate of a handover is only as good as the keys of an epoch that may have ended long ago, and an intruder can
 have stolen these one after the other. A handover therefore also needs the operator's signature, whose key no server
-holds. See rule K1 in `docs/byzantine-protocol.md`.
+holds.
+
+Rules: `docs/byzantine-protocol.md`, P11 and K1.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Who belongs to a cell in one epoch, and which sets of servers may be believed."""
+"""Who belongs to a cell in one epoch, and which sets of servers may be believed.
+
+Rules: `docs/byzantine-protocol.md`, P1 and P11.
+"""
 
 from collections.abc import Collection, Iterable
 from functools import cached_property

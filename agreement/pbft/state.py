@@ -1,4 +1,7 @@
-"""Delivery: turns decided batches into numbered operations. The result depends on the heads alone."""
+"""Delivery: turns decided batches into numbered operations. The result depends on the heads alone.
+
+Rules: `docs/byzantine-protocol.md`, P2 and P11.
+"""
 
 from hashlib import sha256
 from typing import NamedTuple

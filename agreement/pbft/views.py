@@ -3,10 +3,18 @@
 Wanting a view and entering it are separate. A server that merely wants the next view goes on voting, so one that times
 out alone does not weaken the current view. It enters the view, and stops voting, only when a quorum wants it.
 
+    state      entered when                                          the server
+    wanted     the timer expires, or `f + 1` peers want the view     says so in its heartbeats, and votes on
+    entered    a quorum wants the view                               stops voting, and sends `ViewChange`
+    begun      it has the leader's valid `NewView`                   votes for the bound slots, and then for new ones
+
+A valid `NewView` proves that a quorum has entered the view, so it also skips the first two states.
+
 Safety: a slot was decided only if a quorum had its prepared certificate on disk. Every later `NewView` has the
 `ViewChange` of a correct server from that quorum, with this certificate, a later one for the same batch, or a
 checkpoint beyond the slot. `bindings` then leaves the new leader no other choice.
 
+Rules: `docs/byzantine-protocol.md`, P5, P6 and P7.
 Source: Castro and Liskov, §4.5; Sousa, §3.5.4.
 """
 
