@@ -1,1 +1,1 @@
-"""Tests of the agreement stage with plain values, and a cell whose messages are handed over one by one."""
+"""Tests of agreement, with plain values or with a cell whose messages the test delivers one by one."""

@@ -1,4 +1,4 @@
-"""A cell in one thread whose messages, syncs and clock are moved by the test, by hand or all at once."""
+"""A cell in one thread. The test delivers its messages, syncs its disks and advances its clock."""
 
 import random
 from collections import defaultdict
@@ -26,7 +26,7 @@ Flight = tuple[MemberId, MemberId, Message]
 
 
 class LocalCell:
-    """Members, their storages, and everything between them."""
+    """The members of a cell, their storages, and the network between them."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class LocalCell:
         self.tokens: dict[MemberId, int] = {}
         self.cut: set[MemberId] = set()
         self.hung: set[MemberId] = set()
-        """Members whose storage makes nothing durable any more."""
+        """The members whose writes no longer become durable."""
         self.loses: Callable[[Message], bool] = lambda message: False
         """Whether the network loses a message."""
         self._delivered: dict[MemberId, int | None] = {}
@@ -63,7 +63,7 @@ class LocalCell:
     # --- members -----------------------------------------------------------------------------------------------
 
     def start(self, identity: Identity, start: Start, vouched: tuple[int, ...] = ()) -> None:
-        """Start a member; `AMNESIAC` with an empty storage."""
+        """Start a member. With `WITHOUT_STATE`, it gets an empty storage."""
         member = identity.member
         if start is Start.WITHOUT_STATE:
             self.storages[member] = FakeStableStorage(is_synced=False)
@@ -105,29 +105,29 @@ class LocalCell:
 
     @property
     def leader(self) -> Node:
-        """The one server that leads the newest configuration."""
+        """The server that leads the newest configuration. There must be exactly one."""
         newest = max(node.configuration.number for node in self.nodes)
         (leader,) = [node for node in self.nodes if node.is_leader and node.configuration.number == newest]
         return leader
 
     def crash(self, member: MemberId) -> None:
-        """End a member's process; what was not synced may be lost."""
+        """End a member's process. Writes that were not synced may be lost."""
         del self.cores[member]
         self.tokens.pop(member, None)
         self.storages[member].crash(self.rng)
 
     def restart(self, member: MemberId, incarnation: int = 1, vouched: tuple[int, ...] = ()) -> None:
-        """Start a crashed member with its memory."""
+        """Start a crashed member with its storage intact."""
         self.start(Identity(member, incarnation), Start.RECOVERED, vouched)
 
     def restart_without_memory(self, member: MemberId, incarnation: int) -> None:
-        """Start a crashed member as somebody new."""
+        """Start a crashed member with an empty storage and a new incarnation."""
         self.start(Identity(member, incarnation), Start.WITHOUT_STATE)
 
     # --- inputs ------------------------------------------------------------------------------------------------
 
     def propose(self, member: MemberId, payload: bytes) -> int:
-        """Propose at a server; nothing is delivered yet."""
+        """Propose an entry at a server, without delivering any message."""
         node = self.node(member)
         number = node.propose(payload, self.now_ms)
         self.checkers.origins.record_proposal(node.identity, number, payload)
@@ -170,7 +170,7 @@ class LocalCell:
     # --- step by step ------------------------------------------------------------------------------------------
 
     def deliver(self, index: int, is_kept: bool = False) -> None:
-        """Deliver a message of the pool; `is_kept` leaves it there, to come again."""
+        """Deliver a message from the pool. With `is_kept`, it stays there and can be delivered again."""
         sender, receiver, message = self.pool[index] if is_kept else self.pool.pop(index)
         core = self.cores.get(receiver)
         if core is not None and not {sender, receiver} & self.cut:
@@ -186,7 +186,7 @@ class LocalCell:
             self.pump(member)
 
     def fire_timers(self) -> None:
-        """Wake every member that wants it."""
+        """Run the timers that are due."""
         for member, core in sorted(self.cores.items()):
             due_ms = core.next_timer_ms()
             if due_ms is not None and due_ms <= self.now_ms:
@@ -196,7 +196,7 @@ class LocalCell:
     # --- all at once -------------------------------------------------------------------------------------------
 
     def run(self, rounds_max: int = 10_000) -> None:
-        """Deliver and sync, in order, until nothing is under way; no time passes."""
+        """Deliver and sync in order until nothing is in flight. No time passes."""
         for _ in range(rounds_max):
             if self.pool:
                 self.deliver(0)
@@ -221,7 +221,7 @@ class LocalCell:
         return min(timers, default=None)
 
     def advance_until(self, is_over: Callable[[], bool], limit_ms: int = 60_000) -> None:
-        """Let time pass until something holds."""
+        """Let time pass until a condition holds."""
         end_ms = self.now_ms + limit_ms
         while not is_over():
             assert self.now_ms < end_ms, "it never holds"
@@ -233,17 +233,17 @@ class LocalCell:
         return self.leader
 
     def payloads(self, member: MemberId) -> list[bytes]:
-        """Of the ordinary entries that a server has delivered."""
+        """Return the payloads of the ordinary entries that a server has delivered."""
         return [getattr(delivery.entry, "payload", b"") for delivery in self.deliveries[member]]
 
     def messages(self, kind: type[Message]) -> list[Flight]:
-        """Everything of one kind that was ever sent."""
+        """Return all messages of one kind that were ever sent."""
         return [flight for flight in self.sent if isinstance(flight[2], kind)]
 
     def witness_messages(self) -> list[Flight]:
-        """Everything that was ever sent to or by a witness."""
+        """Return all messages that were ever sent to or by a witness."""
         return [flight for flight in self.sent if not (flight[0].is_server and flight[1].is_server)]
 
     def learners(self) -> list[Node]:
-        """Servers in no configuration."""
+        """Return the servers that are not in the configuration."""
         return [node for node in self.nodes if node.role is Role.LEARNER]

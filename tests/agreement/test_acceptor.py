@@ -18,7 +18,7 @@ def vote(acceptor: Acceptor, ballot: Ballot, first: int, slot: int) -> None:
 
 
 def test_a_promise_refuses_lower_ballots_and_only_those() -> None:
-    """P1a."""
+    """This is Lamport's P1a."""
     acceptor = Acceptor(1)
     assert acceptor.promise(HIGH)
     assert not acceptor.promise(HIGH)
@@ -30,7 +30,7 @@ def test_a_promise_refuses_lower_ballots_and_only_those() -> None:
 
 
 def test_a_vote_is_a_promise() -> None:
-    """So that a restart can tell the promise from the vote alone."""
+    """A restart can then restore the promise from the vote alone."""
     acceptor = Acceptor(1)
     vote(acceptor, HIGH, 0, 0)
     assert not acceptor.can_promise(LOW)
@@ -39,8 +39,8 @@ def test_a_vote_is_a_promise() -> None:
     assert restored.report(0) == acceptor.report(0)
 
 
-def test_a_long_answer_is_not_given_again_while_a_slow_link_may_carry_it() -> None:
-    """To the same ballot; short ones, and another ballot, are answered each time."""
+def test_a_large_promise_is_not_repeated_while_it_may_be_in_transit() -> None:
+    """This applies to the same ballot. A small promise, or one for another ballot, is sent every time."""
     acceptor = Acceptor(1)
     vote(acceptor, LOW, 0, 0)
     assert acceptor.answer(HIGH, 0, 0) == acceptor.answer(HIGH, 0, 0) == acceptor.report(0)
@@ -51,8 +51,8 @@ def test_a_long_answer_is_not_given_again_while_a_slow_link_may_carry_it() -> No
     assert acceptor.answer(HIGH, 0, 2_000) == acceptor.report(0)
 
 
-def test_a_run_stops_at_a_hole_and_goes_on_when_it_closes() -> None:
-    """Only what is voted for without a hole is said."""
+def test_a_run_stops_at_a_hole_and_continues_when_it_closes() -> None:
+    """An acceptor reports only consecutive votes."""
     acceptor = Acceptor(1)
     for slot in (0, 1, 3, 4):
         vote(acceptor, LOW, 0, slot)
@@ -61,8 +61,8 @@ def test_a_run_stops_at_a_hole_and_goes_on_when_it_closes() -> None:
     assert acceptor.run_after(-1) == Run(0, 4)
 
 
-def test_a_run_begins_anew_above_a_hole_that_is_decided() -> None:
-    """Nobody proposes it again, so it would stay for ever; but it may have been decided in a higher ballot."""
+def test_a_run_restarts_above_a_hole_that_is_decided() -> None:
+    """The slot is never proposed again, so the hole would stay. A higher ballot may have decided it."""
     acceptor = Acceptor(1)
     vote(acceptor, LOW, 0, 4)
     assert acceptor.run_after(2) == Run(3, 2)
@@ -70,7 +70,7 @@ def test_a_run_begins_anew_above_a_hole_that_is_decided() -> None:
 
 
 def test_another_ballot_begins_another_run() -> None:
-    """Votes of the former one do not count for it."""
+    """Votes in the former ballot do not count for the new one."""
     acceptor = Acceptor(1)
     for slot in (0, 1, 2):
         vote(acceptor, LOW, 0, slot)
@@ -79,16 +79,16 @@ def test_another_ballot_begins_another_run() -> None:
     assert [report.ballot for report in acceptor.report(0)] == [LOW, HIGH, LOW]
 
 
-def test_a_witness_asked_again_later_says_only_what_it_was_asked_for() -> None:
-    """The slots between were none of its business."""
+def test_a_witness_that_is_used_again_reports_only_the_slots_that_it_was_asked_for() -> None:
+    """It was not asked to vote for the slots in between."""
     acceptor = Acceptor(1)
     vote(acceptor, LOW, 0, 0)
     vote(acceptor, LOW, 10, 10)
     assert acceptor.run_after(-1) == Run(10, 10)
 
 
-def test_decided_slots_are_not_taken_up_again_after_a_restart() -> None:
-    """They are in the log."""
+def test_votes_for_decided_slots_are_not_restored_after_a_restart() -> None:
+    """These slots are in the log already."""
     records = {slot: SlotRecord(LOW, -1, EMPTY_BATCH_RAW) for slot in range(4)}
     acceptor = Acceptor(1, StoredConfiguration(HIGH, records), decided=1)
     assert [report.slot for report in acceptor.report(0)] == [2, 3]

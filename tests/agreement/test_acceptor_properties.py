@@ -1,4 +1,4 @@
-"""An acceptor asked anything in any order, and what a restart leaves of it."""
+"""An acceptor under any sequence of requests, and its state after a restart."""
 
 import pytest
 from hypothesis import given
@@ -25,7 +25,7 @@ def vote(acceptor: Acceptor, ballot: Ballot, slot: int, text: bytes = b"x", firs
 
 
 def test_promising_or_voting_below_a_promise_is_a_broken_invariant() -> None:
-    """Whoever asks must have looked first; a promise taken back splits the cell."""
+    """The caller must check first. A revoked promise could split the cell."""
     acceptor = Acceptor(1)
     acceptor.promise(HIGH)
     with pytest.raises(AssertionError):
@@ -37,7 +37,7 @@ def test_promising_or_voting_below_a_promise_is_a_broken_invariant() -> None:
 
 
 def test_a_restart_restores_the_promise_and_the_votes() -> None:
-    """What was durable says after the restart what it said before."""
+    """The durable records give the same promise and votes as before the restart."""
     raw = encode_batch(batch(b"x"))
     stored = StoredConfiguration(HIGH, {0: SlotRecord(LOW, -1, raw), 1: SlotRecord(MIDDLE, -1, raw)})
     acceptor = Acceptor(1, stored)
@@ -46,13 +46,13 @@ def test_a_restart_restores_the_promise_and_the_votes() -> None:
 
 
 def test_a_restart_takes_the_promise_from_a_vote_if_that_is_newer() -> None:
-    """A vote is written without a promise of its own."""
+    """A vote is written without a separate record for its promise."""
     stored = StoredConfiguration(LOW, {0: SlotRecord(HIGH, -1, encode_batch(batch(b"x")))})
     assert Acceptor(1, stored).promised == HIGH
 
 
 def test_a_restart_leaves_out_what_is_decided_and_what_was_only_learned() -> None:
-    """A batch learned to be decided, above a gap, is no vote; it must not count as one in whatever ballot comes."""
+    """A decided batch that was learned above a gap is not a vote, and must not count as one in a later ballot."""
     raw = encode_batch(batch(b"x"))
     slots = {0: SlotRecord(LOW, -1, raw), 1: SlotRecord(LOW, -1, raw), 2: SlotRecord(None, 2, raw)}
     assert Acceptor(1, StoredConfiguration(HIGH, slots), decided=0).report(0) == [VoteReport(1, LOW, raw)]
@@ -60,7 +60,7 @@ def test_a_restart_leaves_out_what_is_decided_and_what_was_only_learned() -> Non
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 4), st.integers(0, 1), st.integers(0, 3)), max_size=40))
 def test_the_promise_never_falls_and_no_vote_is_above_it(steps: list[tuple[bool, int, int, int]]) -> None:
-    """Whatever is asked in whatever order: refused below the promise, and each slot's vote only ever gets newer."""
+    """For any sequence of requests, ballots below the promise are refused, and a slot's vote only gets newer."""
     acceptor = Acceptor(1)
     for is_prepare, ballot_round, server, slot in steps:
         ballot = Ballot(ballot_round, MemberId.server(server))

@@ -1,4 +1,4 @@
-"""What each change makes of a configuration, and which changes are impossible."""
+"""How each change transforms a configuration, and which changes are impossible."""
 
 import msgspec
 import pytest
@@ -11,7 +11,7 @@ from tests.agreement.test_quorum import cell
 
 
 def test_the_highest_witness_drops_out_with_a_server_and_comes_back_with_one() -> None:
-    """`f_c + 1` servers vote beside `f_c` witnesses."""
+    """`f_c + 1` servers and `f_c` witnesses vote."""
     first = cell(2)
     assert (first.server_ids, first.witness_ids) == ((S0, S1, S2), (W0, W1))
     second = first.after(ServerLeft(1, fenced=False))
@@ -23,8 +23,8 @@ def test_the_highest_witness_drops_out_with_a_server_and_comes_back_with_one() -
     assert not third.names(Identity(S1, 1))
 
 
-def test_a_returned_server_needs_an_incarnation_that_was_never_named() -> None:
-    """Otherwise its old promises, or its old numbers, would be taken for new ones."""
+def test_a_returning_server_needs_an_unused_incarnation() -> None:
+    """Otherwise its old promises and entry numbers would be mistaken for new ones."""
     left = cell(1).after(ServerLeft(1, fenced=True))
     assert left.latest_incarnation(S1) == 1
     assert "not newer" in str(left.objection(ServerJoined(1, 1, b"")))
@@ -45,19 +45,19 @@ def test_a_returned_server_needs_an_incarnation_that_was_never_named() -> None:
         (WitnessReplaced(0, 1), "not newer"),
     ],
 )
-def test_an_impossible_change_is_objected_to(change: ServerLeft | ServerJoined | WitnessReplaced, reason: str) -> None:
-    """The objection is a sentence for the operator."""
+def test_an_impossible_change_is_refused(change: ServerLeft | ServerJoined | WitnessReplaced, reason: str) -> None:
+    """The reason is a sentence for the operator."""
     assert reason in str(cell(1).objection(change))
 
 
 def test_the_last_server_cannot_leave() -> None:
-    """There would be nobody to order anything."""
+    """No server would be left to order anything."""
     alone = cell(1).after(ServerLeft(0, fenced=True))
     assert alone.objection(ServerLeft(1, fenced=True)) == "the last server cannot leave"
 
 
 def test_a_replaced_witness_votes_as_its_new_incarnation_only() -> None:
-    """Also one that is known but does not vote at present."""
+    """This also applies to a witness that does not currently vote."""
     replaced = cell(2).after(WitnessReplaced(1, 4))
     assert replaced.incarnations[W1] == 4
     smaller = replaced.after(ServerLeft(0, fenced=False))
@@ -74,14 +74,14 @@ def test_a_replaced_witness_votes_as_its_new_incarnation_only() -> None:
         [Identity(S0, 1), Identity(S1, 1), Identity(MemberId.witness(0), 1), Identity(MemberId.witness(1), 1)],
     ],
 )
-def test_a_cell_has_servers_and_as_many_witnesses_as_faults_or_none(members: list[Identity]) -> None:
-    """A wrong number is the configuration's mistake, and found at once."""
+def test_a_cell_needs_servers_and_either_f_witnesses_or_none(members: list[Identity]) -> None:
+    """Any other number is a configuration error, which is found at once."""
     with pytest.raises(ValueError, match=r"servers"):
         Configuration.first(members)
 
 
 def test_a_configuration_goes_over_the_wire_unchanged() -> None:
-    """Witnesses are told in which one they are."""
+    """A witness learns its configuration from a message."""
     original = cell(2).after(ServerLeft(1, fenced=False))
     assert original.rule.needed == 2  # derived values are not sent
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(original), type=Configuration) == original

@@ -1,4 +1,4 @@
-"""A leader that is silent, frozen, cut off or behind is replaced; nothing that was delivered is lost."""
+"""A leader that is silent, frozen, cut off or behind is replaced, and no delivered entry is lost."""
 
 import itertools
 
@@ -13,7 +13,7 @@ from tests.agreement.local_cell import S0, S1, S2, W0, W1, LocalCell
 
 
 def test_a_crashed_leader_is_replaced_with_the_witness_s_help() -> None:
-    """Within the election timeout and the time until witnesses are asked."""
+    """This takes at most the election timeout plus the time until witnesses are asked."""
     cell = LocalCell()
     cell.elect()
     cell.propose(S1, b"before")
@@ -28,7 +28,7 @@ def test_a_crashed_leader_is_replaced_with_the_witness_s_help() -> None:
 
 
 def test_a_frozen_leader_whose_sockets_stay_open_is_replaced() -> None:
-    """Its messages, sent before and after, then change nothing."""
+    """The messages that it sent before and after the freeze then have no effect."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.run()
@@ -47,7 +47,7 @@ def test_a_frozen_leader_whose_sockets_stay_open_is_replaced() -> None:
 
 
 def test_a_chosen_entry_survives_its_leader() -> None:
-    """The next leader finds it in phase 1, though nobody has delivered it but the old one."""
+    """The next leader finds the entry in phase 1, although only the old leader has delivered it."""
     cell = LocalCell()
     cell.elect()
     cell.run()
@@ -64,7 +64,7 @@ def test_a_chosen_entry_survives_its_leader() -> None:
 
 
 def test_an_origin_forwards_again_to_the_next_leader() -> None:
-    """Until it delivers the entry itself."""
+    """It does so until it has delivered the entry itself."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.run()
@@ -76,7 +76,7 @@ def test_an_origin_forwards_again_to_the_next_leader() -> None:
 
 
 def test_a_server_that_cannot_hear_the_leader_does_not_stop_the_others() -> None:
-    """The others cling to the leader that they hear; its ballot is outbid when the server comes back."""
+    """The others keep the leader that they hear. When the server is back, that leader exceeds its ballot."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(1_000)
@@ -91,8 +91,8 @@ def test_a_server_that_cannot_hear_the_leader_does_not_stop_the_others() -> None
     assert cell.messages(Nack)
 
 
-def test_a_pause_of_its_own_is_not_taken_for_the_others_silence() -> None:
-    """What was sent meanwhile comes first, and the clocks start anew."""
+def test_a_paused_server_does_not_mistake_the_pause_for_silence_of_the_others() -> None:
+    """It first reads the messages that were sent meanwhile, and restarts its timeouts."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -106,8 +106,8 @@ def test_a_pause_of_its_own_is_not_taken_for_the_others_silence() -> None:
     assert cell.leader.configuration.number == 1
 
 
-def test_failed_campaigns_take_longer_and_longer() -> None:
-    """Up to a ceiling: two candidates do not stop each other for ever, and a lonely one makes little noise."""
+def test_the_timeout_grows_with_each_failed_campaign() -> None:
+    """Two candidates thus do not block each other for ever, and an isolated one sends little."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -126,7 +126,7 @@ def test_failed_campaigns_take_longer_and_longer() -> None:
 
 
 def test_a_candidate_that_lacks_decided_slots_gets_them_before_it_leads() -> None:
-    """The member that has promised reports no votes for them."""
+    """A member's promise has no votes for the slots that it knows as decided."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.run()
@@ -143,8 +143,8 @@ def test_a_candidate_that_lacks_decided_slots_gets_them_before_it_leads() -> Non
     assert cell.payloads(S1)[:30] == [b"%d" % count for count in range(30)]
 
 
-def test_a_promise_in_pieces_brings_every_vote() -> None:
-    """Votes of several slots do not fit into one message; here a witness is the only other holder."""
+def test_a_promise_in_several_parts_reports_every_vote() -> None:
+    """The votes do not fit into one message. Here, a witness is the only other member that has them."""
     settings = AgreementSettings(part_bytes_max=250, batch_entries_max=1, slots_in_flight_max=8)
     cell = LocalCell(settings=settings)
     cell.elect()
@@ -165,11 +165,13 @@ def test_a_promise_in_pieces_brings_every_vote() -> None:
     assert cell.payloads(S1)[:8] == [b"%d" % count * 100 for count in range(8)]
 
 
-def test_pieces_of_two_answers_make_no_promise_with_a_hole() -> None:
-    """The candidate learns a slot between them; if it asked from there on, the second answer would be cut elsewhere.
+def test_parts_of_two_promises_do_not_combine_into_one_with_a_hole() -> None:
+    """The candidate learns a slot between the two. If it asked from there on, the second would be split elsewhere.
 
-    1. A witness alone holds what was decided, slots 0 to 11, in six pieces.  2. Only the first piece arrives.  3. So
-    does slot 0, from the log of the leader that crashed.  4. The witness is asked again; only the first piece is lost.
+    1. Only a witness holds the decided slots 0 to 11, which take six parts.
+    2. Only the first part arrives.
+    3. Slot 0 arrives too, from the log of the leader that has crashed.
+    4. The witness is asked again, and only the first part is lost.
     """
     settings = AgreementSettings(part_bytes_max=250, batch_entries_max=1)
     cell = LocalCell(settings=settings)
@@ -204,7 +206,7 @@ def test_pieces_of_two_answers_make_no_promise_with_a_hole() -> None:
     assert cell.payloads(S1) == [*payloads, b"next"]
 
 
-def test_a_process_that_starts_late_is_waited_for_before_witnesses_are_asked() -> None:
+def test_a_candidate_waits_for_a_server_that_starts_late_before_it_asks_witnesses() -> None:
     """Servers do not start in the same millisecond."""
     cell = LocalCell()
     cell.crash(S1)
@@ -217,7 +219,7 @@ def test_a_process_that_starts_late_is_waited_for_before_witnesses_are_asked() -
 
 @pytest.mark.parametrize("crashed", [S1, S2])
 def test_a_follower_s_crash_needs_no_new_leader(crashed: MemberId) -> None:
-    """Only one witness more, or two."""
+    """The leader only has to use witnesses."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(1_000)
@@ -229,11 +231,13 @@ def test_a_follower_s_crash_needs_no_new_leader(crashed: MemberId) -> None:
     assert len(cell.messages(Prepare)) == 2
 
 
-def test_a_leader_that_is_told_what_was_decided_without_it_stops_leading() -> None:
-    """Its word that a slot is decided stands for what it proposed there itself.
+def test_a_leader_steps_down_when_it_learns_of_a_decision_in_another_ballot() -> None:
+    """When it announces a slot as decided, its followers deliver what it has proposed there.
 
-    1. s0 (ballot 1) and s1 vote for x, which is not a quorum.  2. s2 does not hear of it and gets y chosen with both
-    witnesses (ballot 2).  3. s0 is sent the log, but hears nothing of ballot 2.  4. Its next heartbeat reaches s1.
+    1. s0 (ballot 1) and s1 vote for x. They are not a quorum.
+    2. s2 does not hear of that, and gets y decided with both witnesses (ballot 2).
+    3. s0 is sent the log, but hears nothing of ballot 2.
+    4. Its next heartbeat reaches s1.
     """
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
@@ -260,7 +264,7 @@ def test_a_leader_that_is_told_what_was_decided_without_it_stops_leading() -> No
 
 
 def test_a_leader_whose_storage_hangs_is_replaced() -> None:
-    """Its heartbeats go out and are answered, but it never has a vote of its own."""
+    """Its heartbeats are sent and answered, but its own votes never become durable."""
     cell = LocalCell()
     cell.elect()
     cell.advance(500)
@@ -276,7 +280,7 @@ def test_a_leader_whose_storage_hangs_is_replaced() -> None:
 
 
 def test_a_follower_whose_storage_hangs_counts_as_silent() -> None:
-    """It answers no heartbeat before what it wrote is durable."""
+    """It does not answer a heartbeat before its writes are durable."""
     cell = LocalCell()
     cell.elect()
     cell.advance(500)
@@ -288,7 +292,7 @@ def test_a_follower_whose_storage_hangs_counts_as_silent() -> None:
 
 
 def test_a_leader_behind_its_followers_learns_from_them() -> None:
-    """Elected by witnesses, it proposes again what they have decided; no vote of theirs will come."""
+    """Witnesses have elected it. It proposes slots that the followers have decided, so they will not vote."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(500)

@@ -1,4 +1,4 @@
-"""The fold of decided batches, and what the log keeps of them."""
+"""How decided batches become deliveries, and which batches the log keeps."""
 
 import itertools
 import tracemalloc
@@ -17,7 +17,7 @@ START = LogState(cell(1), 0, 0, {})
 
 
 def batch(*numbers: int, server: int = 0, incarnation: int = 1) -> Batch:
-    """Entries of one origin."""
+    """Return a batch with entries of one origin."""
     return Batch(tuple(Entry(server, incarnation, number, b"%d" % number) for number in numbers))
 
 
@@ -27,12 +27,12 @@ def append(log: Log, value: Batch) -> list[Delivery]:
 
 
 def numbers(deliveries: list[Delivery]) -> list[tuple[int, int]]:
-    """`(sequence, entry number)`."""
+    """Return the sequence number and the entry number of each delivery."""
     return [(delivery.sequence, getattr(delivery.entry, "number", 0)) for delivery in deliveries]
 
 
-def test_sequence_numbers_are_dense_across_batches() -> None:
-    """1-based; a batch without entries takes none."""
+def test_sequence_numbers_have_no_gaps_across_batches() -> None:
+    """They start at 1, and a batch without entries takes none."""
     log = Log(START, 10_000)
     assert numbers(append(log, batch(1, 2))) == [(1, 1), (2, 2)]
     assert append(log, Batch()) == []
@@ -41,20 +41,20 @@ def test_sequence_numbers_are_dense_across_batches() -> None:
 
 
 def test_a_duplicate_takes_no_sequence_number() -> None:
-    """An origin forwards again after a change of leader; both copies may be decided."""
+    """An origin forwards an entry again after a change of leader, so both copies may be decided."""
     state, _ = fold(START, batch(1, 2, 3))
     assert numbers(fold(state, batch(2, 3, 4))[1]) == [(4, 4)]
 
 
 def test_an_entry_without_its_predecessor_is_dropped() -> None:
-    """Its predecessor was lost with an old leader; the origin forwards both again."""
+    """The predecessor was lost with an old leader. The origin forwards both again."""
     state, deliveries = fold(START, batch(1, 3))
     assert numbers(deliveries) == [(1, 1)]
     assert numbers(fold(state, batch(2, 3))[1]) == [(2, 2), (3, 3)]
 
 
-def test_a_new_life_of_an_origin_begins_anew_and_ends_the_former() -> None:
-    """What the former life had under way may come late, and must not be mistaken for the new one's."""
+def test_a_restarted_origin_starts_a_new_series_of_numbers_and_ends_the_former() -> None:
+    """Entries of the former process may arrive late, and must not be mistaken for new ones."""
     state, _ = fold(START, batch(1, 2))
     state, deliveries = fold(state, batch(first_number(1), first_number(1) + 1))
     assert len(deliveries) == 2
@@ -64,20 +64,20 @@ def test_a_new_life_of_an_origin_begins_anew_and_ends_the_former() -> None:
 
 
 def test_only_members_of_the_configuration_are_origins() -> None:
-    """Neither a server that is gone nor another incarnation of one that is here."""
+    """Entries of a departed server, or of another incarnation of a member, are dropped."""
     assert fold(START, batch(1, server=9))[1] == []
     assert fold(START, batch(1, incarnation=2))[1] == []
 
 
 def test_a_change_ends_the_log_of_its_configuration() -> None:
-    """It takes a sequence number, and the next log begins with slot 0."""
+    """The change takes a sequence number, and the next log begins with slot 0."""
     state, deliveries = fold(START, Batch(batch(1).entries, ServerLeft(1, fenced=True)))
     assert [delivery.sequence for delivery in deliveries] == [1, 2]
     assert (state.position, state.sequence, state.origins) == ((2, 0), 2, {0: 1})
 
 
 def test_a_returned_server_numbers_from_the_start() -> None:
-    """Its former incarnation's numbers are forgotten with its departure."""
+    """The entry numbers of its former incarnation are forgotten when it leaves."""
     state, _ = fold(START, batch(1, 2, server=1))
     state, _ = fold(state, Batch((), ServerLeft(1, fenced=True)))
     assert state.origins == {}
@@ -87,7 +87,7 @@ def test_a_returned_server_numbers_from_the_start() -> None:
 
 
 def test_a_replaced_witness_changes_nothing_for_origins() -> None:
-    """It is no origin."""
+    """A witness submits no entries."""
     state, _ = fold(START, batch(1, 2))
     state, _ = fold(state, Batch((), WitnessReplaced(0, 2)))
     assert numbers(fold(state, batch(3))[1]) == [(4, 3)]
@@ -95,7 +95,7 @@ def test_a_replaced_witness_changes_nothing_for_origins() -> None:
 
 @given(st.lists(st.lists(st.integers(1, 12), max_size=6), max_size=12))
 def test_whatever_is_decided_each_number_is_delivered_once_in_order(slots: list[list[int]]) -> None:
-    """A2, for any batches that any leaders put together."""
+    """Rule A2 holds for any batches that any leaders assemble."""
     state, delivered = START, []
     for slot in slots:
         state, deliveries = fold(state, batch(*slot))
@@ -104,7 +104,7 @@ def test_whatever_is_decided_each_number_is_delivered_once_in_order(slots: list[
 
 
 def test_compaction_stops_at_the_last_boundary_that_is_covered() -> None:
-    """The application's state may end within a batch; the batch is then kept."""
+    """The application's state may end within a batch. That batch is then kept."""
     log = Log(START, 10_000)
     for value in (batch(1, 2), batch(3, 4), batch(5, 6)):
         append(log, value)
@@ -117,7 +117,7 @@ def test_compaction_stops_at_the_last_boundary_that_is_covered() -> None:
 
 
 def test_history_is_kept_for_others_after_compaction_up_to_its_limit() -> None:
-    """A server that was away for a moment needs no snapshot."""
+    """A server that was briefly away then needs no snapshot."""
     log = Log(START, 10_000)
     values = [batch(number) for number in range(1, 6)]
     for value in values:
@@ -129,8 +129,8 @@ def test_history_is_kept_for_others_after_compaction_up_to_its_limit() -> None:
     assert log.read_from((2, 0), 10_000) == []
 
 
-def test_beyond_the_limit_of_history_the_oldest_is_dropped() -> None:
-    """Memory stays bounded whatever the application compacts; a lagging server then gets a snapshot."""
+def test_the_oldest_batches_are_dropped_at_the_limit_of_the_history() -> None:
+    """Memory stays bounded even if the application never compacts. A lagging server then gets a snapshot."""
     log = Log(START, 3_000)
     for number in range(1, 101):
         append(log, batch(number))
@@ -141,8 +141,8 @@ def test_beyond_the_limit_of_history_the_oldest_is_dropped() -> None:
     assert log.base.sequence == 50
 
 
-def test_what_somebody_lacks_is_kept_when_the_rest_is_released() -> None:
-    """A server that lags finds the log, although the others have long had it."""
+def test_batches_that_a_server_lacks_are_kept_when_the_rest_is_released() -> None:
+    """A lagging server can get the log, although the others have had it for a long time."""
     log = Log(START, 1_000_000)
     for number in range(1, 101):
         append(log, batch(number))
@@ -152,8 +152,8 @@ def test_what_somebody_lacks_is_kept_when_the_rest_is_released() -> None:
     assert log.sequence_min == 90
 
 
-def test_a_share_of_the_log_is_kept_although_nobody_is_known_to_lack_it() -> None:
-    """Whoever leads next may find a server that does."""
+def test_some_history_is_kept_although_no_server_is_known_to_lack_it() -> None:
+    """The next leader may find a server that lacks it."""
     log = Log(START, 1_000_000)
     for number in range(1, 101):
         append(log, batch(number))
@@ -166,7 +166,7 @@ def test_a_share_of_the_log_is_kept_although_nobody_is_known_to_lack_it() -> Non
 
 
 def test_an_encoded_batch_occupies_no_more_than_its_bytes() -> None:
-    """It stays in memory for long; an encoder's buffer is larger than what it holds."""
+    """A batch stays in memory for a long time, and an encoder's buffer is larger than its content."""
     value = Batch(tuple(Entry(0, 1, number, b"x" * 500) for number in range(1, 40)))
     tracemalloc.start()
     try:
@@ -178,7 +178,7 @@ def test_an_encoded_batch_occupies_no_more_than_its_bytes() -> None:
 
 
 def test_reading_ends_with_the_configuration() -> None:
-    """A position is within one log."""
+    """A position refers to the log of one configuration."""
     log = Log(START, 10_000)
     for value in (batch(1), Batch((), ServerLeft(1, fenced=True)), batch(2)):
         append(log, value)
@@ -187,7 +187,7 @@ def test_reading_ends_with_the_configuration() -> None:
 
 
 def test_a_snapshot_s_state_is_the_boundary_at_or_before_it() -> None:
-    """The receiver skips what the application's state covers beyond."""
+    """The receiver skips the later entries that the application's state covers."""
     log = Log(START, 10_000)
     for value in (batch(1, 2), batch(3, 4), Batch(), batch(5)):
         append(log, value)
@@ -201,25 +201,25 @@ def test_a_snapshot_s_state_is_the_boundary_at_or_before_it() -> None:
 
 
 def test_after_a_snapshot_only_what_it_does_not_cover_is_delivered() -> None:
-    """And the base waits until the application's copy is durable."""
-    giver, taker = Log(START, 10_000), Log(START, 10_000)
+    """The base does not move until the application's snapshot is durable."""
+    source, receiver = Log(START, 10_000), Log(START, 10_000)
     values = [batch(1, 2), batch(3, 4), batch(5)]
     for value in values:
-        append(giver, value)
-    state = giver.state_at(3)
+        append(source, value)
+    state = source.state_at(3)
     assert state is not None
-    taker.install(state, 3)
-    assert (taker.delivered, taker.base) == (3, START)
-    assert numbers(append(taker, values[1])) == [(4, 4)]
-    assert numbers(append(taker, values[2])) == [(5, 5)]
-    assert taker.compact(3)
-    assert taker.base.position == (1, 1)
-    assert taker.entries_after((1, 1)) == 1
-    assert taker.entries_after((1, 0)) is None
+    receiver.install(state, 3)
+    assert (receiver.delivered, receiver.base) == (3, START)
+    assert numbers(append(receiver, values[1])) == [(4, 4)]
+    assert numbers(append(receiver, values[2])) == [(5, 5)]
+    assert receiver.compact(3)
+    assert receiver.base.position == (1, 1)
+    assert receiver.entries_after((1, 1)) == 1
+    assert receiver.entries_after((1, 0)) is None
 
 
-def test_records_of_a_state_give_the_state_back() -> None:
-    """As stored, and as sent with a snapshot."""
+def test_a_log_state_is_restored_from_its_record() -> None:
+    """The record is what is stored, and what is sent with a snapshot."""
     state, _ = fold(START, Batch(batch(1, 2).entries, ServerLeft(1, fenced=False)))
     assert LogState.of_record(state.record()) == state
     assert list(itertools.chain(state.record().origins)) == [(0, 2)]

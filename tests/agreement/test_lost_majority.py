@@ -1,4 +1,4 @@
-"""On the operator's word the servers that are left go on without a majority."""
+"""If the operator declares servers lost, the remaining ones continue without a majority."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def power_cut(cell: LocalCell) -> None:
 
 
 @pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
-def test_one_server_goes_on_only_on_the_operators_word(tolerated_faults: int) -> None:
+def test_one_server_continues_alone_only_if_the_operator_declares_the_others_lost(tolerated_faults: int) -> None:
     cell = cell_of(tolerated_faults)
     power_cut(cell)
     cell.restart(S1)
@@ -52,7 +52,7 @@ def test_a_server_that_is_not_declared_lost_is_waited_for() -> None:
     assert cell.node(S2).configuration.server_ids == (S0, S2)
 
 
-def test_what_a_lost_server_chose_with_a_witness_that_is_left_is_kept() -> None:
+def test_a_decision_of_a_lost_server_and_a_surviving_witness_is_kept() -> None:
     cell = cell_of()
     cell.crash(S1)
     cell.propose(S0, b"with the witness")
@@ -66,7 +66,7 @@ def test_what_a_lost_server_chose_with_a_witness_that_is_left_is_kept() -> None:
     assert entries(cell, S1) == [b"before", b"with the witness"]
 
 
-def test_the_word_does_not_count_for_the_server_that_joins_later() -> None:
+def test_a_server_that_was_declared_lost_counts_again_once_it_has_joined() -> None:
     cell = cell_of()
     power_cut(cell)
     cell.restart(S0, vouched=(1,))
@@ -82,7 +82,7 @@ def test_the_word_does_not_count_for_the_server_that_joins_later() -> None:
     assert b"alone" not in cell.payloads(S0)
 
 
-def test_a_server_that_has_left_goes_on_from_just_before_its_departure() -> None:
+def test_a_server_that_has_left_continues_from_just_before_its_departure() -> None:
     cell = cell_of()
     storage = cell.storages[S1]
     assert undo_departure(read_storage(storage.scan(PREFIX, PREFIX_END))) == []

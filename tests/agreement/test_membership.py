@@ -1,4 +1,4 @@
-"""Departures and joins are entries of the order: who may cause them, and what they end."""
+"""Departures and joins are log entries. These tests show who may cause them, and what they end."""
 
 import pytest
 
@@ -11,12 +11,12 @@ from tests.agreement.local_cell import S0, S1, S2, W0, W1, LocalCell
 
 
 def changes(cell: LocalCell) -> list[object]:
-    """All changes of the configuration in the order."""
+    """Return all configuration changes in the log."""
     return [entry for entry in cell.checkers.order.history if not isinstance(entry, Entry)]
 
 
 def join(cell: LocalCell, number: int, incarnation: int) -> None:
-    """Have a learner ask to join until it is a member; while it lags it cannot know that it may."""
+    """Repeat a learner's request to join until it is a member. While it lags, it cannot know that it may join."""
     server = MemberId.server(number)
     for _ in range(100):
         if cell.node(server).is_member:
@@ -26,8 +26,8 @@ def join(cell: LocalCell, number: int, incarnation: int) -> None:
     raise AssertionError(f"{server} does not become a member")
 
 
-def test_a_leader_that_stands_still_behind_its_timer_takes_nobody_for_crashed() -> None:
-    """What the timer has found it judges later, in the same turn of its loop; the others were heard of before."""
+def test_a_leader_that_is_paused_just_after_its_timer_declares_no_crash() -> None:
+    """It acts on the timer's findings later in the same loop iteration, and the pause lies in between."""
     cell = LocalCell()
     leader = cell.elect().identity.member
     cell.advance(1_000)
@@ -45,7 +45,7 @@ def test_a_leader_that_stands_still_behind_its_timer_takes_nobody_for_crashed() 
 
 
 def test_a_crashed_server_leaves_after_the_crash_timeout() -> None:
-    """The leader alone says so, when it has not heard of it for that long."""
+    """The leader proposes this by itself when the server has been silent for that long."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -102,8 +102,8 @@ def test_a_short_silence_is_no_crash() -> None:
     assert changes(cell) == []
 
 
-def test_a_leader_that_stood_still_takes_nobody_for_crashed() -> None:
-    """Nor if somebody waits to join, and what it hears of first is a request and not its timer."""
+def test_a_paused_leader_declares_no_crash() -> None:
+    """This holds even if a server waits to join, and the first input after the pause is a request."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(1_000)
@@ -118,8 +118,8 @@ def test_a_leader_that_stood_still_takes_nobody_for_crashed() -> None:
     assert changes(cell) == [ServerLeft(2, fenced=False)]
 
 
-def test_a_leader_that_stood_still_lets_no_living_server_go_while_another_is_silent() -> None:
-    """Both seem silent to it, and one of them was to leave if the others could do without it."""
+def test_a_paused_leader_removes_no_running_server_while_another_is_silent() -> None:
+    """Both seem silent to it, and one of them was to leave only if the others could do without it."""
     cell = LocalCell(tolerated_faults=2)
     leader = cell.elect().identity.member
     cell.advance(1_000)
@@ -134,7 +134,7 @@ def test_a_leader_that_stood_still_lets_no_living_server_go_while_another_is_sil
 
 
 def test_a_caller_who_fences_declares_crashes_itself() -> None:
-    """With `declares_crashes = False` the event is all that the leader does."""
+    """With `declares_crashes = False`, the leader only reports the event."""
     cell = LocalCell(settings=AgreementSettings(declares_crashes=False))
     cell.elect()
     cell.advance(1_000)
@@ -147,8 +147,8 @@ def test_a_caller_who_fences_declares_crashes_itself() -> None:
     assert changes(cell) == [ServerLeft(1, fenced=True)]
 
 
-def test_a_server_may_leave_on_its_own_wish() -> None:
-    """Asked for anywhere; the leader orders it."""
+def test_a_server_may_leave_at_its_own_request() -> None:
+    """The request may be made on any server, and the leader orders it."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(200)
@@ -161,7 +161,7 @@ def test_a_server_may_leave_on_its_own_wish() -> None:
 
 
 def test_the_leader_may_leave_too() -> None:
-    """The others elect another in the next configuration."""
+    """The others elect a new leader in the next configuration."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(200)
@@ -174,12 +174,12 @@ def test_the_leader_may_leave_too() -> None:
 
 
 def is_removed(cell: LocalCell, server: MemberId) -> bool:
-    """Whether a server was told to exit."""
+    """Return whether a server was told to exit."""
     return any(isinstance(event, Removed) for event in cell.events[server])
 
 
 def leave_unheard(cell: LocalCell, server: MemberId) -> None:
-    """Have a server count the votes for its own departure, while its own vote reaches nobody."""
+    """Have a server count the votes for its own departure, while its own vote is lost."""
     cell.propose_change(server, ServerLeft(server.number, fenced=False))
     while cell.pool or cell.tokens:
         cell.pool = [one for one in cell.pool if one[0] != server or not isinstance(one[2], Accepted | Decision)]
@@ -190,7 +190,7 @@ def leave_unheard(cell: LocalCell, server: MemberId) -> None:
 @pytest.mark.parametrize("leaving", [S0, S1], ids=["leader", "follower"])
 @pytest.mark.parametrize("silence_ms", [0, 20_000])
 def test_s9_a_server_leaves_only_when_another_knows_it(tolerated_faults, leaving, silence_ms) -> None:
-    """Without witnesses, the others are no quorum of the old configuration, so they could not find out."""
+    """Without witnesses, the others are not a quorum of the old configuration, so they could not find out."""
     cell = LocalCell(tolerated_faults)
     cell.elect()
     cell.advance(200)
@@ -242,8 +242,8 @@ def test_s9_a_leaving_leader_whose_successor_has_crashed_is_cut_off_until_there_
     assert changes(cell) == [ServerLeft(0, fenced=False)]
 
 
-def test_a_server_that_could_stay_leaves_only_while_all_others_answer() -> None:
-    """With one of them down as well the next configuration would begin with a fault that it does not tolerate."""
+def test_a_healthy_server_leaves_only_while_all_others_answer() -> None:
+    """If another server were down, the next configuration would begin with a fault that it does not tolerate."""
     cell = LocalCell()
     cell.elect()
     cell.advance(200)
@@ -256,8 +256,8 @@ def test_a_server_that_could_stay_leaves_only_while_all_others_answer() -> None:
     assert changes(cell) == [ServerLeft(1, fenced=False)]
 
 
-def test_a_living_server_does_not_leave_right_behind_another_one() -> None:
-    """The others could do without it when its departure was asked for; that has to be thought over now."""
+def test_a_running_server_is_not_removed_right_after_another_one() -> None:
+    """Its removal was requested when the others could do without it. The caller must decide again."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(200)
@@ -272,8 +272,8 @@ def test_a_living_server_does_not_leave_right_behind_another_one() -> None:
     assert changes(cell) == [ServerLeft(1, fenced=False), ServerLeft(2, fenced=False)]
 
 
-def test_a_server_s_own_wish_to_leave_outlives_the_departure_of_another() -> None:
-    """It asks once, and knows best that it is of no use."""
+def test_a_server_s_own_request_to_leave_outlasts_the_departure_of_another() -> None:
+    """It asks only once, and it knows best that it is of no use."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(200)
@@ -284,7 +284,7 @@ def test_a_server_s_own_wish_to_leave_outlives_the_departure_of_another() -> Non
     assert changes(cell) == [ServerLeft(1, fenced=False), ServerLeft(2, fenced=False)]
 
 
-def test_a_server_does_not_take_a_forwarded_eviction_for_its_own_wish_to_leave() -> None:
+def test_a_server_does_not_mistake_a_forwarded_eviction_for_its_own_request() -> None:
     """A server that knows no leader sends its request to all servers, including the one that it wants to evict."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
@@ -307,8 +307,8 @@ def test_an_eviction_does_not_weaken_a_fence() -> None:
     assert changes(cell) == [ServerLeft(0, fenced=True)]
 
 
-def test_what_is_above_a_change_is_void_and_forwarded_again() -> None:
-    """Delivered once, in the next configuration."""
+def test_entries_after_a_change_are_void_and_forwarded_again() -> None:
+    """They are delivered once, in the next configuration."""
     cell = LocalCell()
     cell.elect()
     cell.advance(200)
@@ -321,16 +321,16 @@ def test_what_is_above_a_change_is_void_and_forwarded_again() -> None:
     assert [node.configuration.number for node in cell.nodes] == [2, 2]
 
 
-def test_an_impossible_change_is_refused_with_a_sentence() -> None:
-    """The caller may tell the operator."""
+def test_an_impossible_change_is_refused_with_a_reason() -> None:
+    """The caller can pass the reason on to the operator."""
     cell = LocalCell()
     cell.elect()
     cell.propose_change(S0, ServerLeft(7, fenced=True))
     assert cell.events[S0][-1] == ChangeRefused(ServerLeft(7, fenced=True), "server 7 is not in configuration 1")
 
 
-def test_whoever_wants_to_leave_hears_when_it_has_become_the_last_one() -> None:
-    """The operator was told that it goes, and would end its process."""
+def test_a_server_that_wants_to_leave_is_refused_once_it_is_the_last_one() -> None:
+    """The operator expects it to leave, and would otherwise end its process."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -343,8 +343,8 @@ def test_whoever_wants_to_leave_hears_when_it_has_become_the_last_one() -> None:
     assert ChangeRefused(ServerLeft(0, fenced=False), "the last server cannot leave") in cell.events[S0]
 
 
-def test_whoever_has_lost_its_quorum_says_so() -> None:
-    """It still leads, or follows, as far as it knows: what asks it for its health must not be told that it serves."""
+def test_a_server_without_a_quorum_reports_that_it_is_cut_off() -> None:
+    """It still believes that it leads or follows, but a health check must not be told that it serves."""
     cell = LocalCell()
     cell.elect()
     cell.advance(3 * cell.settings.crash_timeout_ms)
@@ -359,11 +359,11 @@ def test_whoever_has_lost_its_quorum_says_so() -> None:
     cell.advance_until(lambda: not cell.node(S0).is_cut_off)
 
 
-def test_a_server_without_memory_is_known_to_have_stopped_and_joins_again() -> None:
-    """The new incarnation is the proof; no timeout is waited for."""
+def test_a_server_that_lost_its_storage_counts_as_stopped_and_joins_again() -> None:
+    """The new incarnation proves that the old one has stopped, so no timeout is needed."""
     cell = LocalCell()
     cell.elect()
-    cell.propose(S1, b"first life")
+    cell.propose(S1, b"first run")
     cell.advance(1_000)
     cell.crash(S1)
     cell.restart_without_memory(S1, 5)
@@ -372,16 +372,16 @@ def test_a_server_without_memory_is_known_to_have_stopped_and_joins_again() -> N
     assert ServerRestarted(1, 5) in cell.events[S0]
     join(cell, 1, 5)
     cell.elect()
-    assert cell.propose(S1, b"second life") == 1
+    assert cell.propose(S1, b"second run") == 1
     cell.advance(500)
     assert changes(cell)[1:] == [ServerJoined(1, 5, b"ready")]
-    assert cell.payloads(S0) == [b"first life", b"", b"ready", b"second life"]
-    assert cell.payloads(S1) == [b"first life", *cell.payloads(S0)]
+    assert cell.payloads(S0) == [b"first run", b"", b"ready", b"second run"]
+    assert cell.payloads(S1) == [b"first run", *cell.payloads(S0)]
     assert cell.node(S0).configuration.number == 3
 
 
-def test_a_new_incarnation_says_nothing_before_its_birth_is_durable() -> None:
-    """It is proof that the old memory is gone, so it must be gone."""
+def test_a_new_incarnation_sends_nothing_before_its_identity_is_durable() -> None:
+    """Its messages prove that the old storage is gone, so that must be true even after a crash."""
     cell = LocalCell()
     cell.elect()
     cell.advance(500)
@@ -396,7 +396,7 @@ def test_a_new_incarnation_says_nothing_before_its_birth_is_durable() -> None:
 
 
 def test_a_joiner_far_behind_is_not_ordered_yet() -> None:
-    """Its configuration would begin with a server that cannot vote."""
+    """The new configuration would begin with a server that cannot vote."""
     cell = LocalCell(settings=AgreementSettings(join_lag_entries_max=5, batch_entries_max=2))
     cell.elect()
     cell.advance(200)
@@ -416,7 +416,7 @@ def test_a_joiner_far_behind_is_not_ordered_yet() -> None:
 
 
 def test_learners_deliver_but_do_not_vote() -> None:
-    """They are in no quorum."""
+    """A learner belongs to no quorum."""
     cell = LocalCell()
     cell.elect()
     cell.advance(200)
@@ -432,7 +432,7 @@ def test_learners_deliver_but_do_not_vote() -> None:
 
 
 def test_all_servers_but_one_may_leave_and_come_back() -> None:
-    """Each with its witness; the order goes on throughout."""
+    """A witness stops and resumes voting with each of them, and ordering continues throughout."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     cell.advance(500)
@@ -454,7 +454,7 @@ def test_all_servers_but_one_may_leave_and_come_back() -> None:
 
 
 def test_a_removed_server_that_restarts_knows_that_it_is_removed() -> None:
-    """Its own log says so."""
+    """It finds the removal in its own log."""
     cell = LocalCell()
     cell.elect()
     cell.advance(200)

@@ -1,4 +1,4 @@
-"""Messages of every kind with any values, there and back; bytes that are almost a message."""
+"""Encoding and decoding of messages with arbitrary values, and of bytes that are almost a message."""
 
 from typing import get_args
 
@@ -42,13 +42,13 @@ BY_TYPE: dict[object, st.SearchStrategy[object]] = {
     tuple[bytes, ...]: st.lists(BYTES, max_size=3).map(tuple),
     tuple[tuple[int, int], ...]: SEATS,
 }
-"""How a field of each type is drawn; a field of a type that is not here fails the tests, so that none is left out."""
+"""How to draw a field of each type. A field of an unlisted type fails the tests, so that none is left out."""
 
 KINDS: tuple[type[Message], ...] = get_args(Message)
 
 
 def messages_of(kind: type[Message]) -> st.SearchStrategy[Message]:
-    """Messages of one kind with any values in all their fields."""
+    """Return a strategy for messages of one kind, with arbitrary values in all fields."""
     fields = {field.name: BY_TYPE[field.type] for field in msgspec.structs.fields(kind)}
     return st.builds(kind, **fields)
 
@@ -59,7 +59,7 @@ ALL_MESSAGES = st.sampled_from(KINDS).flatmap(messages_of)
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
 def test_a_message_of_every_kind_comes_back_as_it_was_sent(kind: type[Message], data: st.DataObject) -> None:
-    """Type and all fields; also out of a view on a larger buffer, as the transport hands it over."""
+    """This also holds for a view into a larger buffer, which is what the transport passes."""
     message = data.draw(messages_of(kind))
     encoded = encode_message(message)
     for received in (encoded, memoryview(b"before" + encoded)[6:]):
@@ -71,7 +71,7 @@ def test_a_message_of_every_kind_comes_back_as_it_was_sent(kind: type[Message], 
 
 @given(BATCHES)
 def test_a_batch_comes_back_as_it_was_proposed(batch: Batch) -> None:
-    """Every acceptor and learner reads the same entries out of the same bytes."""
+    """Every acceptor and learner decodes the same entries from the same bytes."""
     assert decode_batch(encode_batch(batch)) == batch
 
 
@@ -83,8 +83,8 @@ def test_every_kind_has_a_tag_of_its_own_between_1_and_39() -> None:
 
 
 @given(ALL_MESSAGES, st.data())
-def test_a_damaged_message_is_a_message_or_a_malformed_one(message: Message, data: st.DataObject) -> None:
-    """One byte changed anywhere: what still reads as a message can be sent on."""
+def test_a_damaged_message_is_either_valid_or_reported_as_malformed(message: Message, data: st.DataObject) -> None:
+    """One byte is changed anywhere. Whatever still decodes can be encoded again."""
     damaged = bytearray(encode_message(message))
     damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
     try:
@@ -96,7 +96,7 @@ def test_a_damaged_message_is_a_message_or_a_malformed_one(message: Message, dat
 
 @given(ALL_MESSAGES)
 def test_every_message_cut_short_anywhere_is_malformed(message: Message) -> None:
-    """Byte by byte: no beginning of a message is taken for a whole one."""
+    """No prefix of a message is mistaken for a whole one."""
     encoded = encode_message(message)
     for length in range(len(encoded)):
         with pytest.raises(MalformedMessage):
@@ -112,7 +112,7 @@ def test_a_message_with_bytes_behind_it_is_malformed(message: Message, more: byt
 
 @given(ALL_MESSAGES)
 def test_a_message_with_a_field_too_many_is_malformed(message: Message) -> None:
-    """A peer of a later version is refused; half of what it means would be worse."""
+    """A message of a later version is refused, because understanding half of it would be worse."""
     fields = msgspec.msgpack.decode(encode_message(message))
     with pytest.raises(MalformedMessage):
         decode_message(msgspec.msgpack.encode([*fields, 0]))
@@ -126,6 +126,6 @@ def test_an_unknown_tag_is_malformed(tag: object) -> None:
 
 
 def test_deep_nesting_is_malformed() -> None:
-    """Bytes that open a thousand arrays end in the same error, not in an overflow of the stack."""
+    """A thousand nested arrays raise the usual error, and do not overflow the stack."""
     with pytest.raises(MalformedMessage):
         decode_message(b"\x91" * 100_000)

@@ -69,20 +69,20 @@ EXAMPLES: list[Message] = [
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_a_message_goes_over_the_wire_unchanged(message: Message) -> None:
-    """And keeps its kind: tags tell the kinds apart."""
+    """The tags preserve the kind of message."""
     decoded = decode_message(encode_message(message))
     assert type(decoded) is type(message)
     assert decoded == message
 
 
 def test_there_is_an_example_of_every_message() -> None:
-    """A new message must be tried too."""
+    """This fails if a new kind of message has no example."""
     assert {type(message) for message in EXAMPLES} == set(Message.__args__)
 
 
 @given(st.binary(max_size=200))
 def test_bytes_that_are_no_message_are_refused(data: bytes) -> None:
-    """With the one error that says whose fault it is."""
+    """The error is the one that blames the sender."""
     try:
         message = decode_message(data)
     except MalformedMessage:
@@ -92,7 +92,7 @@ def test_bytes_that_are_no_message_are_refused(data: bytes) -> None:
 
 @given(st.sampled_from(EXAMPLES), st.integers(0, 10_000), st.integers(0, 255))
 def test_a_damaged_message_is_refused_or_is_another_message(message: Message, index: int, value: int) -> None:
-    """Never an error of another kind."""
+    """Decoding never raises another kind of error."""
     data = bytearray(encode_message(message))
     data[index % len(data)] = value
     for damaged in (bytes(data), bytes(data[: index % len(data)]), bytes(data) + b"\x00"):
@@ -101,7 +101,7 @@ def test_a_damaged_message_is_refused_or_is_another_message(message: Message, in
 
 
 def test_a_batch_goes_over_the_wire_unchanged() -> None:
-    """What is voted on is its bytes."""
+    """Acceptors vote on the encoded bytes."""
     batch = Batch((ENTRY,), WitnessReplaced(0, 3))
     assert decode_batch(encode_batch(batch)) == batch
     with pytest.raises(MalformedMessage, match="cannot be read"):

@@ -1,4 +1,4 @@
-"""The failure-free case: what it costs, what is delivered, and that witnesses stay idle."""
+"""The case without failures: its costs, its deliveries, and idle witnesses."""
 
 import dataclasses
 
@@ -14,7 +14,7 @@ from tests.agreement.local_cell import S0, S1, W0, LocalCell
 @pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
 @pytest.mark.parametrize("has_witnesses", [True, False])
 def test_every_server_delivers_what_any_server_proposes(tolerated_faults: int, has_witnesses: bool) -> None:
-    """In one order, each origin's entries in theirs."""
+    """All servers deliver in the same order, and each origin's entries keep their order."""
     cell = LocalCell(tolerated_faults, has_witnesses)
     cell.elect()
     for count in range(12):
@@ -25,7 +25,7 @@ def test_every_server_delivers_what_any_server_proposes(tolerated_faults: int, h
 
 
 def test_no_message_goes_to_a_witness() -> None:
-    """From the start of the cell, for as long as no server is silent."""
+    """This holds from the start of the cell, for as long as no server is silent."""
     cell = LocalCell(tolerated_faults=2)
     cell.elect()
     for count in range(20):
@@ -60,7 +60,7 @@ def test_an_entry_at_the_leader_costs_one_round_trip_and_one_sync_each() -> None
 
 
 def test_an_entry_at_a_follower_is_forwarded_once() -> None:
-    """And delivered there without a further message of the leader."""
+    """The follower delivers it without a further message from the leader."""
     cell = LocalCell()
     cell.elect()
     cell.run()
@@ -73,7 +73,7 @@ def test_an_entry_at_a_follower_is_forwarded_once() -> None:
 
 
 def test_entries_that_come_together_share_a_slot() -> None:
-    """Batches are cut when the output is taken, never delayed to fill up."""
+    """A batch is formed when the output is taken. It is never delayed to fill up."""
     cell = LocalCell()
     cell.elect()
     cell.run()
@@ -87,8 +87,8 @@ def test_entries_that_come_together_share_a_slot() -> None:
     assert len(cell.payloads(S1)) == 100
 
 
-def test_a_vote_is_not_told_before_it_is_durable() -> None:
-    """A4: neither the follower's nor the leader's own."""
+def test_a_vote_is_not_sent_before_it_is_durable() -> None:
+    """Rule A4 applies to a follower's vote and to the leader's own."""
     cell = LocalCell()
     cell.elect()
     cell.run()
@@ -103,8 +103,8 @@ def test_a_vote_is_not_told_before_it_is_durable() -> None:
     assert cell.payloads(S0) == cell.payloads(S1) == [b"x"]
 
 
-def test_an_idle_cell_only_beats() -> None:
-    """One heartbeat and its answer per server and interval, and no writes."""
+def test_an_idle_cell_sends_only_heartbeats() -> None:
+    """There is one heartbeat and one answer per server and interval, and no write."""
     cell = LocalCell()
     cell.elect()
     cell.advance(5_000)
@@ -116,7 +116,7 @@ def test_an_idle_cell_only_beats() -> None:
 
 
 def test_the_first_server_leads_a_cell_that_starts() -> None:
-    """Without waiting for a timeout."""
+    """It does not wait for a timeout."""
     cell = LocalCell(tolerated_faults=2)
     began_ms = cell.now_ms
     assert cell.elect().identity.member == S0
@@ -124,7 +124,7 @@ def test_the_first_server_leads_a_cell_that_starts() -> None:
 
 
 def test_an_empty_cell_of_one_server_orders_alone() -> None:
-    """`f = 0` is what remains when all others have left."""
+    """This case, `f = 0`, remains when all other servers have left."""
     cell = LocalCell(tolerated_faults=0)
     cell.elect()
     cell.propose(S0, b"x")
@@ -133,7 +133,7 @@ def test_an_empty_cell_of_one_server_orders_alone() -> None:
 
 
 def test_too_many_own_entries_are_refused() -> None:
-    """Surely not ordered: the client may be told so."""
+    """A refused entry is certainly not ordered, so the client may be told that."""
     cell = LocalCell(settings=AgreementSettings(own_entries_max=3))
     for count in range(3):
         cell.propose(S1, b"%d" % count)
@@ -153,8 +153,8 @@ def test_an_entry_above_the_limit_is_refused() -> None:
         cell.propose(S0, b"x" * 11)
 
 
-def test_bytes_that_wait_are_bounded_too() -> None:
-    """A few large entries are as much as many small ones."""
+def test_the_size_of_the_waiting_entries_is_limited_too() -> None:
+    """A few large entries count as much as many small ones."""
     cell = LocalCell(settings=AgreementSettings(own_bytes_max=1_000))
     cell.propose(S1, b"x" * 900)
     with pytest.raises(ProposalQueueFull, match="900 bytes"):
@@ -162,7 +162,7 @@ def test_bytes_that_wait_are_bounded_too() -> None:
 
 
 def test_the_leader_admits_every_payload_once() -> None:
-    """So the origin, too, delivers what the leader made of it."""
+    """The origin also delivers the payload as the leader has changed it."""
     cell = LocalCell(admit=lambda payload: payload + b"!")
     cell.elect()
     cell.propose(S0, b"a")
@@ -174,8 +174,8 @@ def test_the_leader_admits_every_payload_once() -> None:
     assert cell.payloads(S0) == cell.payloads(S1) == [b"a!", b"b!"]
 
 
-def test_a_message_that_was_lost_is_said_again() -> None:
-    """After `resend_ms`: a forward, a proposal, a vote."""
+def test_a_lost_message_is_sent_again() -> None:
+    """A forward, a proposal or a vote is repeated after `resend_ms`."""
     for kind in (Forward, Accept, Accepted):
         cell = LocalCell()
         cell.elect()
@@ -191,8 +191,8 @@ def test_a_message_that_was_lost_is_said_again() -> None:
         assert cell.payloads(S0) == cell.payloads(S1) == [b"x"], kind
 
 
-def test_a_forward_that_was_lost_is_said_again_however_many_follow_it() -> None:
-    """The leader holds back what comes behind the gap: without this a busy follower's clients would wait for ever."""
+def test_a_lost_forward_is_sent_again_however_many_follow_it() -> None:
+    """The leader holds back the entries after the gap, so a busy follower's clients would otherwise wait for ever."""
     cell = LocalCell()
     cell.elect()
     cell.run()
@@ -206,8 +206,8 @@ def test_a_forward_that_was_lost_is_said_again_however_many_follow_it() -> None:
     assert cell.payloads(S0)[:4] == [b"0", b"1", b"2", b"3"]
 
 
-def test_what_is_said_again_in_vain_is_said_less_and_less_often_and_soon_again_after_that() -> None:
-    """A leader whose disk stands still is not sent everything four times a second."""
+def test_resends_back_off_while_they_fail_and_are_prompt_again_afterwards() -> None:
+    """A leader whose disk hangs is not sent all entries four times a second."""
     cell = LocalCell()
     cell.elect()
     cell.run()
@@ -227,7 +227,7 @@ def test_what_is_said_again_in_vain_is_said_less_and_less_often_and_soon_again_a
 
 
 def test_duplicates_change_nothing() -> None:
-    """Every message comes twice."""
+    """Every message is delivered twice."""
     cell = LocalCell()
     for count in range(30):
         cell.propose(S1, b"%d" % count)
@@ -254,8 +254,8 @@ def test_slots_decided_out_of_order_are_delivered_in_order() -> None:
     assert cell.payloads(S1) == [b"0", b"1", b"2"]
 
 
-def test_a_leader_says_its_own_vote_again_while_nothing_is_decided() -> None:
-    """Who has voted too then knows what is decided, even if the leader never hears of that vote."""
+def test_a_leader_repeats_its_own_vote_while_nothing_is_decided() -> None:
+    """Another voter then learns the decision, even if its own vote never reaches the leader."""
     cell = LocalCell(has_witnesses=False)
     cell.elect()
     cell.run()
@@ -267,8 +267,8 @@ def test_a_leader_says_its_own_vote_again_while_nothing_is_decided() -> None:
     assert (cell.payloads(S0), cell.payloads(S1)) == ([], [b"x"])
 
 
-def test_votes_that_came_before_the_log_count_when_it_has_come() -> None:
-    """A server that learned a slot from the log says only what it voted for above; no other message may follow."""
+def test_votes_that_arrive_before_the_missing_slots_count_afterwards() -> None:
+    """A server that has learned a slot from the log reports only its later votes, and no other message may follow."""
     cell = LocalCell(has_witnesses=False)
     cell.elect()
     cell.run()

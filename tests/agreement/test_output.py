@@ -1,4 +1,4 @@
-"""Messages that rely on a write wait for it, in order, and for nothing else."""
+"""A message that depends on writes waits for these writes only, and keeps its order."""
 
 import pytest
 
@@ -13,12 +13,12 @@ ONE, TWO, THREE = Announce(1, 1), Announce(1, 2), Announce(1, 3)
 
 @pytest.fixture
 def outbox() -> Outbox:
-    """Of server 0."""
+    """Return the outbox of server 0."""
     return Outbox(Identity(S0, 1))
 
 
 def sends(outbox: Outbox) -> list[Message]:
-    """What may go out now."""
+    """Return the messages that may be sent now."""
     return [message for _, message in outbox.take().sends]
 
 
@@ -30,7 +30,7 @@ def test_without_a_write_under_way_nothing_waits(outbox: Outbox) -> None:
 
 
 def test_a_message_waits_for_what_was_written_before_it(outbox: Outbox) -> None:
-    """Also for writes that the caller has not seen yet."""
+    """This includes writes that the caller has not taken yet."""
     outbox.write(Put(b"1", b""))
     outbox.send_when_durable(S1, ONE)
     outbox.send(S1, TWO)
@@ -42,8 +42,8 @@ def test_a_message_waits_for_what_was_written_before_it(outbox: Outbox) -> None:
     assert sends(outbox) == [ONE, THREE]
 
 
-def test_one_token_stands_for_all_smaller_ones(outbox: Outbox) -> None:
-    """Batches that come during a sync are made durable by the next one together."""
+def test_confirming_a_token_confirms_all_lower_ones(outbox: Outbox) -> None:
+    """The next sync makes all batches durable that have arrived during the previous one."""
     for message in (ONE, TWO, THREE):
         outbox.write(Put(b"1", b""))
         outbox.send_when_durable(S1, message)
@@ -56,8 +56,8 @@ def test_one_token_stands_for_all_smaller_ones(outbox: Outbox) -> None:
     assert sends(outbox) == [THREE]
 
 
-def test_what_a_member_says_to_itself_is_kept_inside(outbox: Outbox) -> None:
-    """Its own vote counts when it is durable, like every other."""
+def test_a_message_to_the_member_itself_is_not_output(outbox: Outbox) -> None:
+    """Its own vote counts once it is durable, like any other."""
     outbox.write(Put(b"1", b""))
     outbox.send_when_durable(S0, ONE)
     outbox.take()
@@ -67,7 +67,7 @@ def test_what_a_member_says_to_itself_is_kept_inside(outbox: Outbox) -> None:
     assert outbox.take() is NOTHING
 
 
-def test_a_token_that_was_never_given_out_is_a_mistake(outbox: Outbox) -> None:
-    """Nothing can be durable that was not handed over."""
+def test_confirming_an_unissued_token_is_an_error(outbox: Outbox) -> None:
+    """A write cannot be durable before the caller has taken it."""
     with pytest.raises(AssertionError, match="never issued"):
         outbox.persisted(1)

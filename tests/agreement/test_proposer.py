@@ -1,4 +1,4 @@
-"""What a leader inherits, what it holds back, how it cuts batches."""
+"""What a new leader inherits, which entries it holds back, and how it forms batches."""
 
 import dataclasses
 
@@ -33,7 +33,7 @@ def promise(decided: int, *votes: tuple[int, int, bytes], part: int = 0, parts: 
 
 
 def proposer(settings: AgreementSettings = SETTINGS, inherited: list[Proposal] | None = None) -> Proposer:
-    """A leader's, right after phase 1."""
+    """Return a leader's proposer, just after phase 1."""
     return Proposer(BALLOT, START, inherited or [], settings, None)
 
 
@@ -45,7 +45,7 @@ def numbers(proposal: Proposal | None) -> list[int]:
 
 class TestCampaign:
     def test_the_vote_of_the_highest_ballot_is_proposed_again(self) -> None:
-        """P2c."""
+        """This is Lamport's P2c."""
         campaign = Campaign(BALLOT, 0, 0)
         campaign.record_promise(S0, promise(-1, (0, 1, value(1))))
         campaign.record_promise(W0, promise(-1, (0, 2, value(2))))
@@ -53,20 +53,20 @@ class TestCampaign:
         assert proposal.raw == value(2)
 
     def test_a_hole_below_a_vote_is_filled_with_an_empty_batch(self) -> None:
-        """Nothing can have been chosen there, and the slots above must be delivered."""
+        """Nothing can have been decided there, and the later slots must be delivered."""
         campaign = Campaign(BALLOT, 0, 0)
         campaign.record_promise(S0, promise(-1, (2, 1, value(1))))
         assert [numbers(proposal) for proposal in campaign.proposals(0)] == [[], [], [1]]
 
     def test_nothing_is_proposed_above_a_change(self) -> None:
-        """It would be void."""
+        """Such a slot would be ignored."""
         change = encode_batch(Batch((), ServerLeft(1, fenced=False)))
         campaign = Campaign(BALLOT, 0, 0)
         campaign.record_promise(S0, promise(-1, (0, 1, change), (1, 1, value(1))))
         assert [proposal.batch.change for proposal in campaign.proposals(0)] == [ServerLeft(1, fenced=False)]
 
-    def test_a_promise_counts_when_all_its_pieces_are_here(self) -> None:
-        """A piece may be lost; all are said again then."""
+    def test_a_promise_counts_when_all_its_parts_have_arrived(self) -> None:
+        """If a part is lost, all parts are sent again."""
         campaign = Campaign(BALLOT, 0, 0)
         campaign.record_promise(S1, promise(-1, (1, 1, value(2)), part=1, parts=2))
         assert campaign.promised == set()
@@ -75,8 +75,8 @@ class TestCampaign:
         assert campaign.promised == {S1}
         assert len(campaign.proposals(0)) == 2
 
-    def test_a_promise_said_again_from_further_replaces_the_former_pieces(self) -> None:
-        """Slots decided meanwhile are in none of the new ones."""
+    def test_a_promise_with_a_longer_decided_prefix_replaces_the_former_parts(self) -> None:
+        """The new parts omit the slots that were decided meanwhile."""
         campaign = Campaign(BALLOT, 0, 0)
         campaign.record_promise(S1, promise(-1, (0, 1, value(1)), part=0, parts=2))
         campaign.record_promise(S1, promise(0, (1, 1, value(2))))
@@ -86,7 +86,7 @@ class TestCampaign:
 
 class TestProposer:
     def test_entries_are_proposed_in_the_order_of_their_numbers(self) -> None:
-        """What comes early waits for its predecessor; what comes twice is dropped."""
+        """An early entry waits for its predecessor, and a duplicate is dropped."""
         leader = proposer()
         leader.add([entry(2), entry(3)])
         assert leader.next_proposal() is None
@@ -95,22 +95,22 @@ class TestProposer:
         leader.add([entry(3), entry(4)])
         assert numbers(leader.next_proposal()) == [4]
 
-    def test_a_new_life_need_not_wait_for_the_former(self) -> None:
-        """And what was held back of the former is never proposed."""
+    def test_entries_of_a_restarted_origin_do_not_wait_for_those_of_its_former_process(self) -> None:
+        """The entries that were held back for the former process are never proposed."""
         leader = proposer()
         leader.add([entry(1), entry(3), entry(first_number(1))])
         assert numbers(leader.next_proposal()) == [1, first_number(1)]
         leader.add([entry(2)])
         assert leader.next_proposal() is None
 
-    def test_entries_of_strangers_are_dropped(self) -> None:
-        """Of servers, or incarnations, that the configuration does not name."""
+    def test_entries_of_non_members_are_dropped(self) -> None:
+        """The configuration does not list their servers, or not these incarnations."""
         leader = proposer()
         leader.add([entry(1, server=7), entry(1, incarnation=2)])
         assert leader.waiting_count == 0
 
     def test_batches_are_cut_by_entries_and_by_bytes(self) -> None:
-        """A single entry may be larger."""
+        """A single entry may exceed the limit on bytes."""
         leader = proposer(dataclasses.replace(SETTINGS, slots_in_flight_max=9))
         sizes = (1, 1, 1, 60, 60, 500, 1)
         leader.add([entry(number, size=size) for number, size in enumerate(sizes, 1)])
@@ -120,7 +120,7 @@ class TestProposer:
         assert cut == [[1, 2, 3], [4], [5], [6], [7]]
 
     def test_few_slots_are_in_flight(self) -> None:
-        """What comes meanwhile makes larger batches."""
+        """The entries that arrive meanwhile form larger batches."""
         leader = proposer()
         for number in range(1, 6):
             leader.add([entry(number)])
@@ -130,14 +130,14 @@ class TestProposer:
         assert numbers(leader.next_proposal()) == [3, 4, 5]
 
     def test_nothing_is_proposed_above_a_change(self) -> None:
-        """It waits for the next configuration; its origin forwards it again there."""
+        """The entry waits for the next configuration, where its origin forwards it again."""
         leader = proposer()
         leader.add([entry(1)])
         assert leader.propose_change(ServerLeft(1, fenced=False)).slot == 0
         assert leader.next_proposal() is None
 
     def test_what_is_inherited_is_not_proposed_twice(self) -> None:
-        """Its origin forwards it to the new leader too."""
+        """The origin forwards the entry to the new leader too."""
         batch = Batch((entry(1), entry(2)))
         leader = proposer(inherited=[Proposal(0, encode_batch(batch), batch)])
         leader.add([entry(1), entry(2), entry(3)])
@@ -147,7 +147,7 @@ class TestProposer:
         assert proposal.slot == 1
 
     def test_an_inherited_entry_that_will_be_dropped_is_proposed_again(self) -> None:
-        """Its predecessor was lost with the old leader, so its delivery will skip it."""
+        """Its predecessor was lost with the old leader, so the inherited copy will not be delivered."""
         batch = Batch((entry(2),))
         leader = proposer(inherited=[Proposal(0, encode_batch(batch), batch)])
         leader.add([entry(1), entry(2)])
@@ -161,7 +161,7 @@ class TestProposer:
         assert numbers(leader.next_proposal()) == [1, 2, 3]
 
     def test_a_payload_is_admitted_just_before_it_is_proposed(self) -> None:
-        """The leader's last word about it, on its own clock."""
+        """The leader can then change the payload, using its own clock."""
         leader = Proposer(BALLOT, START, [], SETTINGS, lambda payload: payload.upper())
         leader.add([Entry(0, 1, 1, b"a"), Entry(1, 1, 1, b"B")])
         proposal = leader.next_proposal()

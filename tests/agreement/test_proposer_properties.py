@@ -1,4 +1,4 @@
-"""What phase 1 demands, and the order of entries, whatever comes in which order."""
+"""The proposals that phase 1 requires, and the order of entries, for any order of arrival."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -22,7 +22,7 @@ def entry(number: int, payload: bytes = b"x", server: int = 0, incarnation: int 
 
 
 def promise(*votes: VoteReport, decided: int = -1, part: int = 0, parts: int = 1) -> Promise:
-    """A promise of the own ballot, or one piece of it."""
+    """Return a promise for the candidate's ballot, or one part of it."""
     return Promise(1, 1, OWN, decided, part, parts, votes)
 
 
@@ -41,15 +41,15 @@ def numbers(proposal: Proposal | None) -> list[int]:
 
 
 def test_votes_of_an_incomplete_promise_are_not_used() -> None:
-    """They come again with the complete one."""
+    """The complete promise will have them again."""
     campaign = Campaign(OWN, 0, 0)
     raw = encode_batch(Batch((entry(1),)))
     campaign.record_promise(S1, promise(VoteReport(0, Ballot(1, S0), raw), part=0, parts=2))
     assert campaign.proposals(0) == []
 
 
-def test_pieces_of_a_promise_said_anew_do_not_mix_with_the_former_ones() -> None:
-    """After the member has decided more, the pieces are cut elsewhere."""
+def test_parts_of_a_repeated_promise_do_not_mix_with_the_former_ones() -> None:
+    """Once the member has decided more slots, its promise is split at other places."""
     campaign = Campaign(OWN, 0, 0)
     campaign.record_promise(S1, promise(part=0, parts=2))
     campaign.record_promise(S1, promise(decided=3, part=1, parts=2))
@@ -60,7 +60,7 @@ def test_pieces_of_a_promise_said_anew_do_not_mix_with_the_former_ones() -> None
 
 @given(st.lists(st.tuples(st.sampled_from([S0, S1, W0]), st.integers(0, 5), st.integers(1, 5)), max_size=15))
 def test_per_slot_the_highest_ballot_wins_and_gaps_become_empty(votes: list[tuple[MemberId, int, int]]) -> None:
-    """The demanded proposals are dense from the first slot to the highest reported one, whoever reports what when."""
+    """The proposals cover every slot from the first to the highest reported one, whatever the order of reports."""
     reports: dict[MemberId, dict[int, VoteReport]] = {S0: {}, S1: {}, W0: {}}
     for member, slot, ballot_round in votes:
         raw = encode_batch(Batch((entry(1, b"%d-%d" % (slot, ballot_round)),)))
@@ -82,7 +82,7 @@ def _by_ballot(report: VoteReport) -> Ballot:
 
 
 def test_early_entries_of_one_origin_are_held_back_up_to_the_limit() -> None:
-    """An origin that sends numbers without an end does not fill the leader's memory."""
+    """An origin that keeps sending entries does not fill the leader's memory."""
     leader = proposer(settings=AgreementSettings(own_entries_max=2))
     leader.add([entry(3), entry(4), entry(5), entry(2), entry(1)])
     assert leader.waiting_count == 1, "2 found no room any more"
@@ -94,7 +94,7 @@ def test_early_entries_of_one_origin_are_held_back_up_to_the_limit() -> None:
 def test_any_order_of_arrival_with_any_repetition_gives_each_number_once_and_in_order(
     order: list[int], again: list[int]
 ) -> None:
-    """A2 as far as the leader sees to it."""
+    """This is the leader's share of rule A2."""
     leader = proposer(settings=AgreementSettings(batch_entries_max=3, slots_in_flight_max=20))
     for number in [*order, *again]:
         leader.add([entry(number)])

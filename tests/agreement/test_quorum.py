@@ -1,4 +1,4 @@
-"""Quorum rules: outcomes, and that any two quorums meet."""
+"""The outcomes of a quorum rule, the intersection of quorums, and the tally of votes."""
 
 import itertools
 
@@ -14,7 +14,7 @@ LOW, HIGH = Ballot(1, S0), Ballot(2, S1)
 
 
 def cell(tolerated_faults: int, has_witnesses: bool = True) -> Configuration:
-    """A cell that is just born."""
+    """Return the first configuration of a new cell."""
     members = [Identity(MemberId.server(number), 1) for number in range(tolerated_faults + 1)]
     members += [Identity(MemberId.witness(number), 1) for number in range(tolerated_faults if has_witnesses else 0)]
     return Configuration.first(members)
@@ -25,7 +25,7 @@ RULE = cell(1).rule
 
 @pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
 def test_any_two_quorums_of_a_configuration_share_a_member(tolerated_faults: int) -> None:
-    """Also after servers have left: the highest-numbered witnesses drop out with them."""
+    """This also holds after servers have left, because the highest-numbered witnesses then stop voting."""
     configuration = cell(tolerated_faults)
     while True:
         rule = configuration.rule
@@ -55,7 +55,7 @@ def test_without_witnesses_all_servers_are_the_only_quorum() -> None:
 
 
 def test_members_of_other_configurations_do_not_count() -> None:
-    """A vote of somebody who is not asked is no vote."""
+    """Only the votes of the rule's members count."""
     rule = QuorumRule(frozenset([S0, S1, W0]), 2)
     assert rule.outcome([S0, W1, S2]) is QuorumOutcome.PENDING
     assert rule.outcome([S0], refusing=[S1, S2]) is QuorumOutcome.PENDING
@@ -63,7 +63,7 @@ def test_members_of_other_configurations_do_not_count() -> None:
 
 
 def test_runs_reach_as_far_as_a_quorum_has_voted_without_a_hole() -> None:
-    """The needed-th longest run that begins early enough."""
+    """The result is the end of the shortest run in the best quorum of runs that begin early enough."""
     rule = QuorumRule(frozenset([S0, S1, W0]), 2)
     assert rule.reached_through({S0: Run(0, 7), S1: Run(0, 5)}, after=2) == 5
     assert rule.reached_through({S0: Run(0, 7), W0: Run(3, 9)}, after=2) == 7
@@ -73,7 +73,7 @@ def test_runs_reach_as_far_as_a_quorum_has_voted_without_a_hole() -> None:
 
 
 def test_a_quorum_of_one_ballot_decides() -> None:
-    """As far as its shorter run reaches."""
+    """The decided prefix ends where the shorter run ends."""
     tally = Tally()
     assert tally.record_votes(S0, LOW, 0, 5)
     assert tally.decided_through(RULE, -1) == -1
@@ -92,8 +92,8 @@ def test_votes_of_different_ballots_are_not_added() -> None:
     assert tally.decided_through(RULE, -1) == 2
 
 
-def test_what_is_said_again_or_late_is_no_news() -> None:
-    """Duplicates and overtaken messages change nothing."""
+def test_repeated_or_late_votes_change_nothing() -> None:
+    """The tally reports them as no new information."""
     tally = Tally()
     assert tally.record_votes(S0, LOW, 2, 5)
     assert not tally.record_votes(S0, LOW, 2, 5)
@@ -103,8 +103,8 @@ def test_what_is_said_again_or_late_is_no_news() -> None:
     assert tally.voted_through(S2) == -1
 
 
-def test_the_leader_s_word_counts_for_its_ballot() -> None:
-    """It knows the votes of witnesses, which servers do not."""
+def test_a_decision_that_the_leader_announces_counts_for_its_ballot() -> None:
+    """The leader knows the votes of witnesses, which other servers do not receive."""
     tally = Tally()
     tally.record_votes(S1, HIGH, 0, 0)
     tally.record_decided(LOW, 9)

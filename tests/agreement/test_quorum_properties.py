@@ -1,4 +1,4 @@
-"""Quorums of every configuration we use, exhaustively, and the rules against a slow count of the same."""
+"""The quorums of every configuration in use, checked exhaustively and against a naive count."""
 
 from itertools import combinations
 
@@ -16,7 +16,7 @@ W0, W1 = (MemberId.witness(number) for number in range(2))
 
 
 def configuration(faults: int, has_witnesses: bool = True) -> Configuration:
-    """The first configuration of a cell for so many faults."""
+    """Return the first configuration of a cell that tolerates this many faults."""
     servers = [Identity(MemberId.server(number), 1) for number in range(faults + 1)]
     witnesses = [Identity(MemberId.witness(number), 1) for number in range(faults if has_witnesses else 0)]
     return Configuration.first(servers + witnesses)
@@ -62,8 +62,8 @@ def test_without_witnesses_only_all_servers_are_a_quorum(faults: int) -> None:
 
 
 @pytest.mark.parametrize("faults", [1, 2, 3])
-def test_two_sets_asked_before_and_after_a_fence_share_every_living_server(faults: int) -> None:
-    """Excusing servers that have stopped for ever takes no living server out of any quorum."""
+def test_quorums_before_and_after_a_fence_share_every_running_server(faults: int) -> None:
+    """Excluding servers that have stopped permanently takes no running server out of any quorum."""
     rule = configuration(faults, has_witnesses=False).rule
     for count in range(1, faults + 1):
         for fenced in combinations(sorted(rule.members), count):
@@ -76,7 +76,7 @@ def test_two_sets_asked_before_and_after_a_fence_share_every_living_server(fault
 def test_a_reached_or_impossible_outcome_stays_whatever_the_others_say_later(
     answered: list[MemberId], data: st.DataObject
 ) -> None:
-    """Answers of members who were silent before never turn a certain outcome into another one."""
+    """Later answers never change an outcome that is already certain."""
     agreeing = data.draw(st.sets(st.sampled_from(answered))) if answered else set()
     refusing = set(answered) - agreeing
     rule = configuration(2).rule

@@ -1,4 +1,4 @@
-"""What is stored is read back, and what cannot be read is no memory."""
+"""Records are read back as written, and an unreadable record counts as lost state."""
 
 import pytest
 
@@ -62,7 +62,7 @@ def test_everything_is_read_back() -> None:
 
 
 def test_slots_and_configurations_are_forgotten_by_range() -> None:
-    """Compaction and release are a few writes, however much they forget."""
+    """Compaction and release take a few writes, however much they delete."""
     slots = [put_slot(number, slot, BALLOT, -1, EMPTY_BATCH_RAW) for number in (1, 2) for slot in range(300)]
     state = stored(*slots, put_promise(1, BALLOT), put_end(1, 299), *discard_configurations(2), discard_slots(2, 298))
     assert sorted(state.configurations) == [2]
@@ -70,7 +70,7 @@ def test_slots_and_configurations_are_forgotten_by_range() -> None:
 
 
 def test_a_gap_can_be_closed_and_everything_erased() -> None:
-    """The former when a snapshot is durable, the latter when a memory is not to be trusted."""
+    """A gap is closed when a snapshot is durable. Everything is erased when a storage cannot be trusted."""
     assert stored(put_gap((1, 2)), delete_gap()).gap is None
     assert stored(put_gap((1, 2)), put_promise(1, BALLOT), delete_everything()) == StoredState()
 
@@ -79,7 +79,7 @@ def test_a_gap_can_be_closed_and_everything_erased() -> None:
     ("key", "value"),
     [(b"a/i", b"\xc1"), (b"a/v123", b"\x90"), (b"a/p\0\0\0\0\0\0\0\1", b"x"), (b"a/?", b"")],
 )
-def test_a_record_that_cannot_be_read_is_amnesia(key: bytes, value: bytes) -> None:
-    """A damaged memory must not be taken for a complete one."""
+def test_an_unreadable_record_counts_as_lost_state(key: bytes, value: bytes) -> None:
+    """A damaged storage must not be mistaken for a complete one."""
     with pytest.raises(AmnesiaError):
         read_storage([(key, value)])

@@ -1,4 +1,4 @@
-"""A cell without witnesses restarts together or not at all; a server that was fenced comes back as nobody."""
+"""A cell without witnesses resumes only with all its servers, and a fenced server must join again."""
 
 from agreement.identifiers import Identity, MemberId
 from agreement.output import RejoinNeeded, Removed, ServerRestarted, ServerSuspected
@@ -19,20 +19,20 @@ def cell_of(tolerated_faults: int = 1) -> LocalCell:
 
 
 def power_cut(cell: LocalCell, *servers: MemberId) -> None:
-    """Everything stops at once."""
+    """Crash all servers at once."""
     for server in servers:
         cell.crash(server)
 
 
 def fence(cell: LocalCell, by: MemberId, server: MemberId) -> None:
-    """What a caller does on `ServerSuspected`."""
+    """Do what a caller does on `ServerSuspected`."""
     if server in cell.cores:
         cell.crash(server)
     cell.propose_change(by, ServerLeft(server.number, fenced=True))
 
 
 def test_all_servers_together_resume() -> None:
-    """With everything that was delivered before."""
+    """They keep everything that was delivered before."""
     cell = cell_of(2)
     power_cut(cell, S0, S1, S2)
     for server in (S2, S0, S1):
@@ -45,8 +45,8 @@ def test_all_servers_together_resume() -> None:
     assert all(node.configuration.number == 1 for node in cell.nodes)
 
 
-def test_a_server_alone_waits() -> None:
-    """It neither orders nor suspects: it is nobody."""
+def test_a_server_that_restarts_alone_waits() -> None:
+    """It orders nothing and suspects no other server until they have started too."""
     cell = cell_of()
     power_cut(cell, S0, S1)
     cell.events[S0].clear()
@@ -59,7 +59,7 @@ def test_a_server_alone_waits() -> None:
 
 
 def suspected(cell: LocalCell, by: MemberId) -> set[int]:
-    """Whom a server has ever told its caller to fence."""
+    """Return the servers that a server has ever asked its caller to fence."""
     return {event.server for event in cell.events[by] if isinstance(event, ServerSuspected)}
 
 
@@ -77,8 +77,8 @@ def test_a_server_that_has_yet_to_be_started_is_not_suspected() -> None:
     assert cell.payloads(S0) == [b"x"]
 
 
-def test_servers_that_were_there_are_suspected_although_they_said_nothing_to_this_one() -> None:
-    """Somebody has led, and that took all of them: followers of an idle leader do not hear of each other."""
+def test_servers_that_were_running_are_suspected_although_they_never_contacted_this_one() -> None:
+    """There was a leader, so all servers were running. The followers of an idle leader do not hear from each other."""
     cell = LocalCell(tolerated_faults=2, has_witnesses=False)
     cell.elect()
     power_cut(cell, S0, S2)
@@ -87,7 +87,7 @@ def test_servers_that_were_there_are_suspected_although_they_said_nothing_to_thi
 
 
 def test_a_server_that_dies_as_soon_as_the_cell_has_resumed_is_suspected() -> None:
-    """It has said nothing in this life but that it starts."""
+    """Its new process has only announced that it is starting."""
     cell = cell_of()
     power_cut(cell, S0, S1)
     cell.events[S0].clear()
@@ -102,7 +102,7 @@ def test_a_server_that_dies_as_soon_as_the_cell_has_resumed_is_suspected() -> No
 
 
 def test_the_operator_may_vouch_for_a_missing_server() -> None:
-    """Which then leaves."""
+    """The missing server is then removed."""
     cell = cell_of()
     power_cut(cell, S0, S1)
     cell.restart(S0, vouched=(1,))
@@ -115,7 +115,7 @@ def test_the_operator_may_vouch_for_a_missing_server() -> None:
 
 
 def test_a_silent_server_blocks_the_cell_until_it_is_fenced() -> None:
-    """Its peers are told to."""
+    """Its peers are asked to fence it."""
     cell = cell_of()
     cell.cut.add(S1)
     cell.propose(S0, b"x")
@@ -129,7 +129,7 @@ def test_a_silent_server_blocks_the_cell_until_it_is_fenced() -> None:
 
 
 def test_a_silent_leader_is_suspected_by_a_candidate() -> None:
-    """Nobody leads, so somebody else must say so."""
+    """There is no other leader that could report it."""
     cell = cell_of()
     power_cut(cell, S0)
     cell.propose(S1, b"x")
@@ -138,8 +138,8 @@ def test_a_silent_leader_is_suspected_by_a_candidate() -> None:
     cell.advance_until(lambda: b"x" in cell.payloads(S1))
 
 
-def test_a_candidate_that_stood_still_counts_the_silence_of_others_anew() -> None:
-    """It was the one who was silent; who does not answer from then on is suspected as ever."""
+def test_a_paused_candidate_restarts_its_count_of_the_others_silence() -> None:
+    """The silence was its own. A server that does not answer afterwards is suspected as usual."""
     cell = cell_of()
     leader = cell.leader.identity.member
     candidate = S1 if leader == S0 else S0
@@ -154,7 +154,7 @@ def test_a_candidate_that_stood_still_counts_the_silence_of_others_anew() -> Non
 
 
 def test_a_fenced_server_that_boots_cut_off_does_not_fence_the_survivor() -> None:
-    """It would go on from an old log: acknowledged entries would be lost."""
+    """It would continue from an old log, and acknowledged entries would be lost."""
     cell = cell_of()
     fence(cell, S0, S1)
     cell.advance(1_000)
@@ -172,8 +172,8 @@ def test_a_fenced_server_that_boots_cut_off_does_not_fence_the_survivor() -> Non
     assert cell.node(S1).role is Role.LEARNER
 
 
-def test_a_server_that_restarts_while_its_peer_goes_on_must_rejoin() -> None:
-    """Its domains are gone, and it may have been thought dead."""
+def test_a_server_that_restarts_while_its_peer_continues_must_rejoin() -> None:
+    """Its domains are gone, and its peer may have considered it dead."""
     cell = cell_of()
     cell.crash(S1)
     cell.restart(S1)
@@ -208,8 +208,8 @@ def test_the_highest_configuration_among_those_that_start_counts() -> None:
     assert cell.payloads(S1)[-1] == b"after"
 
 
-def test_a_word_of_a_former_process_does_not_let_anybody_resume() -> None:
-    """A server resumes only if each peer, while starting, has heard of this very process."""
+def test_a_message_for_a_former_process_lets_no_server_resume() -> None:
+    """A server resumes only if each peer, while starting, has heard from this very process."""
     cell = cell_of()
     power_cut(cell, S0, S1)
     cell.restart(S0)
@@ -226,8 +226,8 @@ def test_a_word_of_a_former_process_does_not_let_anybody_resume() -> None:
     assert all(not isinstance(message, Prepare) for _, _, message in cell.sent[-20:])
 
 
-def test_a_fence_counts_only_on_the_own_caller_s_word() -> None:
-    """A message about it may be older than the process that it says has ended."""
+def test_only_the_local_caller_can_declare_a_server_fenced() -> None:
+    """A message about a fence may be older than the server's current process."""
     cell = cell_of(2)
     leader = cell.leader.identity.member
     other, asked = [server for server in (S0, S1, S2) if server != leader]

@@ -1,4 +1,4 @@
-"""Settings that contradict each other are refused at once, not when the cell is in trouble."""
+"""Contradictory settings are refused at the start, and not later when the cell has a fault."""
 
 from collections.abc import Callable
 
@@ -19,6 +19,6 @@ from agreement.paxos.settings import AgreementSettings
     ],
 )
 def test_a_contradiction_is_refused(make: Callable[[], AgreementSettings], sentence: str) -> None:
-    """The sentence names the setting."""
+    """The error message names the setting."""
     with pytest.raises(ValueError, match=sentence):
         make()

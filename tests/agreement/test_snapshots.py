@@ -1,4 +1,4 @@
-"""A server that lacks what nobody keeps gets the application's state, in pieces, and goes on from there."""
+"""A server that lacks entries which no server keeps gets a snapshot in parts, and continues from it."""
 
 import dataclasses
 import itertools
@@ -18,7 +18,7 @@ STATE = b"the application's state " * 40
 
 
 def cell_with_lagging_server(settings: AgreementSettings = SETTINGS) -> LocalCell:
-    """Server 1 was away while more happened than is kept in memory."""
+    """Return a cell in which server 1 has missed more than the others keep in memory."""
     cell = LocalCell(tolerated_faults=2, settings=settings)
     cell.elect()
     cell.advance(500)
@@ -32,7 +32,7 @@ def cell_with_lagging_server(settings: AgreementSettings = SETTINGS) -> LocalCel
 
 
 def wanted(cell: LocalCell) -> list[tuple[int, SnapshotWanted]]:
-    """Who was asked for a snapshot, and for whom."""
+    """Return which servers were asked for a snapshot, and for which members."""
     return [
         (member.number, event)
         for member in (S0, S2)
@@ -42,13 +42,13 @@ def wanted(cell: LocalCell) -> list[tuple[int, SnapshotWanted]]:
 
 
 def provide(cell: LocalCell, sequence: int | None = None, receiver: MemberId = S1) -> None:
-    """Let the application of whoever was asked answer."""
+    """Have the application of each server that was asked provide its snapshot."""
     cell.advance_until(lambda: wanted(cell) != [], limit_ms=5_000)
-    for giver in (S0, S2):
-        if any(isinstance(event, SnapshotWanted) for event in cell.events[giver]):
-            node = cell.node(giver)
+    for source in (S0, S2):
+        if any(isinstance(event, SnapshotWanted) for event in cell.events[source]):
+            node = cell.node(source)
             node.provide_snapshot(receiver, sequence or node.delivered_sequence, STATE, cell.now_ms)
-            cell.pump(giver)
+            cell.pump(source)
             return
 
 
@@ -57,8 +57,8 @@ def installed(cell: LocalCell) -> list[SnapshotInstalled]:
     return [event for event in cell.events[S1] if isinstance(event, SnapshotInstalled)]
 
 
-def test_a_lagging_server_gets_a_snapshot_in_pieces_and_goes_on() -> None:
-    """Nothing that the snapshot covers is delivered beside it."""
+def test_a_lagging_server_gets_a_snapshot_in_parts_and_continues() -> None:
+    """No entry that the snapshot covers is delivered as well."""
     cell = cell_with_lagging_server()
     provide(cell)
     cell.advance(1_000)
@@ -91,7 +91,7 @@ def test_a_lost_part_is_requested_again_while_another_part_keeps_arriving(repeat
 
 
 def test_a_server_that_was_away_for_a_moment_gets_the_log() -> None:
-    """An endless replay is never needed, and a snapshot rarely."""
+    """A short absence needs no snapshot."""
     cell = cell_with_lagging_server(dataclasses.replace(SETTINGS, history_bytes_max=1_000_000))
     cell.advance(1_000)
     assert wanted(cell) == []
@@ -99,8 +99,8 @@ def test_a_server_that_was_away_for_a_moment_gets_the_log() -> None:
     assert len(cell.messages(LogPart)) > 1
 
 
-def test_who_began_with_a_snapshot_is_asked_and_then_the_others_before_a_member_takes_one() -> None:
-    """A member that takes one has missed a part of the order and has to leave, though another one holds that part."""
+def test_a_member_asks_all_servers_for_the_log_before_it_accepts_a_snapshot() -> None:
+    """A member that accepts a snapshot has to leave. The first server began with one, but another has the log."""
     settings = dataclasses.replace(SETTINGS, history_bytes_max=1_000_000, history_bytes_kept=1_500)
     cell = LocalCell(tolerated_faults=2, settings=settings)
     cell.elect()
@@ -132,7 +132,7 @@ def test_who_began_with_a_snapshot_is_asked_and_then_the_others_before_a_member_
 
 
 def test_the_log_is_kept_while_a_server_lacks_it_and_no_longer() -> None:
-    """Memory is for those who lag: with nobody lagging there is little of it."""
+    """The log is kept for lagging servers, so it takes little memory while none lags."""
     settings = dataclasses.replace(SETTINGS, history_bytes_max=1_000_000, history_bytes_kept=1_500)
     cell = cell_with_lagging_server(settings)
     assert cell.leader.history_bytes > 20_000
@@ -145,8 +145,8 @@ def test_the_log_is_kept_while_a_server_lacks_it_and_no_longer() -> None:
     assert all(0 < node.history_bytes <= 1_500 for node in cell.nodes)
 
 
-def test_a_learner_on_its_way_holds_the_log_up() -> None:
-    """Snapshot and log must meet, else it would be given one snapshot after the other."""
+def test_the_log_is_kept_for_a_learner_that_is_catching_up() -> None:
+    """The log must continue the snapshot, or the learner would get one snapshot after the other."""
     settings = dataclasses.replace(SETTINGS, history_bytes_max=1_000_000, history_bytes_kept=1_500)
     cell = LocalCell(tolerated_faults=2, settings=settings)
     cell.elect()
@@ -190,8 +190,8 @@ def test_a_snapshot_may_end_within_a_batch() -> None:
 
 
 @pytest.mark.parametrize("kind", [SnapshotPart, SnapshotPull])
-def test_pieces_that_are_lost_are_asked_for_again(kind: type[Message]) -> None:
-    """Every third one is."""
+def test_lost_parts_are_requested_again(kind: type[Message]) -> None:
+    """Every third part is lost."""
     cell = cell_with_lagging_server()
     counter = itertools.count()
     cell.loses = lambda message: isinstance(message, kind) and next(counter) % 3 == 2
@@ -201,16 +201,16 @@ def test_pieces_that_are_lost_are_asked_for_again(kind: type[Message]) -> None:
     assert installed(cell) == [SnapshotInstalled(40, STATE)]
 
 
-def test_another_server_helps_if_the_giver_is_gone() -> None:
-    """After a few questions without an answer."""
+def test_another_server_helps_if_the_sender_is_gone() -> None:
+    """The receiver turns to it after a few unanswered requests."""
     cell = cell_with_lagging_server()
     provide(cell)
     for _ in range(6):
         if cell.pool:
             cell.deliver(0)
-    giver = next(sender for sender, _, message in cell.sent if isinstance(message, SnapshotPart))
+    source = next(sender for sender, _, message in cell.sent if isinstance(message, SnapshotPart))
     cell.pool = [flight for flight in cell.pool if not isinstance(flight[2], SnapshotPart)]
-    cell.crash(giver)
+    cell.crash(source)
     cell.events[S0].clear()
     cell.events[S2].clear()
     provide(cell)
@@ -218,8 +218,8 @@ def test_another_server_helps_if_the_giver_is_gone() -> None:
     assert installed(cell)[0].application == STATE
 
 
-def test_the_giver_s_application_may_be_further_than_its_log() -> None:
-    """After a restart the log's records may tell less than the application has kept; it can help all the same."""
+def test_the_sender_s_application_may_be_ahead_of_its_log() -> None:
+    """After a restart, the log may end before the application's durable state. The server can help all the same."""
     cell = cell_with_lagging_server()
     provide(cell, 41)
     cell.advance(1_000)
@@ -230,8 +230,8 @@ def test_the_giver_s_application_may_be_further_than_its_log() -> None:
     assert cell.payloads(S1) == [b"42"]
 
 
-def test_a_snapshot_behind_which_the_log_is_gone_is_not_given_again() -> None:
-    """However much the application's state covers: the receiver needs the log from the boundary on."""
+def test_a_snapshot_that_the_log_no_longer_continues_is_not_sent_again() -> None:
+    """The receiver needs the log from the slot boundary on, however much the application's state covers."""
     cell = cell_with_lagging_server()
     cell.cut.add(S1)
     cell.node(S0).provide_snapshot(S1, 100, STATE, cell.now_ms)
@@ -245,7 +245,7 @@ def test_a_snapshot_behind_which_the_log_is_gone_is_not_given_again() -> None:
 
 
 def test_until_the_application_s_copy_is_durable_a_restart_finds_the_old_log() -> None:
-    """The votes below the snapshot may be needed, and are no proof of what was decided there."""
+    """The votes below the snapshot may be needed, but they do not prove what was decided there."""
     cell = cell_with_lagging_server()
     provide(cell)
     cell.advance(1_000)
@@ -261,11 +261,12 @@ def test_until_the_application_s_copy_is_durable_a_restart_finds_the_old_log() -
 
 
 def test_a_gap_is_not_forgotten_before_the_base_is_beyond_it() -> None:
-    """Else the next restart takes old votes behind it for what was decided.
+    """Otherwise the next restart would mistake old votes in the gap for decided batches.
 
-    1. s0 has voted for entries that nobody else has seen; others were decided without it.  2. It gets a snapshot, goes
-    on voting and loses its power before the application's copy is durable.  3. The application is at its old state
-    again and says that this is durable.  4. The power goes once more.
+    1. s0 has voted for entries that no other server has seen. Other entries were decided without it.
+    2. It gets a snapshot, votes again, and loses power before the application's copy is durable.
+    3. The application is back at its old state, and reports that state as durable.
+    4. The power fails again.
     """
     cell = LocalCell(settings=dataclasses.replace(SETTINGS, declares_crashes=False))
     cell.elect()
@@ -313,7 +314,7 @@ def test_a_gap_is_not_forgotten_before_the_base_is_beyond_it() -> None:
 
 
 def test_after_compaction_a_restart_begins_at_the_snapshot() -> None:
-    """And the records below it are gone."""
+    """The records below the snapshot are deleted."""
     cell = cell_with_lagging_server()
     provide(cell)
     cell.advance(1_000)
@@ -332,8 +333,8 @@ def test_after_compaction_a_restart_begins_at_the_snapshot() -> None:
     assert cell.payloads(S1) == [b"later"]
 
 
-def test_what_a_restart_finds_in_the_log_counts_as_much_as_what_is_added_to_it() -> None:
-    """Else a server that starts again and again would never find its log long enough to be cut."""
+def test_replayed_batches_count_towards_the_size_of_the_log() -> None:
+    """Otherwise a server that keeps restarting would never find its log long enough to cut it."""
     cell = LocalCell()
     for _ in range(3):
         cell.propose(S0, bytes(1000))
@@ -348,7 +349,7 @@ def test_what_a_restart_finds_in_the_log_counts_as_much_as_what_is_added_to_it()
 
 
 def test_a_promise_known_from_a_vote_alone_survives_compaction() -> None:
-    """The vote's record goes, the promise must stay."""
+    """The record of the vote is deleted, but the promise must stay."""
     cell = LocalCell()
     cell.elect()
     cell.advance(500)
@@ -365,7 +366,7 @@ def test_a_promise_known_from_a_vote_alone_survives_compaction() -> None:
 
 
 def test_a_snapshot_that_is_too_old_is_asked_for_again() -> None:
-    """What follows it is not kept any more."""
+    """The log after that snapshot is no longer kept."""
     cell = cell_with_lagging_server()
     cell.advance_until(lambda: wanted(cell) != [])
     asked = len(wanted(cell))
@@ -375,7 +376,7 @@ def test_a_snapshot_that_is_too_old_is_asked_for_again() -> None:
 
 
 def test_a_snapshot_above_the_limit_is_refused_with_an_event() -> None:
-    """Nobody's memory is filled by it."""
+    """It must not fill a server's memory."""
     cell = cell_with_lagging_server(dataclasses.replace(SETTINGS, snapshot_bytes_max=500))
     provide(cell)
     events = cell.events[S0] + cell.events[S2]
@@ -384,7 +385,7 @@ def test_a_snapshot_above_the_limit_is_refused_with_an_event() -> None:
 
 
 def test_a_restart_delivers_again_from_the_base_on() -> None:
-    """What was decided and known to be; the rest comes with the next messages."""
+    """It delivers what its records mark as decided. The rest follows with the next messages."""
     cell = LocalCell()
     cell.elect()
     for count in range(10):

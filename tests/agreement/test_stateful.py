@@ -1,6 +1,6 @@
-"""Any order of deliveries, losses, duplicates, syncs, ticks, crashes, lost memories, departures and joins.
+"""Any order of deliveries, losses, duplicates, syncs, ticks, crashes, lost disks, departures and joins.
 
-After every step the checkers of the simulation hold; at the end everything heals, and the cell must become whole.
+The checkers of the simulation must hold after every step. At the end all faults stop, and the cell must recover.
 """
 
 import pytest
@@ -96,7 +96,7 @@ class AgreementMachine(RuleBasedStateMachine):
     def crash(self, index: int) -> None:
         member = self._member(index)
         if member in self.cell.cores:
-            self.cell.sync(member)  # its birth is durable: a crash before is tried in the simulation
+            self.cell.sync(member)  # the simulation covers a crash before the identity is durable
             self.cell.crash(member)
 
     @rule(index=st.integers(0, 9))
@@ -108,7 +108,7 @@ class AgreementMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.has_lost_memory)
     @rule(index=st.integers(0, 9))
     def lose_memory(self, index: int) -> None:
-        """One memory is within every bound, as long as nobody has left."""
+        """Replace a member's disk. One lost disk is within every fault bound, as long as no server has left."""
         if self.cell.checkers.membership.latest.number > 1:
             return
         self.has_lost_memory = True
@@ -144,7 +144,7 @@ class AgreementMachine(RuleBasedStateMachine):
             self.cell.advance_until(self._is_whole_again, limit_ms=120_000)
 
     def _has_quorum(self) -> bool:
-        """Whether the drawn faults stayed within the bound: the members with a present memory are a quorum."""
+        """Return whether the faults are within the bound: the members that have their storage are a quorum."""
         latest = self.cell.checkers.membership.latest
         present = [member for member, known in latest.incarnations.items() if self.incarnations[member] == known]
         return len(present) >= latest.rule.needed
@@ -158,7 +158,7 @@ class AgreementMachine(RuleBasedStateMachine):
         )
 
     def _rejoin(self) -> None:
-        """What an operator does: bring back who was removed, and have learners join."""
+        """Do what an operator does: bring back the removed servers, and have learners join."""
         for node in self.cell.learners():
             number, incarnation = node.identity.member.number, node.identity.incarnation
             if node.is_removed:

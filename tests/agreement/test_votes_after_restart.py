@@ -1,14 +1,14 @@
-"""A vote that outlived its member's process is told when the leader asks again."""
+"""A vote from before a restart is sent when the leader asks again."""
 
 from agreement.paxos.messages import Accept
 from agreement.paxos.settings import AgreementSettings
 from tests.agreement.local_cell import S0, S1, LocalCell
 
 
-def test_votes_durable_before_a_restart_are_told_after_it() -> None:
-    """A1 stays live: a restart with intact storage keeps the votes, so it must also go on answering for them.
+def test_votes_from_before_a_restart_are_sent_after_it() -> None:
+    """A restart with intact storage keeps the votes, so the member must still report them.
 
-    All slots in flight hold such votes here, so that no new proposal can heal what would be kept silent.
+    Here, all slots in flight have such votes. No new proposal can therefore hide it if they are not reported.
     """
     cell = LocalCell(1, settings=AgreementSettings(slots_in_flight_max=2))
     cell.elect()

@@ -1,4 +1,4 @@
-"""Witnesses: asked only in place of a silent server, and what they may forget."""
+"""Witnesses vote only in place of a silent server. These tests also show what they may discard."""
 
 import pytest
 
@@ -28,7 +28,7 @@ MEMBERS = [Identity(S0, 1), Identity(S1, 1), Identity(W0, 1)]
 
 
 def cell_that_uses_its_witness() -> LocalCell:
-    """Server 1 is cut off, not for long."""
+    """Return a cell in which server 1 has been cut off for a short time."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -38,7 +38,7 @@ def cell_that_uses_its_witness() -> LocalCell:
 
 
 def test_a_witness_votes_in_place_of_a_silent_server() -> None:
-    """The leader goes on after `witness_timeout_ms`, and says that it does."""
+    """The leader continues after `witness_timeout_ms`, and reports that it uses the witness."""
     cell = cell_that_uses_its_witness()
     cell.propose(S0, b"x")
     cell.run()
@@ -47,7 +47,7 @@ def test_a_witness_votes_in_place_of_a_silent_server() -> None:
 
 
 def test_a_former_leader_that_hears_nothing_does_not_stop_the_one_that_leads() -> None:
-    """It had asked witnesses when it lost its place, and asks to be elected now, in vain, though it is heard."""
+    """It was using witnesses when it was replaced. Its messages arrive, but its campaigns must fail."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -66,7 +66,7 @@ def test_a_former_leader_that_hears_nothing_does_not_stop_the_one_that_leads() -
 
 
 def test_when_the_server_answers_again_the_witness_is_idle_and_forgets() -> None:
-    """The slots that every server has durably; what comes later it is not asked."""
+    """It discards the slots that every server has stored, and is not asked about later ones."""
     cell = cell_that_uses_its_witness()
     for count in range(5):
         cell.propose(S0, b"%d" % count)
@@ -87,8 +87,11 @@ def test_when_the_server_answers_again_the_witness_is_idle_and_forgets() -> None
     assert cell.witness_messages() == []
 
 
-def test_a_witness_forgets_nothing_that_is_on_its_way_to_the_leader_s_storage() -> None:
-    """The leader may crash, and then the other server lose its memory: one fault, and the slot would be nowhere."""
+def test_a_witness_discards_no_slot_that_the_leader_is_still_writing() -> None:
+    """The leader may crash, and the other server may then lose its disk.
+
+    With only one fault, the slot would be lost.
+    """
     cell = LocalCell()
     cell.elect()
     cell.propose(S0, b"a")
@@ -108,7 +111,7 @@ def test_a_witness_forgets_nothing_that_is_on_its_way_to_the_leader_s_storage() 
 
 
 def test_what_a_witness_forgot_is_not_forgotten_by_the_cell() -> None:
-    """A candidate that asks it later has those slots itself."""
+    """A candidate that asks the witness later has those slots itself."""
     cell = cell_that_uses_its_witness()
     cell.propose(S0, b"x")
     cell.run()
@@ -124,7 +127,7 @@ def test_what_a_witness_forgot_is_not_forgotten_by_the_cell() -> None:
 
 
 def test_a_change_is_released_once_every_server_has_durably_left() -> None:
-    """Then the witness drops the whole configuration, and keeps its end for ever."""
+    """The witness then discards the whole configuration, and records permanently that it has ended."""
     cell = cell_that_uses_its_witness()
     cell.propose(S0, b"x")
     cell.advance(cell.settings.crash_timeout_ms + 500)
@@ -138,8 +141,8 @@ def test_a_change_is_released_once_every_server_has_durably_left() -> None:
     assert stored.lowest == cell.node(S0).configuration
 
 
-def test_a_witness_says_nothing_about_a_configuration_that_has_ended() -> None:
-    """The server that was left behind learns from it that it is out; the partition may turn as it likes."""
+def test_a_witness_does_not_vote_in_a_configuration_that_has_ended() -> None:
+    """The server that was left behind learns from it that it was removed, however the partition changes."""
     cell = cell_that_uses_its_witness()
     cell.advance(cell.settings.crash_timeout_ms + 2_000)
     cell.cut = {S0}
@@ -152,7 +155,7 @@ def test_a_witness_says_nothing_about_a_configuration_that_has_ended() -> None:
 
 
 def test_the_end_of_a_configuration_survives_a_restart_of_the_witness() -> None:
-    """With an empty memory it must not promise anything about it again."""
+    """It no longer has the votes, so it must never promise anything in that configuration again."""
     cell = cell_that_uses_its_witness()
     cell.advance(cell.settings.crash_timeout_ms + 2_000)
     cell.crash(W0)
@@ -168,7 +171,7 @@ def test_the_end_of_a_configuration_survives_a_restart_of_the_witness() -> None:
 
 
 def test_votes_and_promises_survive_a_restart_of_the_witness() -> None:
-    """It keeps its incarnation only with its memory."""
+    """It keeps its incarnation only if it keeps its storage."""
     witness = Witness.bootstrap(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
     high, low = Ballot(5, S0), Ballot(4, S1)
     witness.receive(S0, Accept(1, 1, high, 0, 0, -1, EMPTY_BATCH_RAW, configuration_of(1)), 0)
@@ -185,8 +188,8 @@ def test_votes_and_promises_survive_a_restart_of_the_witness() -> None:
     assert [report.ballot for report in promise.votes] == [high]
 
 
-def test_a_witness_that_starts_again_goes_on_deleting_what_it_had_forgotten() -> None:
-    """Of a former life's last words only a little is gone; each start would read the rest, and find more."""
+def test_a_restarted_witness_resumes_deleting_what_it_had_discarded() -> None:
+    """The former process has deleted only a little of it. Otherwise each start would read more leftovers."""
     ended, kept = put_slot(0, 3, Ballot(1, S0), -1, EMPTY_BATCH_RAW), put_slot(1, 9, Ballot(1, S0), -1, EMPTY_BATCH_RAW)
     forgotten = put_slot(1, 3, Ballot(1, S0), -1, EMPTY_BATCH_RAW)
     storage = FakeStableStorage()
@@ -199,8 +202,8 @@ def test_a_witness_that_starts_again_goes_on_deleting_what_it_had_forgotten() ->
     assert not {ended.key, forgotten.key} & left
 
 
-def test_a_witness_answers_only_those_who_name_it() -> None:
-    """A configuration in which it does not vote, or as somebody else, is none of its business."""
+def test_a_witness_answers_only_in_configurations_that_list_it() -> None:
+    """It ignores a configuration in which it does not vote, or which lists another incarnation."""
     witness = Witness.bootstrap(MEMBERS[2], AgreementSettings(), MEMBERS, 0)
     witness.on_persisted(witness.take_output().token or 0, 0)
     without = configuration_of(1).after(ServerLeft(1, fenced=True))
@@ -215,7 +218,7 @@ def test_a_witness_answers_only_those_who_name_it() -> None:
         assert witness.take_output().sends == ()
 
 
-def test_a_witness_without_memory_asks_to_be_named_and_votes_only_then() -> None:
+def test_a_witness_without_state_announces_itself_and_votes_only_once_it_is_listed() -> None:
     """Its new incarnation is in no configuration until `WitnessReplaced` is ordered."""
     cell = LocalCell()
     cell.elect()
@@ -232,8 +235,8 @@ def test_a_witness_without_memory_asks_to_be_named_and_votes_only_then() -> None
     assert cell.payloads(S0)[-1] == b"x"
 
 
-def test_a_witness_whose_clock_went_back_begins_anew_above_its_newest_incarnation() -> None:
-    """It lost its memory twice; under the incarnation that it takes the second time no server can name it."""
+def test_a_witness_whose_clock_went_back_restarts_above_its_newest_incarnation() -> None:
+    """It has lost its storage twice, and no configuration can list the incarnation that it took the second time."""
     cell = LocalCell()
     cell.elect()
     for incarnation in (2_000, 1_000):
@@ -251,10 +254,10 @@ def test_a_witness_whose_clock_went_back_begins_anew_above_its_newest_incarnatio
     assert b"x" in cell.payloads(S1)
 
 
-def test_a_witness_that_comes_back_with_an_older_disk_is_named_again() -> None:
-    """Its disk was not mounted at one start, and the cell named the memory that began without it.
+def test_a_witness_that_returns_with_an_older_disk_is_listed_again() -> None:
+    """Its disk was not mounted at one start, so the cell has listed the incarnation that began without it.
 
-    At the next start the disk is there.  By its own word the witness is a member, and the servers ask somebody else.
+    At the next start, the disk is back. The witness considers itself a member, but the servers address another one.
     """
     cell = LocalCell()
     cell.elect()
@@ -282,8 +285,8 @@ def test_a_witness_that_comes_back_with_an_older_disk_is_named_again() -> None:
     assert {vote.incarnation for vote in votes} == {cell.witness(W0).identity.incarnation}
 
 
-def test_a_witness_that_starts_again_says_who_it_is_and_falls_silent() -> None:
-    """It changes nothing if the cell still names it, and nobody answers."""
+def test_a_restarted_witness_announces_itself_only_a_few_times() -> None:
+    """If the cell still lists it, this changes nothing, and no server answers."""
     cell = LocalCell()
     cell.elect()
     cell.advance(1_000)
@@ -299,8 +302,8 @@ def test_a_witness_that_starts_again_says_who_it_is_and_falls_silent() -> None:
         witness.on_timer(due_ms)
 
 
-def test_an_incarnation_that_another_life_was_told_of_is_not_taken_again() -> None:
-    """A server that lags tells each life of the witness the same."""
+def test_an_incarnation_that_an_earlier_process_may_have_used_is_not_taken_again() -> None:
+    """A lagging server tells each process of the witness the same latest incarnation."""
     taken = set()
     for incarnation in (1_001, 1_002):
         witness = Witness.without_state(Identity(W0, incarnation), AgreementSettings(), MEMBERS, 0)
@@ -311,7 +314,7 @@ def test_an_incarnation_that_another_life_was_told_of_is_not_taken_again() -> No
 
 @pytest.mark.parametrize("tolerated_faults", [2, 3])
 def test_the_highest_witnesses_are_asked_nothing_in_a_smaller_configuration(tolerated_faults: int) -> None:
-    """As many as servers may still fail are enough, and more would not be safe."""
+    """One witness for each server that may still fail is enough, and more would not be safe."""
     cell = LocalCell(tolerated_faults)
     cell.elect()
     cell.advance(1_000)

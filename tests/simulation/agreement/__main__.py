@@ -16,7 +16,7 @@ from tests.simulation.agreement.run import Report, run_seed
 
 
 def main() -> int:
-    """Run the seeds asked for; 1 if one fails."""
+    """Run the requested seeds. Return 1 if one of them fails."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many")
     parser.add_argument("--first", type=int, default=0, help="the first one")

@@ -1,4 +1,4 @@
-"""What must hold of every schedule, told from the deliveries alone."""
+"""The properties that every schedule must have, checked from the deliveries alone."""
 
 import hashlib
 from collections.abc import Iterable
@@ -14,7 +14,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Violation(AssertionError):
-    """Raised by a checker: the schedule has broken a promise of the agreement stage."""
+    """Raised by a checker: the schedule has violated a guarantee of agreement."""
 
 
 class TwoHistories(Violation):
@@ -22,7 +22,7 @@ class TwoHistories(Violation):
 
 
 def chained(digest: bytes, entry: Entry | Change) -> bytes:
-    """The state of an application that only remembers everything: a digest of the former state and the entry."""
+    """Return the next state of an application that hashes everything: a digest of the former state and the entry."""
     kind = type(entry).__name__.encode()
     return hashlib.blake2b(digest + kind + _encode(entry), digest_size=16).digest()
 
@@ -36,7 +36,7 @@ class OrderChecker:
         """The state after 0, 1, … entries."""
 
     def record(self, identity: Identity, expected: int, delivery: Delivery) -> bool:
-        """`identity` delivers, and should deliver the sequence number `expected`; whether nobody did before."""
+        """Check a delivery, which must have the sequence number `expected`. Return whether it is the first of these."""
         if delivery.sequence != expected:
             raise Violation(f"{identity} delivers {delivery.sequence} after {expected - 1}")
         index = delivery.sequence - 1
@@ -52,27 +52,27 @@ class OrderChecker:
         return False
 
     def check_snapshot(self, identity: Identity, sequence: int, digest: bytes) -> None:
-        """`identity` was given the application's state after `sequence` entries."""
+        """Check the application state that `identity` was given for the first `sequence` entries."""
         if sequence >= len(self.digests) or self.digests[sequence] != digest:
             raise Violation(f"{identity} was given a state that is not that after {sequence}")
 
 
 class OriginChecker:
-    """A2: what an origin proposed, at most once, in order and without gaps within one life of it."""
+    """A2: only proposed entries are delivered, at most once, and without gaps within one process of their origin."""
 
     def __init__(self) -> None:
         self._proposed: dict[tuple[int, int, int], set[bytes]] = {}
         self._last: dict[tuple[int, int], int] = {}
 
     def record_proposal(self, identity: Identity, number: int, payload: bytes) -> None:
-        """`identity` was given `number` for `payload`.
+        """Record that `identity` has assigned `number` to `payload`.
 
-        A crash before anything has left the process makes the next one give the same number again.
+        If a process crashes before it has sent anything, the next one assigns the same number again.
         """
         self._proposed.setdefault((identity.member.number, identity.incarnation, number), set()).add(payload)
 
     def record_first_delivery(self, entry: Entry) -> None:
-        """Somebody delivers `entry` as the first one."""
+        """Check an entry that no server has delivered before."""
         origin = (entry.server, entry.incarnation)
         if entry.payload not in self._proposed.get((*origin, entry.number), ()):
             raise Violation(f"{entry} was never proposed")
@@ -83,14 +83,14 @@ class OriginChecker:
 
 
 class MembershipChecker:
-    """A3: the configuration that the order makes, and that every server is in after the same sequence number."""
+    """A3: every server is in the configuration that the delivered changes produce."""
 
     def __init__(self, cell: Configuration) -> None:
         self.configurations = [cell]
         self._starts = [0]
 
     def record_first_delivery(self, sequence: int, change: Change) -> None:
-        """Somebody delivers a change as the first one."""
+        """Check a change that no server has delivered before."""
         objection = self.latest.objection(change)
         if objection is not None:
             raise Violation(f"{change} at {sequence}: {objection}")
@@ -99,11 +99,11 @@ class MembershipChecker:
 
     @property
     def latest(self) -> Configuration:
-        """The newest configuration that anybody has reached."""
+        """The newest configuration that any server has reached."""
         return self.configurations[-1]
 
     def check(self, identity: Identity, configuration: Configuration) -> None:
-        """`identity` believes to be in `configuration`."""
+        """Check the configuration that `identity` believes to be in."""
         if configuration.number > len(self.configurations):
             raise Violation(f"{identity} is in {configuration}, which nobody has delivered")
         if self.configurations[configuration.number - 1] != configuration:
@@ -111,7 +111,7 @@ class MembershipChecker:
 
 
 class Checkers:
-    """All of them, fed by every server."""
+    """All checkers. Every server reports to them."""
 
     def __init__(self, cell: Configuration) -> None:
         self.order = OrderChecker()
@@ -119,7 +119,7 @@ class Checkers:
         self.membership = MembershipChecker(cell)
 
     def record(self, identity: Identity, delivered: int, deliveries: Iterable[Delivery]) -> int:
-        """`identity`, which has delivered up to `delivered`, delivers more; up to where."""
+        """Check the deliveries that follow the sequence number `delivered`. Return the last sequence number."""
         for delivery in deliveries:
             delivered += 1
             if not self.order.record(identity, delivered, delivery):

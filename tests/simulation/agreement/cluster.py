@@ -1,4 +1,4 @@
-"""All members of a cell, the schedule, and the ends and beginnings of processes."""
+"""All members of a cell, the schedule, and the starts and crashes of processes."""
 
 import copy
 import heapq
@@ -22,7 +22,7 @@ from tests.simulation.agreement.options import Options
 from tests.simulation.agreement.process import Disk, Process, start_core
 
 FENCE_DELAY_MS = 500
-"""A server fences this long after the one below it would."""
+"""A server fences this much later than the server with the next lower id."""
 
 
 class Cluster:
@@ -56,11 +56,11 @@ class Cluster:
         self._schedule: list[tuple[int, int, Callable[[], None]]] = []
         self._count = 0
         self._seen: dict[tuple[MemberId, MemberId], Seen | None] = {}
-        """What the first member remembers of the second."""
+        """The latest write that the first member has recorded of the second."""
         self._copies: dict[MemberId, tuple[int, Disk]] = {}
         self._restored: dict[MemberId, int] = {}
         self.older_copy_count = 0
-        """How many were noticed."""
+        """How many restored copies were detected."""
         for identity in self.members:
             self._start(identity, Start.BOOTSTRAP)
 
@@ -72,7 +72,7 @@ class Cluster:
         heapq.heappush(self._schedule, (self.now_ms + delay_ms, self._count, action))
 
     def run_until(self, end_ms: int, is_over: Callable[[], bool] | None = None) -> bool:
-        """Run the schedule; whether `is_over` held before `end_ms`.  It is asked every 100 ms."""
+        """Run the schedule. Return whether `is_over`, which is called every 100 ms, held before `end_ms`."""
         asked_ms = self.now_ms
         while self._schedule and self._schedule[0][0] <= end_ms:
             self.now_ms, _, action = heapq.heappop(self._schedule)
@@ -92,7 +92,7 @@ class Cluster:
     def _deliver(
         self, sender: MemberId, receiver: MemberId, message: Message, report: tuple[Progress, Seen | None] | None
     ) -> None:
-        """A real link carries its report first; this network keeps no order, so every message carries one."""
+        """Deliver a message with a progress report. A real link sends that first, but this network keeps no order."""
         process = self.processes.get(receiver)
         if process is None:
             return
@@ -107,7 +107,7 @@ class Cluster:
         process.receive(sender, message)
 
     def exchange_reports(self) -> None:
-        """Running members tell each other how far their storages are, whatever else they say."""
+        """Have the running members report their latest writes to each other, even if they send nothing else."""
         for sender, process in self.processes.items():
             for receiver in self.processes.keys() - {sender}:
                 self._seen[receiver, sender] = process.progress.after(self._seen.get((receiver, sender)))
@@ -120,9 +120,9 @@ class Cluster:
                 self.lose_memory(receiver)
 
     def copy_or_restore(self, member: MemberId) -> None:
-        """Copy a member's disk; or put a copy back, if all others have seen more than it holds.
+        """Copy a member's disk, or restore a copy if all other members have seen later writes.
 
-        Not one in which the member is the only server: that would go on before it has heard of anybody.
+        A copy in which the member is the only server is not restored. It would continue without hearing from a peer.
         """
         incarnation, disk = self._copies.get(member, (0, self.disks[member]))
         if incarnation != self.incarnations[member]:
@@ -181,12 +181,12 @@ class Cluster:
             process.crash()
 
     def restart(self, member: MemberId, vouched: tuple[int, ...] = ()) -> None:
-        """Start a member that does not run, with its disk."""
+        """Start a stopped member with its disk."""
         if self.is_running(member):
             return
         identity = Identity(member, self.incarnations[member])
         is_born = any(self.disks[member].storage.scan(b"", b"\xff"))
-        # A birth record that was lost was never relied upon: nothing has left the process before it.
+        # No member relies on an identity record that was lost, because nothing is sent before it is durable.
         self._start(identity, Start.RECOVERED if is_born else self._start_without_memory(identity), vouched)
 
     def _start_without_memory(self, identity: Identity) -> Start:
@@ -194,7 +194,7 @@ class Cluster:
         return Start.BOOTSTRAP if is_first else Start.WITHOUT_STATE
 
     def lose_memory(self, member: MemberId) -> None:
-        """Replace a member's disk by an empty one and start it again, as somebody new."""
+        """Replace a member's disk by an empty one, and start it with a new incarnation."""
         self.crash(member)
         self.disks[member] = Disk()
         if self.keeps_identity_without_memory:
@@ -221,11 +221,11 @@ class Cluster:
     # --- what the bound allows ---------------------------------------------------------------------------------
 
     def may_lose_memory(self, member: MemberId) -> bool:
-        """Whether one more lost memory stays within the bound.
+        """Return whether one more lost disk stays within the fault bound.
 
-        At most `f` members of the cell may be down for longer than a restart: have left, or have lost their memory.
-        And every server of the newest configuration must have left the ones before: until then the memories of their
-        members are needed too.  While a change is under way it is not known which members are needed.
+        At most `f` members may have left or have lost their disks. Every server of the newest configuration must also
+        have left the earlier ones, because until then the disks of their members are needed too. While a change is
+        under way, it is not known which members are needed.
         """
         latest = self.checkers.membership.latest
         if self._is_change_under_way(latest.number):
@@ -238,7 +238,7 @@ class Cluster:
         )
 
     def _is_whole(self, member: MemberId) -> bool:
-        """Whether the newest configuration names the memory that `member` has, and nothing threatens it."""
+        """Return whether the newest configuration lists the incarnation on the disk of `member`, and will keep it."""
         latest = self.checkers.membership.latest
         process = self.processes.get(member)
         if self._departing.get(member) == self.incarnations[member] or (process and process.is_rejoin_wanted):
@@ -254,7 +254,7 @@ class Cluster:
         return isinstance(process.node, Node) and process.node.role is Role.STARTING
 
     def order_departure(self, asked: MemberId, target: MemberId) -> None:
-        """A server's manager, or a peer, finds a server of no use; that is a fault too."""
+        """Request the removal of a server that its manager or a peer finds useless. That counts as a fault too."""
         process = self.processes.get(asked)
         if process is None or not self.may_lose_memory(target):
             return
@@ -265,7 +265,7 @@ class Cluster:
         process.do(lambda: node.propose_change(left, self.now_ms))
 
     def _is_change_under_way(self, number: int) -> bool:
-        """Whether anybody has voted for a change in this configuration."""
+        """Return whether any member has voted for a change in this configuration."""
         for disk in self.disks.values():
             slots = read_storage(disk.storage.scan(PREFIX, PREFIX_END)).of(number).slots
             if any(decode_batch(record.batch).change is not None for record in slots.values()):

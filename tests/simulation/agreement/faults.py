@@ -34,7 +34,7 @@ class Faults:
         self._schedule_next()
 
     def stop(self) -> None:
-        """Let nothing go wrong any more."""
+        """Stop causing faults."""
         self._is_over = True
 
     def _schedule_next(self) -> None:
@@ -86,7 +86,7 @@ class Faults:
         self._cluster.network.cut(others, [server])
 
     def _turn_partition(self) -> None:
-        """Split all members into two sides anew: the witnesses may come to the other one."""
+        """Split all members into two new sides. The witnesses may change sides."""
         sides: tuple[list[MemberId], list[MemberId]] = ([], [])
         for member in sorted(self._cluster.disks):
             sides[self._rng.randrange(2)].append(member)
@@ -110,18 +110,18 @@ class Faults:
 
 
 class Operator:
-    """Brings back who has left: with an empty disk and a new incarnation, as a learner that asks to join."""
+    """Brings back the servers that have left, each as a learner with an empty disk and a new incarnation."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._starting_since: dict[MemberId, int] = {}
         self.restarts_all = False
-        """Whether every member that does not run is started again: one may have been fenced."""
+        """Whether every stopped member is started again, since one may have been fenced."""
         self._is_over = False
         self._act()
 
     def stop(self) -> None:
-        """Bring nobody back any more."""
+        """Stop bringing servers back."""
         self._is_over = True
 
     def _act(self) -> None:
@@ -140,7 +140,7 @@ class Operator:
         self._cluster.after(OPERATOR_INTERVAL_MS, self._act)
 
     def _maybe_vouch(self, member: MemberId) -> None:
-        """Without witnesses: a cell that waits for a server whose memory is gone needs somebody to say so."""
+        """Without witnesses, declare a server lost if the cell waits for it and its disk is gone."""
         cluster = self._cluster
         node = cluster.processes[member].node
         if not isinstance(node, Node) or node.role is not Role.STARTING:

@@ -26,7 +26,7 @@ class SimulatedNetwork:
         self.witness_messages = 0
 
     def send(self, sender: MemberId, receiver: MemberId, message: Message) -> None:
-        """Take a message; what becomes of it is drawn."""
+        """Take a message, and draw whether and when it arrives."""
         if not (sender.is_server and receiver.is_server):
             self.witness_messages += 1
         if (sender, receiver) in self._cut:

@@ -1,4 +1,4 @@
-"""What is drawn once per seed."""
+"""The options that are drawn once per seed."""
 
 import random
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ class Options:
     loss: float
     duplication: float
     straggling: float
-    """Share of messages that take up to ten times the usual delay, and so overtake each other widely."""
+    """The share of messages that take up to ten times the usual delay, and so arrive far out of order."""
     sync_max_ms: int
     compaction_interval: int
     """Entries between two durable states of the application."""
@@ -30,7 +30,7 @@ class Options:
     restores_copies: bool = False
     """Whether members are restored from older copies of their disks."""
     loses_majority: bool = False
-    """Whether all servers but one are lost in the end, and the operator has that one go on."""
+    """Whether all servers but one are lost at the end, and the operator lets that one continue."""
 
     @classmethod
     def draw(cls, rng: random.Random, tolerated_faults: int | None = None, has_witnesses: bool = True) -> "Options":
@@ -53,7 +53,7 @@ class Options:
         )
 
     def settings(self) -> AgreementSettings:
-        """The settings of every member: short times, small limits, so that each is reached."""
+        """Return the settings of every member. Times are short and limits are small, so that each is reached."""
         return AgreementSettings(
             heartbeat_ms=100,
             election_timeout_min_ms=400,

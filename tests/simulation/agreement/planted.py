@@ -24,24 +24,24 @@ class ForgetfulWitness(Witness):
     """Drops a configuration as it should, but does not remember that it has ended."""
 
     def has_ended(self, number: int) -> bool:
-        """Answer about everything, from whatever memory is left."""
+        """Answer in every configuration, from whatever records are left."""
         return False
 
 
 class ClusterWithForgetfulWitness(Cluster):
-    """A witness that forgets too much."""
+    """A cell whose witnesses forget that a configuration has ended."""
 
     witness_type = ForgetfulWitness
 
 
 class ClusterWithOldIdentities(Cluster):
-    """A member that lost its memory answers under its old identity."""
+    """A cell in which a member that has lost its disk answers under its old identity."""
 
     keeps_identity_without_memory = True
 
 
 class ShrunkenConfiguration(Configuration, frozen=True):
-    """Needs fewer votes after a server has left, but lets all witnesses vote: two quorums need not meet."""
+    """Needs fewer votes after a server has left, but lets all witnesses vote, so two quorums can be disjoint."""
 
     def voting_witnesses(self) -> tuple[Seat, ...]:
         """Return all witnesses."""
@@ -54,13 +54,13 @@ class ShrunkenConfiguration(Configuration, frozen=True):
 
 
 class NodeOfShrunkenConfiguration(Node):
-    """A server that counts so."""
+    """A server that uses `ShrunkenConfiguration`."""
 
     configuration_type = ShrunkenConfiguration
 
 
 class ClusterOfShrunkenConfigurations(Cluster):
-    """Quorums of a shrunken configuration that do not meet."""
+    """A cell whose quorums can be disjoint after a server has left."""
 
     node_type = NodeOfShrunkenConfiguration
     configuration_type = ShrunkenConfiguration
@@ -86,13 +86,13 @@ class BallotKeepingElection(Election):
 
 
 class BallotKeepingRouter(Router):
-    """Wires it in."""
+    """A router that uses `BallotKeepingElection`."""
 
     electing_type = BallotKeepingElection
 
 
 class BallotKeepingNode(Node):
-    """A server that does so."""
+    """A server that uses `BallotKeepingRouter`."""
 
     router_type = BallotKeepingRouter
 
@@ -110,7 +110,7 @@ class ClusterWithLyingDisks(Cluster):
 
 
 class ClusterOfBelievedCopies(Cluster):
-    """A member that was restored from an older copy votes as its former self."""
+    """A cell in which a member that was restored from an older copy votes under its old identity."""
 
     believes_older_copies = True
 

@@ -45,7 +45,7 @@ class Disk:
         self.runs = with_run(self.runs, Run(run_id, self.serial))
 
     def durable_configuration(self, cell: Configuration) -> int:
-        """In which configuration a restart from this disk would begin."""
+        """Return the configuration in which a restart from this disk would begin."""
         return configuration_after_restart(read_storage(self.storage.scan_durable(PREFIX, PREFIX_END)), cell)
 
 
@@ -75,7 +75,7 @@ class World(Protocol):
         ...
 
     def on_event(self, process: "Process", event: Event) -> None:
-        """A core has reported something that operators or shells act upon."""
+        """Handle an event of a core on which an operator or a shell acts."""
         ...
 
 
@@ -113,7 +113,7 @@ class Process:
 
     @property
     def progress(self) -> Progress:
-        """What it tells other members of its storage."""
+        """What the process reports about its storage to other members."""
         return Progress(self.identity.incarnation, self.disk.serial, self.disk.runs)
 
     # --- inputs ------------------------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class Process:
         self._world.checkers.origins.record_proposal(self.identity, number, payload)
 
     def maybe_ask_to_join(self) -> None:
-        """A learner asks to become a member, again and again."""
+        """On a learner, repeat the request to become a member."""
         node = self.node
         if isinstance(node, Node) and not node.is_member and node.role is Role.LEARNER and not self.is_rejoin_wanted:
             joined = ServerJoined(self.identity.member.number, self.identity.incarnation, b"two domains")
@@ -157,7 +157,7 @@ class Process:
         self.is_paused = True
 
     def resume(self) -> None:
-        """Go on: what came meanwhile is handled in any order with the timers."""
+        """Continue. The inputs that have arrived meanwhile are handled before or after the timers."""
         if not self.is_alive or not self.is_paused:
             return
         self.is_paused = False
@@ -276,7 +276,7 @@ class Process:
         self._world.after(self._world.rng.randint(0, 200), lambda: self._confirm_snapshot(node, sequence))
 
     def _confirm_snapshot(self, node: Node, sequence: int) -> None:
-        """The application's copy is durable."""
+        """Tell the core that the application's snapshot is durable."""
         if self.is_alive and self.disk.sequence < sequence:
             self.disk.sequence = sequence
             self.disk.digest = self._world.checkers.order.digests[sequence]

@@ -21,7 +21,7 @@ LOSSY_MS = 2_000
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a schedule came to."""
+    """The result of one schedule."""
 
     seed: int
     options: Options
@@ -62,14 +62,14 @@ class Clients:
         self._cluster.after(self._rng.randint(1, 2 * interval_ms), self._go_on)
 
     def propose_anywhere(self) -> None:
-        """One entry at one running server."""
+        """Propose one entry at one running server."""
         servers = self._cluster.servers
         if servers:
             self._count += 1
             self._rng.choice(servers).propose(b"%d" % self._count)
 
     def propose_everywhere(self) -> None:
-        """One entry at each running server."""
+        """Propose one entry at each running server."""
         for server in self._cluster.servers:
             self._count += 1
             server.propose(b"%d" % self._count)
@@ -122,7 +122,7 @@ def _run_liveness_phase(cluster: Cluster, clients: Clients, liveness_ms: int) ->
 
 
 def _lose_majority(cluster: Cluster, rng: random.Random, liveness_ms: int) -> None:
-    """All servers were voting, so the survivor has everything that was delivered; some witnesses may survive too."""
+    """Lose all servers but one, and some witnesses. All servers were voting, so the survivor has every delivery."""
     cluster.run_until(cluster.now_ms + 10_000)  # stalled disks come back
     clients = Clients(cluster, rng)
     cluster.run_until(cluster.now_ms + rng.randint(1, 1_000))
@@ -165,7 +165,7 @@ def _has_gone_on_without(cluster: Cluster, server: MemberId) -> bool:
 
 
 def _is_complete(cluster: Cluster) -> bool:
-    """Every server and witness is named with its present incarnation, and every server knows it."""
+    """Return whether the configuration lists every member's current incarnation, and every server knows that."""
     latest = cluster.checkers.membership.latest
     witnesses = {MemberId.witness(number): incarnation for number, incarnation in latest.witnesses}
     named = dict(latest.incarnations) | witnesses
@@ -174,7 +174,7 @@ def _is_complete(cluster: Cluster) -> bool:
 
 
 def _is_quiet(cluster: Cluster) -> bool:
-    """Everything proposed by a present incarnation is delivered everywhere."""
+    """Return whether everything that a current incarnation has proposed is delivered everywhere."""
     delivered = {node.delivered_sequence for node in cluster.nodes()}
     is_even = delivered == {len(cluster.checkers.order.history)}
     return is_even and _is_complete(cluster) and not any(node.undelivered_count for node in cluster.nodes())

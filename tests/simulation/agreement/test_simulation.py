@@ -1,4 +1,4 @@
-"""Schedules that the correct code survives, and planted mistakes that it is known not to contain."""
+"""Schedules that the correct code survives, and planted mistakes that the checkers must find."""
 
 import dataclasses
 import random
@@ -16,7 +16,7 @@ SEEDS_MAX = 60
 
 
 def options_for_hunting(tolerated_faults: int) -> Options:
-    """A network that loses nothing but is cut often: what the classic mistakes need is changes of sides."""
+    """Return options for a network that loses nothing but is often partitioned, which the classic mistakes need."""
     return dataclasses.replace(
         Options.draw(random.Random(0)),
         tolerated_faults=tolerated_faults,
@@ -37,7 +37,7 @@ def options_for_hunting(tolerated_faults: int) -> Options:
 @pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
 @pytest.mark.parametrize("first_seed", [0, 100])
 @pytest.mark.slow
-def test_no_schedule_breaks_a_promise(tolerated_faults: int, first_seed: int) -> None:
+def test_no_schedule_violates_a_guarantee(tolerated_faults: int, first_seed: int) -> None:
     """Every server delivers the same history, and after the faults everything that was proposed is delivered."""
     for seed in range(first_seed, first_seed + 12):
         options = Options.draw(random.Random(seed), tolerated_faults)
@@ -47,8 +47,8 @@ def test_no_schedule_breaks_a_promise(tolerated_faults: int, first_seed: int) ->
 
 @pytest.mark.parametrize("tolerated_faults", [1, 2])
 @pytest.mark.slow
-def test_no_schedule_breaks_a_promise_without_witnesses(tolerated_faults: int) -> None:
-    """Fences take the witnesses' place, and servers that start are nobody."""
+def test_no_schedule_violates_a_guarantee_without_witnesses(tolerated_faults: int) -> None:
+    """Fencing replaces the witnesses, and a restarted server waits for the others."""
     for seed in range(12):
         options = Options.draw(random.Random(seed), tolerated_faults, has_witnesses=False)
         print(f"seed {seed}: {options}")
@@ -57,8 +57,8 @@ def test_no_schedule_breaks_a_promise_without_witnesses(tolerated_faults: int) -
 
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 40), marks=pytest.mark.long)], ids=["few", "many"])
 @pytest.mark.slow
-def test_no_older_copy_and_no_lost_majority_breaks_a_promise(seeds: range) -> None:
-    """A restored member joins as a new one; a single survivor goes on with everything that was delivered."""
+def test_no_older_copy_and_no_lost_majority_violates_a_guarantee(seeds: range) -> None:
+    """A restored member joins as a new one. A single survivor continues with everything that was delivered."""
     noticed = 0
     for seed in seeds:
         options = Options.draw(random.Random(seed), 1 + seed % 2, has_witnesses=seed % 4 != 3)
@@ -81,14 +81,14 @@ def test_a_schedule_that_has_stalled_a_cell_passes(seed: int) -> None:
 
 
 def test_a_seed_gives_the_same_schedule_again() -> None:
-    """A failure can be looked at: everything is drawn from the seed."""
+    """Everything is drawn from the seed, so a failure can be reproduced."""
     assert run_seed(5) == run_seed(5)
 
 
 @pytest.mark.parametrize("mistake", sorted(PLANTED))
 @pytest.mark.slow
 def test_a_planted_mistake_splits_the_cell_within_few_schedules(mistake: str) -> None:
-    """The checkers find what others have got wrong; each schedule with the correct code passes."""
+    """The checkers find each mistake, and the correct code passes the same schedule."""
     options = options_for_hunting(tolerated_faults=2)
     if mistake == "lying-disk":
         options = dataclasses.replace(options, tolerated_faults=1, fault_interval_ms=200, sync_max_ms=50)
@@ -113,7 +113,7 @@ def test_a_server_that_leaves_before_another_knows_it_stalls_the_cell_within_few
 
 
 def splits(cluster_type: type[Cluster], seed: int, options: Options) -> bool:
-    """Whether two servers deliver different histories.  Other complaints are of no interest here."""
+    """Return whether two servers deliver different histories. Other violations do not count here."""
     try:
         run_seed(seed, cluster_type, options, liveness_ms=10_000)
     except TwoHistories:
