@@ -420,7 +420,7 @@ class Recovery:
             feed.suspicion = "it claims a position that the cell has not reached"
 
     def _maybe_begin(self, need: str, earlier_turns: tuple[int, ...]) -> None:
-        """Begin for the most urgent reason. A client may be able to cause a suspicion, so that reason is rationed."""
+        """Begin for the most urgent reason. A client may be able to cause a suspicion, so that has a rate limit."""
         context, suspicion = self._context, self._domains.serving.suspicion
         if need:
             self.begin(need)

@@ -59,7 +59,7 @@ def test_every_cited_rule_is_in_the_page() -> None:
 
 def test_every_rule_names_a_file_with_tests() -> None:
     for rule, text in rules().items():
-        files = re.findall(r"`(tests/\S+)`", text)
+        files = re.findall(r"`(tests/(?!models/\w+\.pml)\S+)`", text)
         assert files, f"{rule} names no test"
         for file in files:
             assert "def test_" in sources().get(file, ""), f"{rule} names {file}"
