@@ -52,6 +52,8 @@ disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 
 - `-c FILE` or `SPARE_CONFIG` names the configuration; the default is `spare.toml`.
 - `--debug` shows the traceback of an error.
+- A command that has written nothing for 12 seconds prints `still working` on standard error, unless it is waiting \
+for an answer, serving or streaming.
 - Commands with `[-o]` take `-o wide`, which adds minor columns, and `-o json`, which prints one document, or one per \
 line when following. Its `schema` number (absent with `events -f`) changes \
 when a key is removed or changes its meaning.

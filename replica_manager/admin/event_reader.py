@@ -113,7 +113,7 @@ def read_events(
         if member.is_server and is_local(config, member) and not liars_max:
             raise error
     if errors and len(errors) == len(results):
-        raise _nobody_responds(config, errors)
+        raise _no_member_responds(config, errors)
     found: list[Event] = []
     for member, result in results.items():
         if isinstance(result, ControlError):
@@ -145,7 +145,7 @@ def follow_events(
     results = in_parallel(_members(servers, witnesses), lambda member: connect(config, member, ANSWER_TIMEOUT_S))
     errors = {member: result for member, result in results.items() if isinstance(result, ControlError)}
     if len(errors) == len(results):
-        raise _nobody_responds(config, errors)
+        raise _no_member_responds(config, errors)
     for member, error in errors.items():
         on_missing(member, error)
     follower = _Follower(config, query)
@@ -222,7 +222,7 @@ def _members(servers: Sequence[int], witnesses: Sequence[int]) -> list[MemberId]
     return [*map(MemberId.server, servers), *map(MemberId.witness, witnesses)]
 
 
-def _nobody_responds(config: Config, errors: Mapping[MemberId, ControlError]) -> ControlError:
+def _no_member_responds(config: Config, errors: Mapping[MemberId, ControlError]) -> ControlError:
     of_servers = {member.number: error for member, error in errors.items() if member.is_server}
     is_all = len(of_servers) == len(config.server) or (of_servers and config.cell.kind == "one-machine")
     return no_server_responds(config, of_servers) if is_all else next(iter(errors.values()))

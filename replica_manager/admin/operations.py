@@ -21,7 +21,7 @@ Result = Mapping[str, Any]
 
 
 class Operations(Protocol):
-    """What each mode does in its own way. Every command raises `ControlError` if it is refused or nobody responds."""
+    """What each mode does in its own way. Every command raises `ControlError` if it is refused or unanswered."""
 
     def explain(self, config: Config, sequence: int, timeout_s: float, /) -> dict[str, Any]:
         """See `explain_sequence`."""

@@ -1,11 +1,13 @@
 """The demo fails on every fault except the lie that it has planned."""
 
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
 from benchmarks.demo.faults import unplanned_faults
-from benchmarks.demo.verdict import problems_of
+from benchmarks.demo.settings import DemoSettings
+from benchmarks.demo.verdict import conclude, problems_of
 from replica_manager.lab.cell import LocalCell
 
 
@@ -89,3 +91,37 @@ def test_each_failure_with_rebft_is_a_problem(change: dict[str, Any], problem: s
     assert problems_of(good) == []
     (found,) = problems_of(good | change)
     assert problem in found
+
+
+MEASURED = GOOD | {
+    "settings": {"session_s": 10, "clients": 5},
+    "drill": {"is_masked": True, "problems": [], "restored_ms": 3000, "domain": "s0.g1"},
+    "recovery": {"given_up": {}, "renewed": [0, 1]},
+    "freeze": {"server": 2, "frozen_s": 5},
+    "other_loads": {"faults": {"requests": 9, "failed_requests": 0, "failures": {}}},
+    "times_s": {"lie_visible": 1, "restored": 4, "recovered": 10},
+    "counters": {"s0": {"view_changes": 0}},
+    "latency_ms": {"p50": 1, "p90": 2, "p99": 3},
+    "domains": "containers",
+    "cpu_seconds": {"e": 1.0},
+    "suspended_seconds": {},
+    "refreshes": {},
+    **dict.fromkeys(("requests", "throughput_rps", "modifying_requests"), 10),
+    **dict.fromkeys(("sorry_share", "passive_cpu_share"), 0.01),
+}
+
+
+@pytest.mark.parametrize(
+    ("mode", "members", "labels"),
+    [
+        ("spare", "2 servers, 1 witness", ["lie", "recovery", "faulty domains", "passive replicas"]),
+        ("rebft", "4 rebft servers", ["frozen server", "disagreements", "passive replica"]),
+        ("pbft", "4 pbft servers", ["frozen server", "disagreements"]),
+    ],
+)
+def test_the_summary_has_the_lines_of_its_mode(tmp_path: Path, mode: str, members: str, labels: list[str]) -> None:
+    document = MEASURED | {"mode": mode, "roles": {"e": "passive" if mode == "rebft" else "active"}}
+    head, *lines = conclude(DemoSettings(tmp_path, tmp_path), document)["summary"].splitlines()
+    of_a_mode = ("lie", "recovery", "faulty", "frozen", "disagreements", "passive")
+    assert members in head
+    assert [line[:22].strip() for line in lines if line[2:].startswith(of_a_mode)] == labels

@@ -27,7 +27,7 @@ def cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
 
 
 def test_help_names_every_command_and_imports_none() -> None:
-    """`spare --help` is there at once: nothing heavy is imported for it."""
+    """`spare --help` must be fast, so it imports no large library."""
     program = (
         "import sys; from replica_manager.cli.root import spare\n"
         "try: spare.main(['--help'])\n"
@@ -72,7 +72,6 @@ def test_every_command_accepts_the_short_help_option() -> None:
 
 
 def test_a_wrong_command_line_is_one_sentence_and_a_hint(cell: FakeCell) -> None:
-    """As every other error."""
     result = cell.run("explain", "abc")
     assert result.exit_code == ExitCode.USAGE
     lines = result.output.splitlines()
@@ -83,8 +82,8 @@ def test_a_wrong_command_line_is_one_sentence_and_a_hint(cell: FakeCell) -> None
 
 
 @pytest.mark.parametrize("words", [("--debug", "chaos", "no-such"), ("chaos", "no-such", "--debug")])
-def test_a_traceback_can_be_asked_for_before_and_after_the_command(cell: FakeCell, words: tuple[str, ...]) -> None:
-    """Whoever sees an error adds the word to the line that failed."""
+def test_debug_is_accepted_before_and_after_the_command(cell: FakeCell, words: tuple[str, ...]) -> None:
+    """A user who sees an error appends the flag to the command that failed."""
     result = cell.run(*words, config=False)
     assert result.exit_code == ExitCode.USAGE
     assert "Traceback" in result.output
@@ -113,10 +112,10 @@ def speaks(cell: int, newest: int, **members: int | None) -> dict[str, object]:
         (speaks(1, 2, s1=2, w0=2), speaks(1, 2, s0=2, w0=2), "version 1, not 2: about to change"),
     ],
 )
-def test_status_says_why_a_cell_does_not_speak_the_newest_version(
+def test_status_says_why_a_cell_does_not_use_the_newest_version(
     cell: FakeCell, zero: dict[str, object], one: dict[str, object], words: str | None
 ) -> None:
-    """In the middle of an upgrade; a server of version 1 says nothing of it."""
+    """During an upgrade, a server of version 1 reports no version."""
     cell.servers[0].more_status, cell.servers[1].more_status = zero, one
     result = cell.run("status")
     assert "version" in result.output
@@ -127,8 +126,7 @@ def test_status_says_why_a_cell_does_not_speak_the_newest_version(
     assert ("0.2.0" in result.output) == bool(zero)
 
 
-def test_status_of_a_cell_that_serves(cell: FakeCell) -> None:
-    """Servers, roles, cursors, buffered updates, last refresh, CPU on one screen."""
+def test_status_shows_servers_roles_cursors_and_usage(cell: FakeCell) -> None:
     result = cell.run("status", "-o", "wide")
     assert result.exit_code == 0
     for shown in ("cell shop", "serving", "leader", "41", "7 / 2.0 KiB", "100 updates in 42 ms", "12.5 s", "80.0 MiB"):
@@ -138,8 +136,8 @@ def test_status_of_a_cell_that_serves(cell: FakeCell) -> None:
     assert "3.2 s" in rows[0]
 
 
-def test_status_for_programs_has_a_version_and_every_domain_once(cell: FakeCell) -> None:
-    """Each domain in the words of the server that hosts it."""
+def test_json_status_has_a_schema_and_every_domain_once(cell: FakeCell) -> None:
+    """The row of a domain comes from the server that hosts it."""
     document = json.loads(cell.run("status", "-o", "json").output)
     assert (document["schema"], document["state"], document["leader"], document["f"]) == (1, "serving", "s0", 1)
     assert [row["domain"] for row in document["domains"]] == ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
@@ -147,7 +145,7 @@ def test_status_for_programs_has_a_version_and_every_domain_once(cell: FakeCell)
 
 
 def test_exit_code_of_status_is_the_state_of_the_cell(cell: FakeCell) -> None:
-    """0 serving, 3 degraded but serving, 4 not serving: as monitoring wants it."""
+    """Monitoring relies on 0 for serving, 3 for degraded and 4 for not serving."""
     cell.servers[1].state = "degraded"
     assert cell.run("status").exit_code == 3
     cell.servers[1].state = "serving"
@@ -162,8 +160,7 @@ def test_exit_code_of_status_is_the_state_of_the_cell(cell: FakeCell) -> None:
     assert cell.run("replicas").exit_code == 4
 
 
-def test_topology_shows_what_runs_where(cell: FakeCell) -> None:
-    """Addresses, storage, domains, witnesses."""
+def test_topology_shows_addresses_storage_domains_and_witnesses(cell: FakeCell) -> None:
     result = cell.run("topology")
     assert result.exit_code == 0
     for shown in ("server 1", "127.0.0.1:7101", "domain s1.g2", "witness 0", "127.0.0.1:7250"):
@@ -172,8 +169,7 @@ def test_topology_shows_what_runs_where(cell: FakeCell) -> None:
     assert document["servers"][0]["domains"] == ["s0.g1", "s0.g2"]
 
 
-def test_events_of_all_servers_are_in_one_order(cell: FakeCell) -> None:
-    """By time; filtered by kind and server; the newest."""
+def test_events_are_merged_by_time_and_can_be_filtered(cell: FakeCell) -> None:
     cell.servers[0].log.record("server_left", server=1)
     cell.servers[1].log.record("vote_differs", domain="s0.g1")
     cell.servers[0].log.record("vote_differs", domain="s1.g1")
@@ -189,7 +185,7 @@ def test_events_of_all_servers_are_in_one_order(cell: FakeCell) -> None:
     assert cell.run("events", "-s", "9").exit_code == 2
 
 
-def test_events_never_obey_what_others_sent(cell: FakeCell) -> None:
+def test_control_characters_in_events_are_escaped(cell: FakeCell) -> None:
     """A client's bytes in an event must not move the operator's cursor."""
     cell.servers[0].log.record("client_rejected", text="\x1b[2Jgone\r\nnew line")
     output = cell.run("events").output
@@ -198,7 +194,7 @@ def test_events_never_obey_what_others_sent(cell: FakeCell) -> None:
 
 
 def test_events_of_a_server_that_is_down_come_from_its_file(cell: FakeCell) -> None:
-    """What happened last is most wanted when it no longer runs."""
+    """Operators need a server's last events most when it has stopped."""
     file = EventFile(cell.paths.event_file(1))
     log = EventLog(1, lambda: 5_000_000, file)
     log.record("removed", configuration=2)
@@ -211,8 +207,8 @@ def test_events_of_a_server_that_is_down_come_from_its_file(cell: FakeCell) -> N
     assert "server 0 does not respond and has no event file" in result.output
 
 
-def test_explain_shows_who_said_what(cell: FakeCell) -> None:
-    """Votes of all servers together; sizes from where the domain lives."""
+def test_explain_merges_the_votes_that_all_servers_know(cell: FakeCell) -> None:
+    """Only the server of a domain knows the sizes of its results."""
     result = cell.run("explain", "41")
     assert result.exit_code == 0
     agreeing, differing = (line for line in result.output.splitlines() if ".g1" in line)
@@ -232,8 +228,7 @@ def test_explain_finds_the_latest_dispute_of_servers_that_keep_no_evidence(cell:
     assert "No server that responded has kept the request" in result.stdout
 
 
-def test_explain_of_an_unknown_number_is_an_error_with_a_sentence(cell: FakeCell) -> None:
-    """Exit code 1; a number that is none is usage."""
+def test_explain_fails_for_an_unknown_or_invalid_sequence_number(cell: FakeCell) -> None:
     result = cell.run("explain", "99")
     assert (result.exit_code, result.stderr) == (1, "error: sequence 99 is not ordered yet\n")
     assert cell.run("explain", "0").exit_code == 2
@@ -242,7 +237,6 @@ def test_explain_of_an_unknown_number_is_an_error_with_a_sentence(cell: FakeCell
 
 
 def test_checkpoint_fails_if_states_differ(cell: FakeCell) -> None:
-    """For scripts: 0 only if all are equal."""
     result = cell.run("checkpoint")
     assert (result.exit_code, "all equal" in result.output) == (0, True)
     cell.servers[0].digests["s1.g1"] = "00" * 32
@@ -253,7 +247,7 @@ def test_checkpoint_fails_if_states_differ(cell: FakeCell) -> None:
 
 
 def test_configuration_is_named_before_or_after_the_command_or_by_the_environment(cell: FakeCell) -> None:
-    """And found as spare.toml where one stands; a missing one is a usage error."""
+    """The default is spare.toml in the working directory. A missing file is a usage error."""
     file = str(cell.file)
     for words in (("-c", file, "status"), ("status", "-c", file), ("status", "--config", file)):
         assert cell.run(*words, config=False).exit_code == 0
@@ -264,7 +258,7 @@ def test_configuration_is_named_before_or_after_the_command_or_by_the_environmen
 
 
 def test_check_prints_every_finding_and_fails_on_errors_only(cell: FakeCell) -> None:
-    """The output of `cell check` is what editors jump to."""
+    """Each finding has a file name and a line number, to which editors can jump."""
     assert cell.run("cell", "check").exit_code == 0
     cell.file.write_text(FILE + "[timeouts]\nheartbeat_ms = 400\n")
     warned = cell.run("cell", "check")
@@ -280,7 +274,7 @@ def test_check_prints_every_finding_and_fails_on_errors_only(cell: FakeCell) -> 
 
 
 def test_check_scores_how_much_the_replicas_have_in_common(cell: FakeCell) -> None:
-    """Readable, and whole as JSON: which image each server boots, and what is in all of them."""
+    """The JSON output also has each server's image, and the packages that all images share."""
     catalog = Catalog(cell.file.parent / "images")
     images = [put_image(catalog, name) for name in ("site-a", "site-b")]
     servers = '[[server]]\nid = 0\nimage = "site-a"\n[[server]]\nid = 1\n'
@@ -300,15 +294,14 @@ def test_check_scores_how_much_the_replicas_have_in_common(cell: FakeCell) -> No
     assert "of 3 packages, every server has 3 in the same version" in shown.output
 
 
-def test_check_scores_nothing_that_has_mistakes(cell: FakeCell) -> None:
-    """Values that stand in for wrong ones would be scored."""
+def test_check_gives_no_score_to_a_file_with_errors(cell: FakeCell) -> None:
+    """The score would rest on the defaults that replace the invalid values."""
     cell.file.write_text(FILE + "[timeouts]\nhearbeat_ms = 400\n")
     assert json.loads(cell.run("cell", "check", "-o", "json").output)["diversity"] is None
     assert "diversity" not in cell.run("cell", "check").output
 
 
-def test_check_names_images_that_are_missing(cell: FakeCell) -> None:
-    """With the command that builds them."""
+def test_check_names_missing_images_and_how_to_build_them(cell: FakeCell) -> None:
     cell.file.write_text('[cell]\nname = "shop"\n[service]\nimage = "key-value"\n')
     result = cell.run("cell", "check")
     assert result.exit_code == 2
@@ -316,8 +309,7 @@ def test_check_names_images_that_are_missing(cell: FakeCell) -> None:
     assert "spare image build key-value" in result.output
 
 
-def test_errors_of_ours_are_called_so_and_have_a_traceback_only_when_asked(cell: FakeCell) -> None:
-    """An operator never reads a traceback by accident."""
+def test_a_bug_is_reported_as_one_and_has_a_traceback_only_with_debug(cell: FakeCell) -> None:
     cell.paths.keys.mkdir(parents=True)
     (cell.paths.keys / "authority.crt").write_text("no certificate")
     plain = cell.run("keys", "show")
@@ -327,16 +319,15 @@ def test_errors_of_ours_are_called_so_and_have_a_traceback_only_when_asked(cell:
     assert "Traceback" in cell.run("--debug", "keys", "show").stderr
 
 
-def test_mistyped_commands_are_guessed(cell: FakeCell) -> None:
-    """Exit code 2, as all usage errors."""
+def test_a_mistyped_command_gets_a_suggestion(cell: FakeCell) -> None:
     result = cell.run("statsu")
     assert (result.exit_code, "Did you mean 'status'?" in result.stderr) == (2, True)
     assert cell.run("server", "run", "--id", "7").exit_code == 2
     assert "it has 0, 1" in cell.run("server", "run", "--id", "7").stderr
 
 
-def test_keys_are_made_shown_and_renewed(cell: FakeCell) -> None:
-    """`issue` does only what is needed."""
+def test_keys_are_created_shown_and_renewed(cell: FakeCell) -> None:
+    """`issue` creates only what is missing or due."""
     assert "made" in cell.run("keys", "init").output
     assert cell.run("keys", "issue").output.strip() == "issued: server-0, server-1, witness-0"
     assert "nothing" in cell.run("keys", "issue").output
@@ -346,8 +337,7 @@ def test_keys_are_made_shown_and_renewed(cell: FakeCell) -> None:
     assert [one["name"] for one in document["certificates"]] == ["authority", "server-0", "server-1", "witness-0"]
 
 
-def test_down_without_a_terminal_deletes_data_only_when_told_to(cell: FakeCell) -> None:
-    """`--purge` needs `--yes`; `--dry-run` shows the plan and does nothing."""
+def test_purge_without_a_terminal_needs_yes(cell: FakeCell) -> None:
     cell.paths.state_dir.mkdir(exist_ok=True)
     (cell.paths.state_dir / ".spare-cell").touch()
     plan = cell.run("cell", "down", "--purge", "--dry-run")
@@ -360,8 +350,7 @@ def test_down_without_a_terminal_deletes_data_only_when_told_to(cell: FakeCell) 
     assert not cell.paths.state_dir.exists()
 
 
-def test_cells_of_hosts_are_started_on_their_hosts(cell: FakeCell) -> None:
-    """Said in one sentence, with the command."""
+def test_cell_up_refuses_a_cell_of_hosts_and_names_the_right_command(cell: FakeCell) -> None:
     hosts = FILE.replace('network = "loopback"', 'kind = "hosts"\nwitnesses = 0\nfencing = "none"')
     for number in (0, 1):
         hosts += (
@@ -385,6 +374,5 @@ def test_images_are_listed_and_verified(cell: FakeCell, tmp_path: Path) -> None:
 
 
 def test_version_and_completion(cell: FakeCell) -> None:
-    """For packagers and shells."""
     assert cell.run("version").output.startswith("spare ")
     assert "_SPARE_COMPLETE" in cell.run("completion", "bash").output

@@ -32,7 +32,6 @@ def logs(cell: FakeCell) -> list[ServerLog]:
 
 @pytest.mark.usefixtures("logs")
 def test_history_shows_changes_with_evidence_and_the_generations(cell: FakeCell) -> None:
-    """For people and for programs."""
     document = json.loads(cell.run("history", "-o", "json").stdout)
     keys = ("position", "subject", "what", "servers")
     assert [[change[key] for key in keys] for change in document["changes"]] == [
@@ -48,7 +47,7 @@ def test_history_shows_changes_with_evidence_and_the_generations(cell: FakeCell)
 
 @pytest.mark.usefixtures("logs")
 def test_intact_logs_verify(cell: FakeCell) -> None:
-    """With each head, so that it can be noted elsewhere."""
+    """The output has the head of each log, so that an operator can store it elsewhere."""
     result = cell.run("history", "--verify")
     assert result.exit_code == 0, result.output
     assert result.stdout.count(": intact: 6 records in ") == 2
@@ -58,10 +57,8 @@ def test_intact_logs_verify(cell: FakeCell) -> None:
     assert document["contradictions"] == []
 
 
-def test_a_changed_record_is_named_with_its_file_and_what_the_other_server_says(
-    cell: FakeCell, logs: list[ServerLog]
-) -> None:
-    """Exit code 1; without `--verify` the history is shown, and a word of warning."""
+def test_a_modified_record_is_named_with_its_file_and_the_other_version(cell: FakeCell, logs: list[ServerLog]) -> None:
+    """Without `--verify`, the history is shown with a warning."""
     logs[1].edit(lambda lines: [line.replace(b"convicted: differs", b"demoted") for line in lines])
     result = cell.run("history", "--verify")
     assert result.exit_code == 1
@@ -73,16 +70,15 @@ def test_a_changed_record_is_named_with_its_file_and_what_the_other_server_says(
     assert "the audit log of server 1 is broken; run spare history --verify" in history.stderr
 
 
-def test_a_cut_end_is_found_by_the_head(cell: FakeCell, logs: list[ServerLog]) -> None:
-    """What is left verifies by itself."""
+def test_the_head_file_reveals_a_truncated_log(cell: FakeCell, logs: list[ServerLog]) -> None:
+    """The remaining records form a valid chain."""
     logs[0].edit(lambda lines: lines[:3])
     document = json.loads(cell.run("history", "--verify", "-o", "json").stdout)
     assert document["ok"] is False
     assert document["logs"][0]["problems"] == ["records 4 to 6 are missing at the end: the log was truncated"]
 
 
-def test_a_cut_end_is_found_by_another_server_if_the_head_was_cut_too(cell: FakeCell, logs: list[ServerLog]) -> None:
-    """Whoever changes both files of a server would have to change those of all servers."""
+def test_another_server_reveals_a_truncated_log_and_head(cell: FakeCell, logs: list[ServerLog]) -> None:
     logs[0].edit(lambda lines: lines[:3])
     number, stated = logs[0].chain.end.number, logs[0].chain.end.stated
     logs[0].head_path.write_text(f"{number:020d} {stated.hex()}\n")
@@ -92,8 +88,8 @@ def test_a_cut_end_is_found_by_another_server_if_the_head_was_cut_too(cell: Fake
 
 
 @pytest.mark.parametrize("keeps_head", [True, False])
-def test_a_log_that_is_not_there_is_told(cell: FakeCell, logs: list[ServerLog], keeps_head: bool) -> None:
-    """All servers of a one-machine cell write one."""
+def test_a_missing_log_is_reported(cell: FakeCell, logs: list[ServerLog], keeps_head: bool) -> None:
+    """Every server of a one-machine cell writes one."""
     logs[1].path.unlink()
     if not keeps_head:
         logs[1].head_path.unlink()
@@ -102,7 +98,7 @@ def test_a_log_that_is_not_there_is_told(cell: FakeCell, logs: list[ServerLog], 
 
 
 def test_a_torn_line_is_a_note_before_and_after_the_next_start(cell: FakeCell, logs: list[ServerLog]) -> None:
-    """A power cut is no manipulation."""
+    """A power failure must not look like tampering."""
     for log in logs:
         log.kill(LEFT, standing="returning")
     with logs[0].path.open("ab") as file:
@@ -115,8 +111,7 @@ def test_a_torn_line_is_a_note_before_and_after_the_next_start(cell: FakeCell, l
     assert (before.exit_code, after.exit_code) == (0, 0)
 
 
-def test_a_cell_that_never_ran_has_no_logs(cell: FakeCell) -> None:
-    """Nothing to verify is nothing wrong."""
+def test_a_cell_that_never_ran_passes_verification(cell: FakeCell) -> None:
     result = cell.run("history", "--verify")
     assert result.exit_code == 0
     assert "no audit logs on this machine" in result.stderr

@@ -66,8 +66,8 @@ def keyed(desk: Desk) -> Desk:
     return desk
 
 
-def test_keygen_prints_what_belongs_into_the_configuration(desk: Desk) -> None:
-    """The private half is for its owner only, and is never overwritten."""
+def test_keygen_prints_the_setting_for_the_cell_file(desk: Desk) -> None:
+    """Only its owner can read the private key, and it is never overwritten."""
     printed = desk.ok("keygen")
     assert printed.startswith("[approval]\npublic_key = ")
     key = desk.directory / "approval.key"
@@ -80,22 +80,21 @@ def test_keygen_prints_what_belongs_into_the_configuration(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("words", [("approve", "auction"), ("revoke", "auction-000000000000")])
-def test_without_a_public_key_in_the_configuration_the_way_to_one_is_named(desk: Desk, words: tuple[str, ...]) -> None:
-    """Exit code 2; everything else works as without approvals."""
+def test_approve_without_a_public_key_says_how_to_create_one(desk: Desk, words: tuple[str, ...]) -> None:
     result = desk.run("image", *words)
     assert result.exit_code == 2
     assert "spare image keygen" in result.stderr
 
 
-def test_history_without_approvals_is_what_servers_say(desk: Desk) -> None:
-    """Of roll-outs; with no server there is nothing to show, which is not the same as none."""
+def test_history_without_approvals_shows_the_roll_outs(desk: Desk) -> None:
+    """If no server responds, the history is unknown rather than empty."""
     result = desk.run("image", "history")
     assert result.exit_code == 4
     assert "no server of cell shop answers, and image approval is not configured" in result.stderr
 
 
 def test_check_refuses_a_cell_whose_image_is_not_approved(keyed: Desk) -> None:
-    """Before anything is started; per server, each thing once."""
+    """Each problem is reported once for each server."""
     result = keyed.run("cell", "check")
     assert result.exit_code == 2
     assert "No image 'auction' is approved for server 0 of shop" in result.output
@@ -106,8 +105,7 @@ def test_check_refuses_a_cell_whose_image_is_not_approved(keyed: Desk) -> None:
     assert keyed.run("cell", "check").exit_code == 0
 
 
-def test_approvals_are_listed_newest_first_with_what_became_of_them(keyed: Desk) -> None:
-    """Which servers boot it now, what was revoked, what something newer has overtaken."""
+def test_approvals_are_listed_newest_first_as_in_use_revoked_or_superseded(keyed: Desk) -> None:
     old, new = keyed.old.image_id, keyed.new.image_id
     assert keyed.ok("approve", old) == f"{old} approved for all servers of shop, serial 1\n"
     assert keyed.ok("approve", "auction", "-s", "1") == f"{new} approved for server 1 of shop, serial 2\n"
@@ -132,7 +130,7 @@ def test_approvals_are_listed_newest_first_with_what_became_of_them(keyed: Desk)
 
 
 def test_a_damaged_image_is_not_approved(keyed: Desk) -> None:
-    """What is signed was read before."""
+    """An image is verified before it is signed."""
     (keyed.new.directory / "vmlinuz").write_text("other code")
     result = keyed.run("image", "approve", "auction")
     assert (result.exit_code, "is damaged" in result.stderr) == (1, True)
@@ -140,7 +138,7 @@ def test_a_damaged_image_is_not_approved(keyed: Desk) -> None:
 
 
 def test_an_image_is_revoked_though_it_is_not_in_the_catalog_any_more(keyed: Desk) -> None:
-    """Other hosts may have it still; one that was never approved is a slip."""
+    """Other hosts may still have it. Revoking an image that was never approved is an error."""
     keyed.ok("approve", "auction")
     keyed.catalog.remove(keyed.new)
     keyed.ok("revoke", keyed.new.digest[:8])
@@ -149,8 +147,8 @@ def test_an_image_is_revoked_though_it_is_not_in_the_catalog_any_more(keyed: Des
 
 
 @pytest.mark.parametrize("verb", ["approve", "revoke"])
-def test_only_the_cells_key_and_the_cells_servers_are_taken(keyed: Desk, verb: str) -> None:
-    """An approval with another key would count for nothing."""
+def test_approve_accepts_only_the_cells_key_and_servers(keyed: Desk, verb: str) -> None:
+    """Servers would ignore an approval with another key."""
     keyed.ok("approve", "auction")
     other = keyed.directory / "other.key"
     keyed.ok("keygen", "--key", str(other))
@@ -164,7 +162,7 @@ def test_only_the_cells_key_and_the_cells_servers_are_taken(keyed: Desk, verb: s
 
 
 def test_tampered_and_missing_approvals_are_named(keyed: Desk) -> None:
-    """Exit code 1, and `cell check` refuses: one of them may have been a revocation."""
+    """`cell check` fails too, because such a file may have been a revocation."""
     for image in (keyed.old, keyed.new):
         keyed.ok("approve", image.image_id)
     keyed.ok("revoke", keyed.old.image_id)
@@ -180,7 +178,7 @@ def test_tampered_and_missing_approvals_are_named(keyed: Desk) -> None:
 
 
 def test_child_processes_have_no_images_to_approve(keyed: Desk) -> None:
-    """A key would promise what nobody checks."""
+    """No server would enforce the approvals."""
     text = keyed.file.read_text().replace("[hypervisor]", '[hypervisor]\ndriver = "subprocess"\nisolation = "none"')
     keyed.file.write_text(text.replace("[service]", '[service]\ncommand = ["true", "{channel}"]'))
     result = keyed.run("cell", "check")

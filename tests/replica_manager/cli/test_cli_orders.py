@@ -1,4 +1,4 @@
-"""What an operator orders: the plan first, the right server, what it says and with which exit code."""
+"""Commands that change a cell: their plans, the choice of a server, their output and their exit codes."""
 
 import json
 import socket
@@ -32,10 +32,10 @@ def cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
 
 
 @pytest.mark.parametrize(("words", "ordered"), ORDERS)
-def test_an_order_goes_to_one_server_that_serves(
+def test_a_command_goes_to_one_server_that_serves(
     cell: FakeCell, words: tuple[str, ...], ordered: tuple[str, dict[str, object]]
 ) -> None:
-    """One that starts refuses, and the next is asked."""
+    """A starting server refuses, so the next one is asked."""
     cell.servers[0].refusal = RequestRefused("not_ready", "this server is learning")
     result = cell.run(*words, "--yes")
     assert result.exit_code == 0, result.output
@@ -45,8 +45,7 @@ def test_an_order_goes_to_one_server_that_serves(
 
 
 @pytest.mark.parametrize(("words", "_ordered"), [*ORDERS, (("server", "leave", "1"), None)])
-def test_a_dry_run_shows_the_plan_and_orders_nothing(cell: FakeCell, words: tuple[str, ...], _ordered: object) -> None:
-    """Line by line, with `would`."""
+def test_a_dry_run_shows_the_plan_and_sends_nothing(cell: FakeCell, words: tuple[str, ...], _ordered: object) -> None:
     result = cell.run(*words, "--dry-run")
     assert result.exit_code == 0
     assert result.stdout.startswith("would ")
@@ -54,16 +53,14 @@ def test_a_dry_run_shows_the_plan_and_orders_nothing(cell: FakeCell, words: tupl
 
 
 @pytest.mark.parametrize("words", [("resolve", "41", "--skip"), ("retire", "s1.g2"), ("server", "leave", "1")])
-def test_what_destroys_needs_an_answer(cell: FakeCell, words: tuple[str, ...]) -> None:
-    """Nobody is at the terminal: exit code 2, nothing happens."""
+def test_a_destructive_command_without_a_terminal_needs_yes(cell: FakeCell, words: tuple[str, ...]) -> None:
     result = cell.run(*words)
     assert result.exit_code == 2
     assert "--yes" in result.stderr
     assert all(server.orders == [] for server in cell.servers)
 
 
-def test_an_order_without_effect_says_why(cell: FakeCell) -> None:
-    """The cell decides, not the server that was asked."""
+def test_a_command_without_effect_says_why(cell: FakeCell) -> None:
     for server in cell.servers:
         server.refusal = RequestRefused("no_effect", "sequence 41 stays as it is: it is stable", "see spare explain")
     result = cell.run("resolve", "41", "--skip", "--yes")
@@ -71,16 +68,15 @@ def test_an_order_without_effect_says_why(cell: FakeCell) -> None:
     assert result.stderr == "error: sequence 41 stays as it is: it is stable\nhint: see spare explain\n"
 
 
-def test_several_requests_are_decided_on_from_the_last_one_down(cell: FakeCell) -> None:
-    """While the first one waits, no domain meets those behind it."""
+def test_several_requests_are_resolved_in_descending_order(cell: FakeCell) -> None:
+    """While the first one blocks execution, no domain reaches a later one."""
     result = cell.run("resolve", "41", "--through", "43", "--skip", "--yes", "-o", "json")
     assert [parameters["sequence"] for _, parameters in cell.servers[0].orders] == [43, 42, 41]
     document = json.loads(result.stdout)
     assert document == {"schema": 1, "sequence": 41, "through": 43, "action": "skip", "resolved": [41, 42, 43]}
 
 
-def test_several_requests_of_which_none_is_open(cell: FakeCell) -> None:
-    """Said as of a single one; and an end before the beginning is a mistake."""
+def test_resolve_fails_for_a_reversed_range_or_one_without_an_open_request(cell: FakeCell) -> None:
     for server in cell.servers:
         server.refusal = RequestRefused("no_effect", "sequence 41 stays as it is: it is not open", "see spare explain")
     result = cell.run("resolve", "41", "--through", "43", "--skip", "--yes")
@@ -90,15 +86,13 @@ def test_several_requests_of_which_none_is_open(cell: FakeCell) -> None:
         assert cell.run("resolve", "41", "--through", wrong, "--skip", "--yes").exit_code == 2
 
 
-def test_many_requests_are_decided_on_with_progress(cell: FakeCell) -> None:
-    """On standard error, so that a program can read the result."""
+def test_resolving_many_requests_reports_progress_on_standard_error(cell: FakeCell) -> None:
     result = cell.run("resolve", "1", "--through", "150", "--retry", "-o", "json")
     assert "100 resolved, 50 to go" in result.stderr
     assert json.loads(result.stdout)["resolved"] == list(range(1, 151))
 
 
-def test_an_order_to_a_cell_that_does_not_run(cell: FakeCell) -> None:
-    """Exit code 4."""
+def test_a_command_to_a_stopped_cell_exits_with_code_4(cell: FakeCell) -> None:
     cell.close()
     assert cell.run("activate", "s1.g2").exit_code == 4
     assert cell.run("server", "join", "1").exit_code == 4
@@ -107,8 +101,8 @@ def test_an_order_to_a_cell_that_does_not_run(cell: FakeCell) -> None:
 
 
 @pytest.mark.slow
-def test_a_server_that_hangs_keeps_no_order_from_the_others(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It still takes connections, and nobody would hear what came of the order."""
+def test_a_command_avoids_a_server_that_hangs(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That server still accepts connections, but would never report the result."""
     monkeypatch.setattr(cell_view, "ASK_TIMEOUT_S", 0.2)
     monkeypatch.setattr(orders, "TIMEOUT_S", 0.2)
     cell.stop(0)
@@ -124,7 +118,7 @@ def test_a_server_that_hangs_keeps_no_order_from_the_others(cell: FakeCell, monk
 
 
 def test_a_server_that_became_the_last_one_stays(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other one crashed right behind the order: its end would be that of the cell."""
+    """The other server crashes right after the command, so leaving would stop the cell."""
     monkeypatch.setattr(membership, "LEAVE_S", 0.2)
     for server in cell.servers:
         server.more_status = {"servers": [{"server": 0, "live": False}, {"server": 1, "live": True}]}
@@ -134,23 +128,20 @@ def test_a_server_that_became_the_last_one_stays(cell: FakeCell, monkeypatch: py
     assert not ProcessRecords(cell.paths.processes).is_held("server", 1)
 
 
-def test_resolve_needs_a_decision(cell: FakeCell) -> None:
-    """Skip and retry are opposites: neither is a default."""
+def test_resolve_has_no_default_action(cell: FakeCell) -> None:
     result = cell.run("resolve", "41")
     assert result.exit_code == 2
     assert "--skip or --retry" in result.stderr
 
 
 @pytest.mark.parametrize("verb", ["leave", "join"])
-def test_an_unknown_server_is_named_with_those_there_are(cell: FakeCell, verb: str) -> None:
-    """Before anything is asked."""
+def test_the_error_for_an_unknown_server_lists_the_known_ones(cell: FakeCell, verb: str) -> None:
     result = cell.run("server", verb, "7")
     assert result.exit_code == 2
     assert "no server 7; it has 0, 1" in result.stderr
 
 
-def test_status_says_what_is_wrong_and_how_far_the_repair_is(cell: FakeCell) -> None:
-    """Suspicions, convictions, silence, repair, the stuck request and who disagrees."""
+def test_status_shows_every_problem_and_the_progress_of_a_repair(cell: FakeCell) -> None:
     cell.servers[0].more_status = {
         "suspected": [{"domain": "s0.g1", "reason": "no vote on 7 in time"}],
         "convicted": [{"domain": "s1.g4", "reason": "convicted: differs"}],

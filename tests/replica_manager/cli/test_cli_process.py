@@ -111,8 +111,7 @@ def test_help_costs_little() -> None:
 
 
 @pytest.mark.parametrize("words", [("events", "-f"), ("status", "-w", "0.1", "-o", "json")])
-def test_ctrl_c_ends_watching_without_a_word(fake_cell: FakeCell, words: tuple[str, ...]) -> None:
-    """That is how it ends; exit code 0, no traceback."""
+def test_ctrl_c_ends_watching_silently_with_code_0(fake_cell: FakeCell, words: tuple[str, ...]) -> None:
     fake_cell.servers[0].log.record("tick")
     process = start("-c", str(fake_cell.file), *words)
     assert process.stdout is not None
@@ -123,7 +122,7 @@ def test_ctrl_c_ends_watching_without_a_word(fake_cell: FakeCell, words: tuple[s
 
 
 def test_followed_events_come_as_they_happen(fake_cell: FakeCell) -> None:
-    """From every server, and the stream ends when all servers have."""
+    """The stream ends when all servers have stopped."""
     process = start("-c", str(fake_cell.file), "events", "-f", "-o", "json")
     fake_cell.servers[0].log.record("first")
     assert process.stdout is not None
@@ -135,8 +134,8 @@ def test_followed_events_come_as_they_happen(fake_cell: FakeCell) -> None:
     assert finish(process)[0] == 0
 
 
-def test_a_reader_that_has_seen_enough_is_no_error(fake_cell: FakeCell) -> None:
-    """`spare status -w -o json | head -1`."""
+def test_a_reader_that_closes_the_pipe_is_no_error(fake_cell: FakeCell) -> None:
+    """For example, `spare status -w -o json | head -1`."""
     process = start("-c", str(fake_cell.file), "status", "-w", "0.1", "-o", "json")
     assert process.stdout is not None
     assert json.loads(process.stdout.readline())["schema"] == 1
@@ -191,10 +190,8 @@ def departure(fake_cell: FakeCell) -> Iterator[SlowDeparture]:
     it.close()
 
 
-def test_a_server_is_not_held_by_an_order_to_leave_whose_terminal_has_ended(
-    fake_cell: FakeCell, departure: SlowDeparture
-) -> None:
-    """The connection of the operator drops; the keeper would not start the server again after a later crash."""
+def test_a_hangup_during_leave_releases_the_server(fake_cell: FakeCell, departure: SlowDeparture) -> None:
+    """Otherwise the supervisor would not restart the server after a later crash."""
     process = start("server", "leave", "1", "--yes", "-c", str(fake_cell.file))
     departure.wait_until_asked()
     process.send_signal(signal.SIGHUP)
@@ -202,8 +199,7 @@ def test_a_server_is_not_held_by_an_order_to_leave_whose_terminal_has_ended(
     assert not ProcessRecords(fake_cell.paths.processes).is_held("server", 1)
 
 
-def test_nohup_has_a_command_outlive_its_terminal(fake_cell: FakeCell, departure: SlowDeparture) -> None:
-    """It ignores the signal before the command begins."""
+def test_a_command_under_nohup_survives_a_hangup(fake_cell: FakeCell, departure: SlowDeparture) -> None:
     former = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         process = start("server", "leave", "1", "--yes", "-c", str(fake_cell.file))
@@ -220,7 +216,7 @@ def test_nohup_has_a_command_outlive_its_terminal(fake_cell: FakeCell, departure
 
 @pytest.mark.slow
 def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
-    """Real servers, a real witness, key-value domains as child processes; no privileges needed."""
+    """The members are real processes, and the domains are child processes, so it needs no privileges."""
     file = str(cell_file(short_directory, "loopback", "life"))
     assert run("cell", "check", "-c", file)[0] == 0
     code, _, err = run("cell", "up", "-c", file)
@@ -248,7 +244,7 @@ def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("numbers", [[signal.SIGINT], [signal.SIGHUP, signal.SIGHUP]])
 def test_an_interrupt_while_a_cell_starts_leaves_nothing(short_directory: Path, numbers: list[signal.Signals]) -> None:
-    """The first progress line of a member is the moment.  The end of a terminal is told by the shell and the system."""
+    """The signal follows a member's first progress line. Both the shell and the kernel send SIGHUP."""
     file = cell_file(short_directory, "loopback", "stop")
     process = start("cell", "up", "-c", str(file))
     assert process.stderr is not None
@@ -270,7 +266,7 @@ def test_an_interrupt_while_a_cell_starts_leaves_nothing(short_directory: Path, 
 @pytest.mark.netns
 @pytest.mark.slow
 def test_a_cell_of_namespaces_is_gone_after_kill_9_and_down(short_directory: Path) -> None:
-    """Processes, namespaces and runtime files of the cell; other tests beside this one have namespaces of their own."""
+    """It checks only this cell's namespaces, because other tests have their own."""
     name = f"k{os.getpid()}"
     file = cell_file(short_directory, "namespaces", name, "never")
     assert namespaces_named(name) == []
@@ -294,8 +290,7 @@ def namespaces_named(part: str) -> list[str]:
     return sorted(path.name for path in Path("/run/netns").glob(f"*{part}*"))
 
 
-def test_a_terminal_is_asked_before_data_is_deleted(fake_cell: FakeCell) -> None:
-    """The plan first; anything but yes does nothing."""
+def test_purge_on_a_terminal_shows_the_plan_and_needs_a_yes(fake_cell: FakeCell) -> None:
     fake_cell.close()
     fake_cell.paths.state_dir.mkdir(exist_ok=True)
     (fake_cell.paths.state_dir / ".spare-cell").touch()
@@ -323,7 +318,7 @@ def rest_of(leader: int) -> bytes:
 
 
 def test_watching_on_a_terminal_redraws_in_place(fake_cell: FakeCell) -> None:
-    """With the alternate screen, which is left again at Ctrl-C."""
+    """It uses the alternate screen, and leaves that at Ctrl-C."""
     leader, follower = os.openpty()
     process = subprocess.Popen(
         [*SPARE, "status", "-w", "0.2", "-c", str(fake_cell.file)],

@@ -1,4 +1,4 @@
-"""What an operator says and hears when a state leaves a cell, or comes into a new one."""
+"""The commands that export a state, show a state file, and import one into a new cell."""
 
 import json
 from collections.abc import Iterator
@@ -45,8 +45,8 @@ def file(tmp_path: Path) -> Path:
 # -- out ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_export_names_an_absolute_path_and_tells_its_progress(cell: FakeCell) -> None:
-    """The server stands elsewhere."""
+def test_an_export_sends_an_absolute_path_and_reports_progress(cell: FakeCell) -> None:
+    """The server has another working directory."""
     result = cell.run("state", "export", "f")
     assert result.exit_code == 0, result.output
     assert cell.servers[0].orders == [("export", {"path": str(Path.cwd() / "f"), "overwrite": False})]
@@ -91,8 +91,7 @@ def test_the_status_tells_of_an_export(cell: FakeCell) -> None:
 # -- the file ----------------------------------------------------------------------------------------------------
 
 
-def test_a_file_is_shown_with_everything_that_its_head_says(cell: FakeCell, file: Path) -> None:
-    """No cell has to run, none has to be configured."""
+def test_state_show_prints_the_header_and_needs_no_cell(cell: FakeCell, file: Path) -> None:
     digest = content_digest(PARTS).hex()
     result = cell.run("state", "show", str(file), config=False)
     assert result.exit_code == 0, result.output
@@ -125,8 +124,8 @@ def test_a_damaged_file_is_refused_with_the_part(cell: FakeCell, file: Path) -> 
 # -- in ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_cell_imports_is_read_before_it_starts_and_fixed_by_its_digest(cell: FakeCell, file: Path) -> None:
-    """Every server compares the file that it reads itself with this digest."""
+def test_an_import_is_verified_before_the_start_and_pinned_by_its_digest(cell: FakeCell, file: Path) -> None:
+    """Every server compares the file with this digest."""
     lines: list[str] = []
     imported = read_import(load(cell.file), file, "", lines.append)
     digest = content_digest(PARTS).hex()
@@ -158,7 +157,7 @@ def test_what_does_not_fit_the_cell_is_refused(
 def test_the_clock_of_a_service_never_goes_back_silently(
     cell: FakeCell, file: Path, start: str, is_refused: bool
 ) -> None:
-    """Its old cell may have begun at another time than the present, or be ahead of this one's clock."""
+    """The former cell may have had another start time, or a clock that was ahead."""
     stands_at = 4_000_000_000_000_000
     file.write_bytes(file_of(PARTS, StateHead("shop", "", 1, 256 * 1024, 777, 0, stands_at)))
     begin = f"[service]\nclock_start_us = {stands_at + 1}" if start == "later" else start
@@ -175,7 +174,7 @@ def test_the_clock_of_a_service_never_goes_back_silently(
 
 
 def test_only_a_new_cell_imports_a_state(cell: FakeCell, file: Path) -> None:
-    """Whoever calls: nothing is started, and nothing that runs is ended."""
+    """The refusal neither starts nor stops anything."""
     cell.paths.state_dir.mkdir()
     mark_served(cell.paths.state_dir)
     result = cell.run("cell", "up", "--import", str(file))
@@ -205,8 +204,8 @@ def test_a_dry_run_reads_the_file_and_shows_what_would_be(cell: FakeCell, file: 
         (("server", "run", "--id", "0", "--import", "f", "--digest", "ab"), "--import requires --bootstrap"),
     ],
 )
-def test_words_that_make_no_sense_alone_are_refused(cell: FakeCell, words: tuple[str, ...], said: str) -> None:
-    """Servers of a cell of hosts with different files would never agree on anything."""
+def test_import_options_are_refused_without_each_other(cell: FakeCell, words: tuple[str, ...], said: str) -> None:
+    """Servers that imported different files would never agree."""
     result = cell.run(*words)
     assert result.exit_code == 2
     assert said in result.stderr
@@ -224,8 +223,7 @@ def test_a_cell_that_holds_the_state_is_confirmed(cell: FakeCell) -> None:
     assert confirm(cell, DIGEST) == f"2 domains hold the imported state: equal to /x/f, digest {DIGEST}"
 
 
-def test_a_cell_that_holds_another_state_fails_loudly(cell: FakeCell) -> None:
-    """With the digest of every domain that differs."""
+def test_a_failed_import_names_every_domain_with_another_digest(cell: FakeCell) -> None:
     for server in cell.servers:
         server.more_status = {"clients": 0}
     with pytest.raises(ImportFailed, match=f"digest {'cd' * 32}: s0.g1 {DIGEST}, s1.g1 {DIGEST}"):
@@ -235,8 +233,8 @@ def test_a_cell_that_holds_another_state_fails_loudly(cell: FakeCell) -> None:
         confirm(cell, DIGEST)
 
 
-def test_clients_that_came_early_are_no_failure_of_the_import(cell: FakeCell) -> None:
-    """They may have written; then the domains can only be compared with each other."""
+def test_early_clients_do_not_fail_an_import(cell: FakeCell) -> None:
+    """They may have written, so the domains are compared only with each other."""
     assert "equal to each other (clients have already connected)" in confirm(cell, "cd" * 32)
     cell.servers[0].digests = {"s0.g1": DIGEST, "s1.g1": "cd" * 32}
     with pytest.raises(ImportFailed) as raised:
@@ -244,7 +242,7 @@ def test_clients_that_came_early_are_no_failure_of_the_import(cell: FakeCell) ->
     assert "--fresh" in raised.value.hint
 
 
-def test_the_progress_of_an_import_is_told_in_percent() -> None:
-    """A line per part would be hundreds of thousands."""
+def test_the_progress_of_an_import_is_reported_in_percent() -> None:
+    """A large state has hundreds of thousands of parts."""
     answer = {"state": "starting", "import": {"domain": "s0.g1", "parts": 170, "parts_total": 400}}
     assert progress_of(0, answer) == "starting; s0.g1 is loading the imported state, 42 %"

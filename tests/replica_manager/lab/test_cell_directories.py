@@ -39,7 +39,7 @@ OTHER_STATE = ('"state"', '"state-of-try"')
 
 @pytest.mark.parametrize("mark", ["as it is", "of release 0.1"])
 def test_the_state_of_another_cell_is_left_alone(cell: Cell, mark: str) -> None:
-    """Two files in one directory that name no state_dir; the first cell is about to serve for the first time."""
+    """Two cell files in one directory have the same default state_dir, and the first cell has not served yet."""
     cell.up()
     (cell.paths.state_dir / SERVED_MARK).unlink()
     if mark == "of release 0.1":
@@ -59,7 +59,7 @@ def test_the_state_of_another_cell_is_left_alone(cell: Cell, mark: str) -> None:
 
 
 def test_the_processes_of_another_cell_are_left_alone(cell: Cell) -> None:
-    """Two files that name the same runtime_dir: neither is the first one ended nor taken for the second."""
+    """Two cell files name the same runtime_dir. The first cell is neither stopped nor mistaken for the second."""
     cell.up()
     neighbour(cell, OTHER_NAME, OTHER_STATE)
     for words in (("cell", "up"), ("cell", "down"), ("server", "leave", "1", "--yes"), ("server", "join", "1")):
@@ -72,7 +72,7 @@ def test_the_processes_of_another_cell_are_left_alone(cell: Cell) -> None:
 def test_a_cell_that_runs_is_found_though_its_directories_were_changed_in_the_file(
     cell: Cell, change: tuple[str, str]
 ) -> None:
-    """It would be started twice, or be deleted while it runs; once it is down it takes the new directories."""
+    """Otherwise it could be started twice, or deleted while it runs. The change applies once it is down."""
     cell.up()
     changed = neighbour(cell, change)
     for words in (("up",), ("down", "--purge", "--yes")):
@@ -87,7 +87,7 @@ def test_a_cell_that_runs_is_found_though_its_directories_were_changed_in_the_fi
 
 
 def test_a_copy_of_a_project_deletes_no_state_of_the_original(cell: Cell) -> None:
-    """Both have one name and one runtime_dir; the original was killed, and what it left there names its state."""
+    """Both have the same name and runtime_dir, in which the killed original has left the path of its state."""
     cell.up()
     for pid in cell.pids:
         cell.kill(pid)
@@ -101,7 +101,7 @@ def test_a_copy_of_a_project_deletes_no_state_of_the_original(cell: Cell) -> Non
 
 
 def test_a_state_directory_of_release_0_1_is_taken_over(cell: Cell) -> None:
-    """Its mark is empty, its authority names the cell."""
+    """Its mark is empty, but its certificate authority names the cell."""
     cell.up()
     cell.down()
     mark = cell.paths.state_dir / OWNER_MARK
@@ -111,8 +111,8 @@ def test_a_state_directory_of_release_0_1_is_taken_over(cell: Cell) -> None:
     assert mark.read_bytes() == said
 
 
-def test_a_cell_that_release_0_1_started_is_ended(cell: Cell) -> None:
-    """It left no mark in its runtime directory, but its configuration."""
+def test_a_cell_that_release_0_1_started_is_stopped(cell: Cell) -> None:
+    """Its runtime directory has its configuration, but no mark."""
     cell.up()
     (cell.paths.runtime_dir / OWNER_MARK).unlink()
     cell.down()
@@ -120,8 +120,7 @@ def test_a_cell_that_release_0_1_started_is_ended(cell: Cell) -> None:
     assert not cell.paths.runtime_dir.exists()
 
 
-def test_other_peoples_files_in_the_runtime_directory_are_left_alone(cell: Cell) -> None:
-    """Whatever they are called."""
+def test_foreign_files_in_the_runtime_directory_are_left_alone(cell: Cell) -> None:
     files = ["cell.json", "keeper.txt", "s1/thesis.tex", "s2.txt", "w1/data", "processes/list.txt"]
     for name in files:
         path = cell.paths.runtime_dir / name
@@ -137,8 +136,8 @@ def test_other_peoples_files_in_the_runtime_directory_are_left_alone(cell: Cell)
         (cell.paths.runtime_dir / name).unlink()
 
 
-def test_what_a_server_in_the_foreground_leaves_is_nobody_elses(cell: Cell) -> None:
-    """`spare server run` makes no marks; neither does an order to leave."""
+def test_the_files_of_a_foreground_server_are_not_foreign(cell: Cell) -> None:
+    """Neither `spare server run` nor `spare server leave` writes marks."""
     sockets = cell.paths.runtime("server", 0)
     (sockets / "hv").mkdir(parents=True)
     with socket.socket(socket.AF_UNIX) as listener:
@@ -149,8 +148,7 @@ def test_what_a_server_in_the_foreground_leaves_is_nobody_elses(cell: Cell) -> N
     cell.up()
 
 
-def test_files_that_were_put_beside_those_of_a_cell_stay(cell: Cell) -> None:
-    """And are no reason to refuse the next start."""
+def test_foreign_files_beside_those_of_a_cell_stay_and_do_not_prevent_a_start(cell: Cell) -> None:
     cell.up()
     note = cell.paths.runtime_dir / "note"
     note.touch()
@@ -165,14 +163,13 @@ def test_files_that_were_put_beside_those_of_a_cell_stay(cell: Cell) -> None:
 
 @pytest.mark.parametrize("options", [(), ("--purge", "--yes")])
 def test_down_where_no_cell_ever_was_does_nothing(cell: Cell, options: tuple[str, ...]) -> None:
-    """And says that the cell is down."""
     result = command(cell, "cell", "down", *options)
     assert (result.exit_code, "cell proc is down" in result.stderr) == (0, True)
     assert [path.name for path in cell.directory.iterdir()] == ["spare.toml"]
 
 
-def test_a_cell_whose_disk_has_failed_is_ended(cell: Cell) -> None:
-    """Nobody can read whose state that was: all goes but the state."""
+def test_a_cell_whose_disk_has_failed_is_stopped(cell: Cell) -> None:
+    """The owner of the state cannot be read, so the state is kept."""
     cell.up()
     mark = cell.paths.state_dir / OWNER_MARK
     mark.unlink()
@@ -188,8 +185,8 @@ def test_a_cell_whose_disk_has_failed_is_ended(cell: Cell) -> None:
     assert cell.paths.keys.exists()
 
 
-def test_a_cell_whose_directory_cannot_be_locked_is_ended(cell: Cell) -> None:
-    """But nothing is deleted while others may be at work there."""
+def test_a_cell_whose_directory_cannot_be_locked_is_stopped(cell: Cell) -> None:
+    """Nothing is deleted, because another command may be working there."""
     cell.up()
     cell.paths.state_dir.rename(cell.directory / "gone")
     cell.paths.state_dir.touch()

@@ -1,4 +1,4 @@
-"""`spare cell up` and `down` over real processes: started, watched, ended, and cleaned up after any death."""
+"""`spare cell up` and `down` start, watch and stop real processes, and clean up after any crash."""
 
 import os
 import shutil
@@ -87,7 +87,7 @@ class Cell:
 
 
 def test_up_returns_when_every_server_serves_and_down_leaves_nothing(cell: Cell) -> None:
-    """Processes are detached; runtime files go, state stays."""
+    """The processes are detached. `down` removes the runtime files and keeps the state."""
     cell.behaviour["server", 1] = "slow"
     cell.up()
     assert is_running(cell.config)
@@ -105,8 +105,7 @@ def test_up_returns_when_every_server_serves_and_down_leaves_nothing(cell: Cell)
     cell.down()
 
 
-def test_keys_are_issued_to_every_member(cell: Cell) -> None:
-    """Private, below the state directory."""
+def test_every_member_gets_private_keys_in_the_state_directory(cell: Cell) -> None:
     cell.up()
     names = sorted(path.name for path in cell.paths.keys.iterdir())
     assert [
@@ -116,7 +115,7 @@ def test_keys_are_issued_to_every_member(cell: Cell) -> None:
 
 
 def test_a_member_that_fails_ends_the_start_and_shows_its_log(cell: Cell) -> None:
-    """The rest is ended, nothing of it runs on."""
+    """The other members are stopped."""
     cell.behaviour["server", 1] = "fail"
     with pytest.raises(ProcessError, match="server 1 exited with code 7") as raised:
         cell.up()
@@ -125,8 +124,8 @@ def test_a_member_that_fails_ends_the_start_and_shows_its_log(cell: Cell) -> Non
     assert find_marked(cell.paths) == []
 
 
-def test_a_start_that_was_given_up_leaves_nothing_that_the_next_one_stumbles_over(cell: Cell) -> None:
-    """No client was told anything of it; and the next start is the cell's birth again."""
+def test_after_a_failed_first_start_the_next_one_bootstraps_again(cell: Cell) -> None:
+    """No client has received a reply, so the state can be discarded."""
     cell.behaviour["server", 1] = "fail"
     with pytest.raises(ProcessError):
         cell.up()
@@ -143,7 +142,7 @@ def test_a_start_that_was_given_up_leaves_nothing_that_the_next_one_stumbles_ove
 
 
 def test_a_state_directory_with_other_files_is_refused(cell: Cell) -> None:
-    """`--purge` and `--fresh` delete in it later."""
+    """`--purge` and `--fresh` would later delete files in it."""
     cell.paths.keys.mkdir(parents=True)
     cell.up()
     cell.down(purge=True)
@@ -154,7 +153,6 @@ def test_a_state_directory_with_other_files_is_refused(cell: Cell) -> None:
 
 
 def test_only_the_log_of_this_start_is_shown(cell: Cell) -> None:
-    """Yesterday's error is not today's."""
     log = cell.paths.log("server", 1)
     log.parent.mkdir(parents=True)
     log.write_text("yesterday's error\n")
@@ -180,8 +178,8 @@ def test_state_of_an_earlier_run_survives_a_failed_start(cell: Cell) -> None:
     assert not kept.exists()
 
 
-def test_a_server_that_does_not_come_to_serve_is_a_timeout(cell: Cell) -> None:
-    """The limit is the configured time to boot and a margin."""
+def test_a_server_that_never_serves_causes_a_timeout(cell: Cell) -> None:
+    """The limit is `boot_ms` and a margin."""
     cell.behaviour["server", 0] = "quiet"
     timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
     cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
@@ -206,7 +204,7 @@ def impatient(cell: Cell) -> str:
     ],
 )
 def test_a_restart_that_does_not_end_says_what_it_waits_for(cell: Cell, state: str, shown: str, hint: str) -> None:
-    """And how to go on; what was started is ended, the state stays."""
+    """The members are stopped, the state is kept, and the hint says how to continue."""
     cell.behaviour["server", 0] = cell.behaviour["server", 1] = f"={state}"
     with pytest.raises(ControlTimeout, match=f"server 0 is not serving after 3.001 s: {shown}") as raised:
         impatient(cell)
@@ -215,15 +213,14 @@ def test_a_restart_that_does_not_end_says_what_it_waits_for(cell: Cell, state: s
 
 
 @pytest.mark.parametrize("state", ["degraded", "learning"])
-def test_a_cell_whose_redundancy_takes_longer_than_its_service_is_not_ended_again(cell: Cell, state: str) -> None:
-    """It answers; the repair goes on."""
+def test_a_cell_that_serves_while_it_repairs_is_not_stopped(cell: Cell, state: str) -> None:
     cell.behaviour["server", 1] = f"={state}"
     assert impatient(cell) == "degraded"
     assert is_running(cell.config)
 
 
-def test_time_is_not_up_while_an_imported_state_goes_in(cell: Cell) -> None:
-    """It has no largest size; a second of it takes longer than half a second's patience."""
+def test_an_import_that_makes_progress_does_not_time_out(cell: Cell) -> None:
+    """A state can have any size. This import takes twice as long as the timeout."""
     cell.behaviour["server", 0] = "importing"
     timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
     cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
@@ -232,14 +229,12 @@ def test_time_is_not_up_while_an_imported_state_goes_in(cell: Cell) -> None:
 
 
 def test_a_new_cell_does_not_start_without_a_server(cell: Cell) -> None:
-    """There is nothing yet that the others could go on with."""
     with pytest.raises(ProcessError, match="a new cell must start with all its servers"):
         bring_up(cell.config, cell.network, cell.lines.append, cell.command, restart=Restart(without=(1,)))
     assert not cell.paths.runtime_dir.exists()
 
 
-def test_a_restart_without_a_server_starts_the_others_with_the_operators_word(cell: Cell) -> None:
-    """They are told for whom the operator vouches."""
+def test_a_restart_without_a_server_passes_that_option_to_the_others(cell: Cell) -> None:
     cell.up()
     cell.down()
     bring_up(cell.config, cell.network, cell.lines.append, cell.command, restart=Restart((1,), accepts_loss=True))
@@ -248,8 +243,7 @@ def test_a_restart_without_a_server_starts_the_others_with_the_operators_word(ce
     assert all(b"--accept-loss" in line for line in words)
 
 
-def test_a_server_that_left_is_not_missed(cell: Cell) -> None:
-    """The operator wished it."""
+def test_a_server_that_left_does_not_count_as_missing(cell: Cell) -> None:
     cell.up()
     ProcessRecords(cell.paths.processes).hold("server", 1)
     cell.kill(cell.pids[1])
@@ -270,7 +264,7 @@ def test_ctrl_c_during_the_start_ends_what_was_started(cell: Cell) -> None:
 
 
 def test_down_after_kill_9_of_everything(cell: Cell) -> None:
-    """Children of killed members are found by the cell's mark."""
+    """The children of killed members are found by the cell's mark."""
     cell.behaviour["server", 0] = "child"
     cell.up()
     marked = {identity.pid for identity in find_marked(cell.paths)}
@@ -284,7 +278,6 @@ def test_down_after_kill_9_of_everything(cell: Cell) -> None:
 
 
 def test_up_after_kill_9_cleans_up_by_itself(cell: Cell) -> None:
-    """An operator's first reflex works."""
     cell.up()
     old = cell.pids
     for pid in old:
@@ -295,8 +288,7 @@ def test_up_after_kill_9_cleans_up_by_itself(cell: Cell) -> None:
     assert not set(old) & set(cell.pids)
 
 
-def test_a_cell_that_runs_in_part_is_for_the_operator_to_decide(cell: Cell) -> None:
-    """Neither silently started twice nor said to run."""
+def test_up_refuses_a_cell_that_runs_in_part(cell: Cell) -> None:
     cell.up()
     cell.kill(cell.pids[1])
     with pytest.raises(ProcessError, match="is running without server 1") as raised:
@@ -305,15 +297,14 @@ def test_a_cell_that_runs_in_part_is_for_the_operator_to_decide(cell: Cell) -> N
 
 
 def test_a_witness_that_ended_degrades_the_cell(cell: Cell) -> None:
-    """Nobody misses it until a server is silent; the operator shall know before."""
+    """The cell needs it only when a server is silent, and the operator must know before that."""
     cell.up()
     assert (look(cell.config).state, look(cell.config).witnesses) == ("serving", {0: "running"})
     cell.kill(cell.pids[2])
     assert (look(cell.config).state, look(cell.config).witnesses) == ("degraded", {0: "ended"})
 
 
-def test_a_stubborn_member_is_killed_after_patience(cell: Cell) -> None:
-    """And that is said."""
+def test_a_member_that_ignores_sigterm_is_killed_and_reported(cell: Cell) -> None:
     cell.behaviour["server", 0] = "stubborn"
     cell.up()
     take_down(cell.config, cell.network, plan_down(cell.config, purge=False), cell.lines.append, patience_s=0.5)
@@ -322,7 +313,7 @@ def test_a_stubborn_member_is_killed_after_patience(cell: Cell) -> None:
 
 
 def test_machines_are_found_by_their_arguments_and_by_their_pid_files(cell: Cell) -> None:
-    """A process that is no machine is never taken for one, even if a stale file names it."""
+    """Another process is never mistaken for a virtual machine, even if a stale file names it."""
     root = cell.paths.hypervisor_root(0)
     (root / "run/qemu").mkdir(parents=True)
     program = cell.directory / "qemu-system-x86_64"
@@ -359,7 +350,7 @@ def test_mounts_below_the_runtime_directory_are_found_innermost_first() -> None:
 
 
 def test_purge_deletes_only_what_a_cell_made(cell: Cell) -> None:
-    """A directory without the cell's mark may be anybody's."""
+    """A directory without the cell's mark may belong to anyone."""
     cell.up()
     cell.down(purge=True)
     assert not cell.paths.state_dir.exists()
@@ -374,7 +365,7 @@ def test_purge_deletes_only_what_a_cell_made(cell: Cell) -> None:
 def test_after_an_interrupted_purge_the_cell_starts_anew_or_is_purged(
     cell: Cell, monkeypatch: pytest.MonkeyPatch, deleted: int
 ) -> None:
-    """What is left is still known to be the cell's, and not taken for a state to go on from."""
+    """The remaining files still belong to the cell, but are not mistaken for a usable state."""
     cell.up()
     cell.down()
     delete, left = shutil.rmtree, iter(range(deleted))
@@ -395,7 +386,7 @@ def test_after_an_interrupted_purge_the_cell_starts_anew_or_is_purged(
 
 
 def test_purge_and_fresh_reach_disks_outside_of_the_state_directory(cell: Cell) -> None:
-    """Only files with names of this server's domains."""
+    """They delete only the files that are named after this server's domains."""
     storage = ['storage = ["a", "b"]', 'storage = ["c", "d"]']
     cell.config = cell.load(FILE + "".join(f"[[server]]\nid = {i}\n{line}\n" for i, line in enumerate(storage)))
     for name in ("a/s0.g1.qcow2", "a/other.txt", "a/s1.g1.qcow2", "d/s1.g22/data"):
@@ -407,8 +398,7 @@ def test_purge_and_fresh_reach_disks_outside_of_the_state_directory(cell: Cell) 
     assert plan_fresh(cell.config) == [cell.directory / "a/s0.g1.qcow2", cell.directory / "d/s1.g22"]
 
 
-def test_a_published_port_is_open_before_the_member_and_in_its_hands(cell: Cell) -> None:
-    """The listening socket of this machine is inherited into the member's namespace."""
+def test_a_member_inherits_the_socket_of_its_published_port(cell: Cell) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     cell.config = cell.load(FILE + f'[[server]]\nid = 0\npublish = "127.0.0.1:{port}"\n[[server]]\nid = 1\n')
@@ -423,8 +413,7 @@ def test_a_published_port_is_open_before_the_member_and_in_its_hands(cell: Cell)
     assert not is_alive(record.identity)
 
 
-def test_a_taken_port_is_said_with_its_address(cell: Cell) -> None:
-    """Before anything serves half."""
+def test_a_port_in_use_is_reported_with_its_address(cell: Cell) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         cell.config = cell.load(FILE + f'[[server]]\nid = 0\npublish = "{address}"\n[[server]]\nid = 1\n')

@@ -1,4 +1,4 @@
-"""Ending another server of this machine: whoever it is, nothing of it runs on."""
+"""Fencing kills every process of another server on this machine."""
 
 import os
 import subprocess
@@ -36,7 +36,7 @@ def paths() -> Iterator[CellPaths]:
 
 
 def test_a_recorded_manager_is_killed_even_if_it_is_frozen(paths: CellPaths) -> None:
-    """It would wake up as a member of an old configuration."""
+    """It could otherwise resume as a member of an old configuration."""
     with subprocess.Popen(["sleep", "1000"]) as process:
         identity = identify(process.pid)
         assert identity is not None
@@ -46,8 +46,7 @@ def test_a_recorded_manager_is_killed_even_if_it_is_frozen(paths: CellPaths) -> 
         assert process.wait(60) in KILLED
 
 
-def test_only_that_server_is_ended(paths: CellPaths) -> None:
-    """Its number decides."""
+def test_only_the_named_server_is_killed(paths: CellPaths) -> None:
     with subprocess.Popen(["sleep", "1000"]) as process:
         identity = identify(process.pid)
         assert identity is not None
@@ -58,7 +57,7 @@ def test_only_that_server_is_ended(paths: CellPaths) -> None:
 
 
 def test_a_manager_that_was_started_by_hand_is_found_by_its_log(paths: CellPaths) -> None:
-    """It is on no record, but only one process can have the log."""
+    """It has no process record, but only one process can have the log open."""
     log = paths.state("server", 1) / "agreement.db"
     log.parent.mkdir(parents=True)
     with subprocess.Popen([sys.executable, "-c", LOG_OWNER, log], stdout=subprocess.PIPE, text=True) as process:
@@ -70,8 +69,7 @@ def test_a_manager_that_was_started_by_hand_is_found_by_its_log(paths: CellPaths
     assert lock_holders(log) == []
 
 
-def test_a_server_of_which_nothing_is_left_is_fenced_already(paths: CellPaths) -> None:
-    """A crash is what fencing wants to bring about."""
+def test_fencing_a_server_without_processes_succeeds(paths: CellPaths) -> None:
     assert fence_local(paths, 1) == ""
 
 

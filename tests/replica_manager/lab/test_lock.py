@@ -42,7 +42,7 @@ def hold(cell: Cell, last: str = "pass") -> "subprocess.Popen[str]":
 
 @pytest.mark.parametrize("last", ["pass", "Path('state').rmdir()", "Path('state').rmdir(); Path('state').mkdir()"])
 def test_the_second_waits_for_the_first_and_says_so(cell: Cell, last: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the first one removes the directory that is locked, and somebody makes it again."""
+    """That also holds if the first command removes the locked directory, and it is created again."""
     monkeypatch.chdir(cell.directory)
     said: list[str] = []
     with hold(cell, last) as first:
@@ -62,8 +62,7 @@ def test_the_second_waits_for_the_first_and_says_so(cell: Cell, last: str, monke
     assert said == [f"process {first.pid} is starting or stopping members of this cell; waiting until it has finished"]
 
 
-def test_a_killed_command_holds_nobody_up(cell: Cell) -> None:
-    """The kernel gives its lock back."""
+def test_a_killed_command_releases_the_lock(cell: Cell) -> None:
     with hold(cell) as first:
         first.kill()
         first.wait()
@@ -71,8 +70,8 @@ def test_a_killed_command_holds_nobody_up(cell: Cell) -> None:
             pass
 
 
-def test_who_is_refused_does_not_wait_first(cell: Cell) -> None:
-    """Whoever is at work on the other cell may be a question that waits for its operator."""
+def test_a_refused_command_does_not_wait_for_the_lock(cell: Cell) -> None:
+    """The holder may be a command of another cell that waits at a prompt."""
     claim(cell.config)
     with hold(cell):
         text = FILE.replace('"proc"', '"try"').replace('"run"', '"run-of-try"')
@@ -81,30 +80,28 @@ def test_who_is_refused_does_not_wait_first(cell: Cell) -> None:
 
 
 def test_members_do_not_inherit_the_lock(cell: Cell) -> None:
-    """They run on when the command has ended."""
+    """They keep running after the command has exited."""
     with at_work(cell.config, pytest.fail):
         cell.up()
     with at_work(cell.config, pytest.fail):
         assert is_running(cell.config)
 
 
-def test_nothing_is_left_where_no_cell_ever_was(cell: Cell) -> None:
-    """Not even the directories above."""
+def test_the_lock_leaves_no_directory_where_there_was_no_cell(cell: Cell) -> None:
     config = cell.load(cell.config.path.read_text().replace('"state"', '"var/deep/state"'))
     with at_work(config, pytest.fail):
         assert Path(config.cell.state_dir).is_dir()
     assert [path.name for path in cell.directory.iterdir()] == ["spare.toml"]
 
 
-def test_a_directory_that_cannot_be_made_is_named(cell: Cell) -> None:
-    """And nobody tries for ever."""
+def test_a_directory_that_cannot_be_created_is_an_error(cell: Cell) -> None:
     config = cell.load(cell.config.path.read_text().replace('"state"', '"/proc/state"'))
     with pytest.raises(ProcessError, match="state_dir /proc/state cannot be created"), at_work(config, pytest.fail):
         pass
 
 
-def test_a_cell_that_came_back_during_the_question_is_not_discarded(cell: Cell) -> None:
-    """Its keeper does not wait for the answer to `--fresh`."""
+def test_a_cell_that_restarted_during_the_prompt_is_not_discarded(cell: Cell) -> None:
+    """Its supervisor does not wait for the answer to `--fresh`."""
     cell.up()
     for pid in cell.pids:
         cell.kill(pid)
@@ -128,8 +125,8 @@ def test_a_cell_that_came_back_during_the_question_is_not_discarded(cell: Cell) 
 
 
 @pytest.mark.slow
-def test_two_starts_at_once_are_one(cell: Cell) -> None:
-    """The second one finds the cell running: exit code 0 of both, as a boot script and an operator expect."""
+def test_two_concurrent_starts_both_succeed(cell: Cell) -> None:
+    """The second one finds the cell running."""
     file = str(cell_file(cell.directory, "loopback", "twice"))
     cell.config = load(Path(file))
     cell.paths = CellPaths.of(cell.config)

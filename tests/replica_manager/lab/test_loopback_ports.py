@@ -30,7 +30,7 @@ def own_reservations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 
 @pytest.mark.usefixtures("own_reservations")
 def test_two_processes_are_never_given_the_same_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A cell opens its ports only seconds after it was given them; another one must not have got them meanwhile."""
+    """A cell opens its ports seconds after it has chosen them, and no other cell may choose them meanwhile."""
     first_outgoing = int(loopback_ports._RANGE_FILE.read_text().split()[0])
     monkeypatch.setattr(loopback_ports, "LOWEST", first_outgoing - RANGE)
     own = {loopback_ports.free_port() for _ in range(RANGE // 2)}

@@ -1,4 +1,4 @@
-"""Disks of their own for servers: made, mounted, cut off, filled, and gone without a trace."""
+"""The separate disks of members: how they are created, mounted, cut off, filled and removed."""
 
 import errno
 import os
@@ -119,7 +119,7 @@ def cell() -> Iterator[Cell]:
 
 
 def test_each_member_gets_a_disk_of_the_given_size(cell: Cell) -> None:
-    """With the modes of a state directory; attaching again changes nothing."""
+    """It has the permissions of a state directory. Attaching it again changes nothing."""
     cell.attach()
     assert find_state_disks(cell.paths) == cell.directories[::-1]
     for directory in cell.directories:
@@ -138,8 +138,8 @@ def test_each_member_gets_a_disk_of_the_given_size(cell: Cell) -> None:
     assert (cell.directories[0] / "kept").exists()
 
 
-def test_a_disk_of_somebody_else_is_left_alone(cell: Cell) -> None:
-    """Even on the directory of a server, and with a file system in a file."""
+def test_a_foreign_mount_is_left_alone(cell: Cell) -> None:
+    """That holds even for a loop device on a server's directory."""
     image, directory = cell.file.parent / "other.img", cell.directories[0]
     directory.mkdir(parents=True)
     (cell.paths.state_dir / OWNER_MARK).touch()
@@ -155,8 +155,7 @@ def test_a_disk_of_somebody_else_is_left_alone(cell: Cell) -> None:
         subprocess.run(["umount", str(directory)], check=True)
 
 
-def test_files_that_a_disk_would_hide_are_not_hidden(cell: Cell) -> None:
-    """The state of a cell that had no disks; and nothing is made."""
+def test_no_disk_is_mounted_over_existing_state(cell: Cell) -> None:
     cell.directories[1].mkdir(parents=True)
     (cell.directories[1] / "agreement.db").touch()
     with pytest.raises(ProcessError, match="contains files that its disk would hide"):
@@ -167,7 +166,7 @@ def test_files_that_a_disk_would_hide_are_not_hidden(cell: Cell) -> None:
 
 @pytest.mark.parametrize("size_mib", [0, SIZE_MIB + 1])
 def test_a_disk_is_not_forgotten(cell: Cell, size_mib: int) -> None:
-    """A server without the disk that holds its log would believe itself to be new."""
+    """Without the disk that holds its log, a server would take itself for a new one."""
     cell.attach()
     cell.detach()
     with pytest.raises(ProcessError, match=f"has {SIZE_MIB} MiB, but state_disk_mib is {size_mib}"):
@@ -184,8 +183,8 @@ def _write(path: Path, content: bytes, *, is_synced: bool) -> None:
         os.close(descriptor)
 
 
-def test_what_was_synced_survives_a_cut(cell: Cell) -> None:
-    """In between nothing can be written; the other server's disk is not cut off."""
+def test_synced_data_survives_a_cut(cell: Cell) -> None:
+    """Writes fail while the disk is cut off. The other server's disk is not affected."""
     cell.attach()
     directory = cell.directories[0]
     _write(directory / "synced", b"s" * 10_000, is_synced=True)
@@ -199,8 +198,8 @@ def test_what_was_synced_survives_a_cut(cell: Cell) -> None:
     assert not (directory / "later").exists()
 
 
-def test_what_was_not_synced_is_lost_in_a_cut(cell: Cell) -> None:
-    """A killed process would have left it: this is what the cut is for."""
+def test_unsynced_data_is_lost_in_a_cut(cell: Cell) -> None:
+    """Killing the process would not lose it."""
     cell.attach()
     directory, content = cell.directories[0], b"u" * 10_000
     lost = []
@@ -222,7 +221,7 @@ def test_a_disk_that_is_cut_off_can_be_unmounted(cell: Cell) -> None:
 
 
 def test_a_disk_that_is_busy_for_a_moment_is_unmounted_for_good(cell: Cell) -> None:
-    """Mounted again it works, although it had been cut off: it is not the file system that was busy."""
+    """It works when it is mounted again, which shows that the file system that was cut off is gone."""
     cell.attach()
     directory = cell.directories[0]
     descriptor = os.open(directory / "held", os.O_WRONLY | os.O_CREAT)
@@ -235,7 +234,7 @@ def test_a_disk_that_is_busy_for_a_moment_is_unmounted_for_good(cell: Cell) -> N
 
 
 def test_a_disk_whose_file_was_deleted_can_be_unmounted(cell: Cell) -> None:
-    """Somebody tidied up in the state directory of a cell that was killed."""
+    """A user may delete the state directory of a killed cell."""
     cell.attach()
     cell.paths.state_disk("server", 0).unlink()
     assert find_state_disks(cell.paths) == cell.directories[::-1]
@@ -243,8 +242,7 @@ def test_a_disk_whose_file_was_deleted_can_be_unmounted(cell: Cell) -> None:
     assert cell.leaves_nothing()
 
 
-def test_a_full_disk_says_so_until_room_is_made(cell: Cell) -> None:
-    """Not for root either."""
+def test_a_full_disk_refuses_even_root_until_space_is_freed(cell: Cell) -> None:
     cell.attach()
     directory = cell.directories[0]
     filling = fill(directory)
@@ -260,14 +258,14 @@ def test_a_full_disk_says_so_until_room_is_made(cell: Cell) -> None:
 
 @pytest.mark.parametrize("fault", [cut_off, fill])
 def test_a_directory_without_a_disk_is_refused(tmp_path: Path, fault: object) -> None:
-    """The disk of this machine would be full, or cut off."""
+    """The fault would otherwise hit this machine's own disk."""
     assert callable(fault)
     with pytest.raises(AssertionError, match="is not a mount point"):
         fault(tmp_path)
 
 
 def test_a_cell_goes_up_on_its_disks_and_down_without_a_trace(cell: Cell) -> None:
-    """Log and domains are on them; the state stays, in the files, and the cell goes on from it."""
+    """The disk images keep the state, and the cell restarts from them."""
     said = cell.spare("cell", "up")
     assert f"server 0: mounting its disk of {SIZE_MIB} MiB" in said
     assert find_state_disks(cell.paths) == cell.directories[::-1]
@@ -286,7 +284,6 @@ def test_a_cell_goes_up_on_its_disks_and_down_without_a_trace(cell: Cell) -> Non
 
 
 def test_a_cell_one_of_whose_disks_is_cut_off_goes_down_without_a_trace(cell: Cell) -> None:
-    """Whatever its server makes of it."""
     cell.spare("cell", "up")
     cut_off(cell.directories[0])
     cell.spare("cell", "down", "--yes")
@@ -294,7 +291,7 @@ def test_a_cell_one_of_whose_disks_is_cut_off_goes_down_without_a_trace(cell: Ce
 
 
 def test_nothing_is_left_of_a_cell_whose_processes_were_killed(cell: Cell) -> None:
-    """Mounts do not end with processes: `down` finds them, and the plan names them; `up --fresh` begins anew."""
+    """Mounts outlive processes, so `down` and `up --fresh` have to find them."""
     cell.spare("cell", "up")
     for record in ProcessRecords(cell.paths.processes).read():
         os.kill(record.identity.pid, signal.SIGKILL)

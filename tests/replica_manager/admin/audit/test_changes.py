@@ -1,4 +1,4 @@
-"""What `spare history` shows: every change once, generations as they came and went."""
+"""`spare history` shows every change once, and the generations of domains in order."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def shown(logs: list[ServerLog]) -> list[tuple[str, str, tuple[int, ...]]]:
 
 
 def test_a_change_is_shown_once_with_the_servers_that_have_it(logs: list[ServerLog]) -> None:
-    """In the order in which the first of them recorded it."""
+    """Changes are ordered by their earliest record."""
     logs[1].now_us += 10
     logs[0].run(RETIRED, STARTING)
     logs[1].run(RETIRED, LEFT)
@@ -31,8 +31,8 @@ def test_a_change_is_shown_once_with_the_servers_that_have_it(logs: list[ServerL
     ]
 
 
-def test_the_same_change_in_two_lives_of_the_cell_is_two_changes(logs: list[ServerLog]) -> None:
-    """After `--fresh` positions and domains have the same names again."""
+def test_the_same_change_after_a_new_bootstrap_is_another_change(logs: list[ServerLog]) -> None:
+    """After `--fresh`, positions and domain names repeat."""
     for log in logs:
         log.run(RETIRED)
         log.run(RETIRED, standing="returning")
@@ -40,8 +40,7 @@ def test_the_same_change_in_two_lives_of_the_cell_is_two_changes(logs: list[Serv
     assert shown(logs) == [("s0.g1", "retired", (0, 1))] * 2
 
 
-def test_what_a_log_tells_of_itself_is_shown_with_its_server(logs: list[ServerLog]) -> None:
-    """Torn lines of two servers are two."""
+def test_notes_about_a_log_are_shown_for_each_server(logs: list[ServerLog]) -> None:
     for log in logs:
         log.kill()
         with log.path.open("ab") as file:
@@ -51,7 +50,7 @@ def test_what_a_log_tells_of_itself_is_shown_with_its_server(logs: list[ServerLo
 
 
 def test_generations_follow_each_other_with_their_last_role(logs: list[ServerLog]) -> None:
-    """Those of the start too, of which no change tells."""
+    """That includes the first domains, which no change records."""
     logs[0].run(RETIRED, STARTING, FILLED)
     found = generations_of({0: logs[0].chain})
     assert [(one.domain, one.role, one.reason) for one in found[0]] == [
@@ -63,8 +62,8 @@ def test_generations_follow_each_other_with_their_last_role(logs: list[ServerLog
     assert [one.domain for one in found[1]] == ["s1.g1", "s1.g2"]
 
 
-def test_a_log_that_lags_does_not_take_a_domain_back(logs: list[ServerLog]) -> None:
-    """The position decides, not who was read last."""
+def test_a_lagging_log_does_not_undo_a_role_change(logs: list[ServerLog]) -> None:
+    """The position decides, not the order of reading."""
     logs[1].now_us += 1_000_000_000
     logs[0].run(RETIRED, STARTING, FILLED)
     logs[1].run(STARTING)
@@ -73,7 +72,7 @@ def test_a_log_that_lags_does_not_take_a_domain_back(logs: list[ServerLog]) -> N
 
 
 def test_generations_are_those_of_the_present_cell(logs: list[ServerLog]) -> None:
-    """A snapshot brings what happened before a learner came."""
+    """A joining server learns the earlier roles from a snapshot."""
     logs[0].run(STARTING)
     cell = cell_at(100)
     list(cell.table.begin(["s0.g7"], "to be filled", 90))

@@ -54,7 +54,7 @@ def suspected(sequence: int) -> Change:
 
 
 def test_equal_logs_agree_at_whatever_times_they_were_written(logs: list[ServerLog]) -> None:
-    """Clocks, restarts and what a server says for itself are not compared."""
+    """Times, restarts and a server's local records are not compared."""
     logs[1].now_us += 5000
     logs[0].run(RETIRED, STARTING, ("vote_contradicts", {"domain": "s0.g1", "sequence": 4}))
     logs[0].run(FILLED, standing="returning")
@@ -63,8 +63,8 @@ def test_equal_logs_agree_at_whatever_times_they_were_written(logs: list[ServerL
     assert differences(logs) == []
 
 
-def test_two_servers_that_contradict_each_other_are_named_with_what_they_say(logs: list[ServerLog]) -> None:
-    """Each log is whole by itself: only one of them can be right."""
+def test_a_contradiction_names_both_servers_and_their_records(logs: list[ServerLog]) -> None:
+    """Each log is a valid chain."""
     logs[0].run(RETIRED, FILLED)
     logs[1].run(DEMOTED, FILLED)
     logs[2].run(RETIRED, FILLED)
@@ -76,7 +76,7 @@ def test_two_servers_that_contradict_each_other_are_named_with_what_they_say(log
 
 
 def test_a_change_that_one_log_lacks_between_others_is_missing(logs: list[ServerLog]) -> None:
-    """A forged chain without it is whole by itself."""
+    """A forged log without the change is a valid chain."""
     logs[0].run(RETIRED, STARTING, FILLED)
     logs[1].run(RETIRED, FILLED)
     assert len(differences(logs)) == 1
@@ -85,15 +85,15 @@ def test_a_change_that_one_log_lacks_between_others_is_missing(logs: list[Server
 
 
 def test_several_changes_at_one_position_are_compared_as_a_whole(logs: list[ServerLog]) -> None:
-    """A server that leaves takes its domains with it."""
+    """When a server leaves, its domains change their roles at the same position."""
     more: Change = ("role_changed", {"domain": "s1.g1", "role": "retired", "reason": "server 1 left", "sequence": 20})
     logs[0].run(more, left(20, 1, 0))
     logs[1].run(left(20, 1, 0))
     assert len(differences(logs)) == 1
 
 
-def test_what_a_snapshot_covered_is_not_expected(logs: list[ServerLog]) -> None:
-    """A learner's log names what it was not told; behind it everything is compared again."""
+def test_changes_that_a_snapshot_covered_are_not_expected(logs: list[ServerLog]) -> None:
+    """The log of a joining server records the gap, and the comparison resumes after it."""
     logs[0].run(RETIRED, STARTING, FILLED, suspected(30), suspected(40))
     learner = logs[1].start("learning")
     learner.skip_to(cell_at(25))
@@ -103,7 +103,7 @@ def test_what_a_snapshot_covered_is_not_expected(logs: list[ServerLog]) -> None:
 
 
 def test_after_a_loss_that_the_operator_accepted_positions_may_have_other_contents(logs: list[ServerLog]) -> None:
-    """`cell up --accept-loss`: the order goes on from where a log ended."""
+    """After `cell up --accept-loss`, the positions continue from the end of a shorter log."""
     logs[0].run(RETIRED, suspected(10))
     logs[1].run(RETIRED)
     for log in logs[:2]:
@@ -115,8 +115,8 @@ def test_after_a_loss_that_the_operator_accepted_positions_may_have_other_conten
     assert [words.partition(":")[0] for words in differences(logs)] == ["position 11", "position 12"]
 
 
-def test_a_log_that_ends_early_is_told_if_its_server_lives(logs: list[ServerLog]) -> None:
-    """Cut at its end, or killed and not back: the sentence says both."""
+def test_a_log_that_ends_early_is_reported_if_its_server_is_live(logs: list[ServerLog]) -> None:
+    """The log may be truncated, or its server may have been killed. The message names both causes."""
     logs[0].run(RETIRED, STARTING, FILLED)
     logs[1].kill(RETIRED)
     (words,) = differences(logs)
@@ -147,29 +147,27 @@ def be_gone(log: ServerLog) -> None:
 def test_nothing_is_expected_of_a_server_that_is_known_to_be_away(
     logs: list[ServerLog], end: Callable[[ServerLog], None], others: list[Change]
 ) -> None:
-    """A log ends where its server ended."""
     logs[0].run(*others)
     end(logs[1])
     assert differences(logs) == []
 
 
-def test_a_server_that_left_and_joined_is_expected_again(logs: list[ServerLog]) -> None:
-    """From where it joined on."""
+def test_a_server_that_rejoined_is_compared_from_there_on(logs: list[ServerLog]) -> None:
     logs[0].run(RETIRED, left(20, 1, 0, 2), joined(30, 0, 1, 2), suspected(40))
     logs[1].kill(RETIRED)
     assert len(differences(logs)) == 1
 
 
-def test_a_few_seconds_are_no_contradiction(logs: list[ServerLog]) -> None:
-    """A cell that runs: one server is ahead, another one is in the middle of a position."""
+def test_a_lag_of_a_few_seconds_is_no_contradiction(logs: list[ServerLog]) -> None:
+    """In a running cell, one server is ahead, and another may have written only part of a position."""
     logs[0].run(RETIRED, STARTING, ("domain_suspected", {"domain": "s1.g1", "reason": "late", "sequence": 12}))
     logs[1].kill(RETIRED, STARTING)
     assert differences(logs, logs[1].now_us + SECOND_US // 2) == []
     assert len(differences(logs)) == 1
 
 
-def test_lives_of_a_cell_are_compared_apart(logs: list[ServerLog]) -> None:
-    """After `--fresh` positions begin anew; a start that came to nothing is no life."""
+def test_each_bootstrap_of_a_cell_is_compared_separately(logs: list[ServerLog]) -> None:
+    """After `--fresh`, positions begin again. A failed start does not count as a bootstrap."""
     logs[0].run(RETIRED, FILLED)
     logs[0].run()
     logs[0].run(DEMOTED, FILLED)
@@ -199,7 +197,7 @@ RECORDS = st.tuples(
 def test_records_of_any_content_are_read(
     first: list[tuple[str, int, dict[str, Any]]], second: list[tuple[str, int, dict[str, Any]]]
 ) -> None:
-    """Whoever may write a file may compute its hashes: nothing in it ends what reads it."""
+    """Anyone who can write the file can compute its hashes, so no content may crash the reader."""
     chains = {}
     for server, rows in enumerate((first, second)):
         content, previous = b"", GENESIS

@@ -81,8 +81,7 @@ def test_packages_of_the_same_name_count_by_their_versions(tmp_path: Path) -> No
     assert diversity.images == {0: "site-a-0123", 1: "site-b-4567"}
 
 
-def test_one_image_is_no_diversity_and_two_without_a_package_in_common_are_all(tmp_path: Path) -> None:
-    """The ends of the scale."""
+def test_one_image_scores_lowest_and_disjoint_images_highest(tmp_path: Path) -> None:
     config = _on_hosts(tmp_path, *APART)
     assert _part(_assess(config, BOOKWORM, BOOKWORM), "software").score == 0
     assert _part(_assess(config, BOOKWORM, BOOKWORM), "software").verdict is Verdict.SHARED
@@ -109,15 +108,14 @@ def test_a_package_counts_only_if_all_servers_have_it(tmp_path: Path) -> None:
     ]
 
 
-def test_an_image_that_is_not_here_is_not_guessed(tmp_path: Path) -> None:
-    """What nobody can say counts as shared."""
+def test_a_missing_image_counts_as_shared(tmp_path: Path) -> None:
     part = _part(_assess(_on_hosts(tmp_path, *APART), BOOKWORM, None), "software")
     assert (part.score, part.verdict) == (0, Verdict.UNKNOWN)
     assert "server 1" in part.detail
 
 
-def test_members_apart_in_every_way_have_the_highest_scores(tmp_path: Path) -> None:
-    """Hosts, racks and disks; the total is the mean of the four parts."""
+def test_separate_hosts_racks_and_disks_score_highest(tmp_path: Path) -> None:
+    """The total is the mean of the four parts."""
     diversity = _assess(_on_hosts(tmp_path, *APART), BOOKWORM, TRIXIE)
     assert {part.name: part.score for part in diversity.parts} == {
         "software": 50,
@@ -129,15 +127,15 @@ def test_members_apart_in_every_way_have_the_highest_scores(tmp_path: Path) -> N
 
 
 def test_a_rack_with_more_members_than_the_cell_can_lose_is_shared(tmp_path: Path) -> None:
-    """A witness counts too: with two of three members gone nothing is ordered any more."""
+    """Witnesses count too: without two of three members, the cell orders nothing."""
     labels = ({"host": "alpha", "rack": "a"}, {"host": "beta", "rack": "b"}, {"host": "gamma", "rack": "a"})
     part = _part(_assess(_on_hosts(tmp_path, *labels), BOOKWORM, TRIXIE), "racks")
     assert (part.score, part.verdict) == (0, Verdict.SHARED)
     assert "2 members share one `rack`" in part.detail
 
 
-def test_a_rack_that_is_not_said_is_unknown_unless_the_others_say_enough(tmp_path: Path) -> None:
-    """The sentence names who does not say it."""
+def test_a_missing_rack_is_unknown_unless_the_other_racks_decide(tmp_path: Path) -> None:
+    """The message names the members without a rack."""
     labels = ({"host": "alpha", "rack": "a"}, {"host": "beta"}, {"host": "gamma"})
     part = _part(_assess(_on_hosts(tmp_path, *labels), BOOKWORM, TRIXIE), "racks")
     assert (part.score, part.verdict) == (0, Verdict.UNKNOWN)
@@ -147,7 +145,6 @@ def test_a_rack_that_is_not_said_is_unknown_unless_the_others_say_enough(tmp_pat
 
 
 def test_servers_on_one_host_share_its_disks(tmp_path: Path) -> None:
-    """As far as the configuration says."""
     labels = ({"host": "alpha", "rack": "a"}, {"host": "alpha", "rack": "b"}, {"host": "gamma", "rack": "c"})
     diversity = _assess(_on_hosts(tmp_path, *labels), BOOKWORM, TRIXIE)
     assert [_part(diversity, name).verdict for name in ("hosts", "racks", "storage")] == [
@@ -158,7 +155,7 @@ def test_servers_on_one_host_share_its_disks(tmp_path: Path) -> None:
 
 
 def test_on_one_machine_only_software_and_disks_can_differ(tmp_path: Path) -> None:
-    """Which disk a directory is on, the machine itself says."""
+    """The operating system reports the disk of each directory."""
     stores = (
         '[[server]]\nid = 0\nstorage = ["/one/a", "/two/a"]\n[[server]]\nid = 1\nstorage = ["/three/b", "/four/b"]\n'
     )
@@ -200,6 +197,5 @@ def test_a_library_is_the_same_program_in_every_release(name: str, family: str) 
         ("8.9p1-ubuntu-3", "8.9p1-ubuntu"),
     ],
 )
-def test_what_debian_adds_to_a_version_makes_no_other_program(version: str, made: str) -> None:
-    """Epoch, revision, and the marks of repacked sources."""
+def test_debian_epochs_revisions_and_repack_marks_are_ignored(version: str, made: str) -> None:
     assert upstream(version) == made

@@ -26,10 +26,9 @@ USER = Privileges(1000, 0, ROOT.user_ids, ROOT.group_ids)
         (USER, 'uri = "qemu:///system"', "error: only root can connect"),
     ],
 )
-def test_what_qemu_will_run_as(
+def test_only_an_unconfined_qemu_gets_a_finding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, privileges: Privileges, lines: str, wanted: str
 ) -> None:
-    """One finding at most, and none for a confined QEMU."""
     monkeypatch.setattr(Privileges, "own", lambda: privileges)
     monkeypatch.setattr(os, "geteuid", lambda: privileges.uid)
     findings = findings_of(tmp_path, f"{SMALLEST}[hypervisor]\ncpu_weight_background = 1.0\n{lines}\n")

@@ -90,7 +90,7 @@ def test_issue_replaces_a_certificate_with_other_addresses(directory: Path) -> N
 
 
 def test_issue_replaces_a_pair_that_does_not_match(directory: Path) -> None:
-    """What a crash between the two files leaves."""
+    """A crash between writing the key and the certificate leaves such a pair."""
     keys.issue(directory, "shop", SERVER, now=NOW)
     keys.issue(directory, "shop", WITNESS, now=NOW)
     (directory / "server-0.key").write_bytes((directory / "witness-1.key").read_bytes())
@@ -113,8 +113,8 @@ def test_renew_makes_only_what_is_due_and_keeps_addresses(directory: Path) -> No
     assert not keys.issue(directory, "shop", SERVER, addresses=["10.0.0.1"], now=NOW + days(70))
 
 
-def test_renewing_makes_no_authority_where_there_is_none(tmp_path: Path) -> None:
-    """Its members would trust nobody, and nobody them."""
+def test_renew_never_creates_an_authority(tmp_path: Path) -> None:
+    """The other members would not trust its certificates."""
     with pytest.raises(KeysError, match="no certificate authority"):
         keys.renew(tmp_path / "keys", "shop", now=NOW)
     assert not (tmp_path / "keys").exists()

@@ -29,15 +29,15 @@ def ours(call: str) -> str:
     return f"$PYTHON -c 'from replica_manager.lab.network import namespaces; {call}'\n"
 
 
-def test_a_namespace_goes_although_somebody_else_made_one_meanwhile() -> None:
-    """The first `ip netns add` of a machine puts a mount over `/run/netns` if there is none."""
+def test_a_namespace_is_removed_although_ip_netns_has_added_one_since() -> None:
+    """The first `ip netns add` on a machine mounts over `/run/netns`, unless that is a mount already."""
     made = ours('namespaces.create("spare-t-ours")') + "ip netns add t-theirs\n"
     done = run_apart(made + ours('namespaces.delete("spare-t-ours")') + "ls /run/netns\nip netns delete t-theirs\n")
     assert (done.returncode, done.stdout) == (0, "t-theirs\n"), done.stderr
 
 
-def test_names_that_are_there_are_not_covered() -> None:
-    """Of a cell that an older program started, before `/run/netns` was a mount."""
+def test_existing_namespaces_are_not_hidden_by_the_mount() -> None:
+    """An older release may have started a cell before `/run/netns` was a mount."""
     older = "touch /run/netns/spare-t-older\nunshare --net=/run/netns/spare-t-older true\n"
     calls = ours('namespaces.create("spare-t-ours")') + ours('namespaces.delete("spare-t-ours")')
     done = run_apart(older + calls + ours('namespaces.delete("spare-t-older")') + "ls /run/netns\n")

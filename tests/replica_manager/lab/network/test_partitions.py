@@ -1,4 +1,4 @@
-"""A cut lets nothing through in its direction, and nothing of it is left when it is mended."""
+"""A partition blocks all traffic in its direction, and leaves nothing behind when it is healed."""
 
 import socket
 from collections.abc import Iterator
@@ -78,6 +78,6 @@ def test_a_cut_is_as_wide_as_it_was_ordered(
     assert arrives(there, here, HERE)
 
 
-def test_the_other_network_is_not_named() -> None:
-    """A server cut off from its peers still hears its clients."""
+def test_a_partition_affects_only_its_own_network() -> None:
+    """A server that is cut off from its peers still hears its clients."""
     assert '"public"' not in cut_rules("private", "both")

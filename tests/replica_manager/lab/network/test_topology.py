@@ -179,7 +179,7 @@ def test_two_cells_on_one_machine_do_not_meet(before: dict[str, str]) -> None:
 
 
 def test_a_killed_up_leaves_nothing_that_down_does_not_remove(before: dict[str, str]) -> None:
-    """kill -9 at ten points in time between nothing and everything."""
+    """The setup is killed at ten different moments."""
     script = (
         "import sys; from tests.replica_manager.lab.network.test_topology import make_config, local_cell;"
         "print('go', flush=True); local_cell.up(make_config(sys.argv[1]))"
@@ -236,8 +236,8 @@ def test_a_process_with_threads_cannot_enter() -> None:
         other.join()
 
 
-def test_a_listener_made_before_stays_outside(before: dict[str, str]) -> None:
-    """What `publish` rests on: a socket belongs to the namespace it was made in."""
+def test_a_socket_stays_in_the_namespace_that_created_it(before: dict[str, str]) -> None:
+    """`publish` relies on this."""
     local_cell.up(make_config())
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -265,7 +265,7 @@ def test_a_bad_cell_name_never_reaches_the_kernel() -> None:
 
 
 def test_bridges_of_a_real_host(before: dict[str, str]) -> None:
-    """In a namespace that stands for a host with one card per network."""
+    """A namespace stands in for a host with one interface for each network."""
     host = place("w9")
     namespaces.create(host)
 

@@ -28,8 +28,7 @@ def first_events(cell: Cell) -> list[tuple[str, Mapping[str, Any]]]:
     return events
 
 
-def test_what_is_due_is_issued_again(tmp_path: Path) -> None:
-    """The others stay as they are."""
+def test_only_certificates_that_are_due_are_renewed(tmp_path: Path) -> None:
     cell = Cell(tmp_path)
     issue_keys(cell.config, cell.paths.keys)
     then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=70)
@@ -38,8 +37,8 @@ def test_what_is_due_is_issued_again(tmp_path: Path) -> None:
     assert issue_keys(cell.config, cell.paths.keys) == []
 
 
-def test_an_authority_that_was_taken_away_is_reported(tmp_path: Path) -> None:
-    """The operator keeps its key elsewhere, and has to renew by hand."""
+def test_a_missing_authority_key_is_reported(tmp_path: Path) -> None:
+    """An operator who keeps the key elsewhere has to renew by hand."""
     cell = Cell(tmp_path)
     issue_keys(cell.config, cell.paths.keys)
     (cell.paths.keys / "authority.key").unlink()

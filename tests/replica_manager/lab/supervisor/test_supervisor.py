@@ -1,4 +1,4 @@
-"""The keeper over fake members: who is started again, when, and who is not."""
+"""Which members the supervisor restarts, and when. The members are fakes."""
 
 import asyncio
 import os
@@ -30,8 +30,7 @@ from tests.replica_manager.lab.test_cell_processes import Cell
 pytestmark = pytest.mark.slow
 
 
-def test_the_delay_grows_with_every_early_end_and_begins_anew_after_a_long_life() -> None:
-    """1 s to 30 s."""
+def test_the_delay_grows_with_every_early_exit_and_resets_after_a_long_run() -> None:
     delay = RestartDelay()
     delay.on_started(0.0)
     delays = []
@@ -43,16 +42,15 @@ def test_the_delay_grows_with_every_early_end_and_begins_anew_after_a_long_life(
     assert delay.on_ended(8.0 + STEADY_S) == DELAY_S_MIN
 
 
-def test_the_delay_grows_with_every_start_in_vain_also_after_a_long_life() -> None:
-    """Its port may be taken, or the machine out of processes."""
+def test_the_delay_grows_with_every_failed_start_even_after_a_long_run() -> None:
+    """The member's port may be taken, or the machine may be out of processes."""
     delay = RestartDelay()
     delay.on_started(0.0)
     delays = [delay.on_ended(STEADY_S + seconds) for seconds in range(4)]
     assert delays == [DELAY_S_MIN, 2 * DELAY_S_MIN, 4 * DELAY_S_MIN, 8 * DELAY_S_MIN]
 
 
-def test_a_member_that_keeps_ending_for_days_is_still_started() -> None:
-    """Every half minute, until somebody has removed the cause."""
+def test_a_member_that_keeps_exiting_for_days_is_still_restarted() -> None:
     delay = RestartDelay()
     for now_s in range(10_000):
         delay.on_started(float(now_s))
@@ -60,7 +58,7 @@ def test_a_member_that_keeps_ending_for_days_is_still_started() -> None:
 
 
 class Kept:
-    """A keeper at work over the members of a cell."""
+    """A supervisor at work over the members of a cell."""
 
     def __init__(self, cell: Cell, report: Report = lambda _kind, _data: None) -> None:
         self.cell = cell
@@ -70,7 +68,7 @@ class Kept:
             self.events.append((kind, data))
             report(kind, data)
 
-        self.keeper = Supervisor(cell.config, cell.network, note, cell.command)
+        self.supervisor = Supervisor(cell.config, cell.network, note, cell.command)
 
     def kinds(self) -> list[str]:
         """What has happened."""
@@ -81,9 +79,9 @@ class Kept:
         return next(record for record in ProcessRecords(self.cell.paths.processes).read() if record.name == name)
 
     async def rounds(self, count: int) -> None:
-        """Wait until the keeper has looked `count` times more."""
-        wanted = self.keeper.look_count + count
-        await self.until(lambda: self.keeper.look_count >= wanted)
+        """Wait until the supervisor has looked `count` times more."""
+        wanted = self.supervisor.look_count + count
+        await self.until(lambda: self.supervisor.look_count >= wanted)
 
     async def until(self, is_so: Callable[[], bool]) -> None:
         """Wait for a condition."""
@@ -93,23 +91,23 @@ class Kept:
 
 
 def keep(cell: Cell, scenario: Callable[[Kept], Awaitable[None]]) -> Kept:
-    """Run a scenario beside a keeper."""
+    """Run a scenario beside a supervisor."""
     cell.up()
     kept = Kept(cell)
 
     async def both() -> None:
-        running = asyncio.create_task(kept.keeper.run())
+        running = asyncio.create_task(kept.supervisor.run())
         await kept.until(lambda: "keeper_started" in kept.kinds())
         await scenario(kept)
-        kept.keeper.stop()
+        kept.supervisor.stop()
         await running
 
     asyncio.run(both())
     return kept
 
 
-def test_a_killed_member_is_started_again_without_being_born(cell: Cell) -> None:
-    """Server or witness; a server that is born twice would forget what it promised."""
+def test_a_killed_member_is_restarted_without_a_bootstrap(cell: Cell) -> None:
+    """A second bootstrap would make it forget its promises."""
 
     async def scenario(kept: Kept) -> None:
         for name in ("server 1", "witness 0"):
@@ -124,8 +122,7 @@ def test_a_killed_member_is_started_again_without_being_born(cell: Cell) -> None
     assert "--born" not in words
 
 
-def test_a_member_that_keeps_ending_is_reported_and_its_delay_grows(cell: Cell) -> None:
-    """A person has to know after the third time."""
+def test_the_third_early_exit_is_reported_and_the_delay_grows(cell: Cell) -> None:
 
     async def scenario(kept: Kept) -> None:
         cell.behaviour["server", 0] = "fail"
@@ -137,8 +134,8 @@ def test_a_member_that_keeps_ending_is_reported_and_its_delay_grows(cell: Cell) 
     assert delays == [1.0, 2.0, 4.0]
 
 
-def test_a_member_that_the_operator_holds_stays_away(cell: Cell) -> None:
-    """`spare server leave`; until it is released and somebody starts it, from when on it is watched again."""
+def test_a_member_that_has_left_is_not_restarted(cell: Cell) -> None:
+    """Once it is released and started, it is supervised again."""
     records = ProcessRecords(cell.paths.processes)
 
     async def scenario(kept: Kept) -> None:
@@ -149,7 +146,7 @@ def test_a_member_that_the_operator_holds_stays_away(cell: Cell) -> None:
         await kept.rounds(2)
         assert not kept.record("server 1").is_alive
         records.release("server", 1)
-        await kept.rounds(1)  # the keeper may look before `spare server join` has started the process
+        await kept.rounds(1)  # the supervisor may look before `spare server join` has started the process
         command = cell.command("server", 1, cell.config.path)
         started = start_member(cell.paths, cell.network, "server", 1, command)
         await kept.rounds(2)
@@ -159,8 +156,8 @@ def test_a_member_that_the_operator_holds_stays_away(cell: Cell) -> None:
     assert keep(cell, scenario).kinds().count("member_started") == 1
 
 
-def test_a_server_that_dies_under_an_order_to_leave_that_fails_is_started_again(cell: Cell) -> None:
-    """`spare server leave` holds it before it asks, and releases it when the answer does not come."""
+def test_a_server_that_dies_during_a_failed_leave_is_restarted(cell: Cell) -> None:
+    """`spare server leave` holds the server before it asks, and releases it if there is no answer."""
     records = ProcessRecords(cell.paths.processes)
 
     async def scenario(kept: Kept) -> None:
@@ -174,8 +171,8 @@ def test_a_server_that_dies_under_an_order_to_leave_that_fails_is_started_again(
     keep(cell, scenario)
 
 
-def test_an_order_to_leave_that_fails_while_a_restart_is_due_only_delays_it(cell: Cell) -> None:
-    """The server had crashed before; the others had not noticed yet, so that the order was refused."""
+def test_a_failed_leave_only_delays_a_pending_restart(cell: Cell) -> None:
+    """The server had crashed unnoticed, so the command was refused."""
     records = ProcessRecords(cell.paths.processes)
 
     async def scenario(kept: Kept) -> None:
@@ -190,8 +187,8 @@ def test_an_order_to_leave_that_fails_while_a_restart_is_due_only_delays_it(cell
     keep(cell, scenario)
 
 
-def test_a_keeper_that_stops_starts_nobody(cell: Cell) -> None:
-    """`spare cell down` ends it first."""
+def test_a_stopping_supervisor_starts_no_member(cell: Cell) -> None:
+    """`spare cell down` stops the supervisor first."""
 
     async def scenario(kept: Kept) -> None:
         os.kill(kept.record("server 0").identity.pid, signal.SIGKILL)
@@ -202,37 +199,36 @@ def test_a_keeper_that_stops_starts_nobody(cell: Cell) -> None:
     assert not kept.record("server 0").is_alive
 
 
-def test_a_member_that_ended_before_the_keeper_came_is_started(cell: Cell) -> None:
-    """The keeper itself may have been killed with it."""
+def test_a_member_that_exited_before_the_supervisor_started_is_restarted(cell: Cell) -> None:
+    """The former supervisor may have been killed with it."""
     cell.up()
     cell.kill(cell.pids[1])
     kept = Kept(cell)
 
     async def scenario() -> None:
-        running = asyncio.create_task(kept.keeper.run())
+        running = asyncio.create_task(kept.supervisor.run())
         await kept.until(lambda: "member_started" in kept.kinds())
-        kept.keeper.stop()
+        kept.supervisor.stop()
         await running
 
     asyncio.run(scenario())
     assert kept.record("server 1").is_alive
 
 
-def test_a_member_is_started_again_though_the_keepers_log_is_full(
+def test_a_member_is_restarted_although_the_supervisors_log_is_full(
     cell: Cell, full_log: TextIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody else starts it, and room on the disk would come too late."""
     cell.up()
     monkeypatch.setattr(sys, "stdout", full_log)
 
     async def scenario() -> None:
         async with supervisor_events(cell.config) as report:
             kept = Kept(cell, report)
-            running = asyncio.create_task(kept.keeper.run())
+            running = asyncio.create_task(kept.supervisor.run())
             await kept.until(lambda: "keeper_started" in kept.kinds())
             os.kill(kept.record("server 1").identity.pid, signal.SIGKILL)
             await kept.until(lambda: "member_started" in kept.kinds())
-            kept.keeper.stop()
+            kept.supervisor.stop()
             await running
 
     asyncio.run(scenario())
@@ -250,8 +246,8 @@ def test_a_supervisor_started_as_by_the_first_release_is_found_and_stopped(cell:
     assert not is_alive(old)
 
 
-def test_a_keeper_of_another_release_is_replaced(cell: Cell) -> None:
-    """After an upgrade of the program, by `spare cell up`; members run on."""
+def test_a_supervisor_of_another_release_is_replaced(cell: Cell) -> None:
+    """`spare cell up` does this after an upgrade, while the members keep running."""
     cell.up()
     ensure_supervisor(cell.paths, cell.lines.append)
     first = find_supervisor(cell.paths)

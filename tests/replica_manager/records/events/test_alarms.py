@@ -1,4 +1,4 @@
-"""Which events call the operator, how often, and that a bad command hurts nobody."""
+"""Which events raise an alarm and how often, and that a failing alarm command does not harm the member."""
 
 import asyncio
 import json
@@ -45,12 +45,11 @@ RUNNERS: list[Runner] = [asyncio.run, event_loop.run]
 def test_an_event_raises_an_alarm_only_if_a_person_has_to_know(
     event: str, data: dict[str, Any], alarm: str | None
 ) -> None:
-    """The one list."""
     assert alarm_of(event, data) == alarm
 
 
-def test_the_same_alarm_is_told_again_only_after_its_interval() -> None:
-    """And how many were left out is told with it; other kinds do not wait."""
+def test_an_alarm_is_repeated_only_after_its_interval() -> None:
+    """It then has the number of suppressed alarms. Other kinds are not delayed."""
     rate = AlarmRate(1000)
     assert rate.admit("a", 0) == 0
     assert rate.admit("a", 10) is None
@@ -83,7 +82,7 @@ def play(settings: AlarmSection, *events: tuple[str, dict[str, Any]]) -> EventLo
 
 
 def test_the_command_gets_kind_server_and_sentence_and_the_event_as_json(tmp_path: Path) -> None:
-    """Arguments for a pager, standard input for a program, environment for a script."""
+    """It gets them as arguments, on standard input and in its environment."""
     out = tmp_path / "out"
     command = script(tmp_path, f'echo "$1|$2|$3|$4|$SPARE_CELL_NAME|$SPARE_ALARM|$SPARE_SERVER" > {out}; cat >> {out}')
     play(AlarmSection(command=[command, "--urgent"]), ("request_held", {"sequence": 17}), ("refreshed", {}))
@@ -99,8 +98,8 @@ def test_the_command_gets_kind_server_and_sentence_and_the_event_as_json(tmp_pat
 
 
 @pytest.mark.parametrize("interval_ms", [50, 3_600_000])
-def test_the_newest_of_several_alarms_is_told_when_their_interval_ends(tmp_path: Path, interval_ms: int) -> None:
-    """A second server that leaves within a minute is news; so it is told too if the process ends before."""
+def test_the_newest_suppressed_alarm_is_delivered_when_the_interval_ends(tmp_path: Path, interval_ms: int) -> None:
+    """A second server may leave within a minute. The alarm is also delivered if the process exits first."""
     command = script(tmp_path, f"cat >> {tmp_path}/out")
 
     async def scenario() -> None:
@@ -124,15 +123,14 @@ def test_the_newest_of_several_alarms_is_told_when_their_interval_ends(tmp_path:
     [("echo no route; exit 4", "failed with exit code 4: no route"), ("kill -9 $$", "was killed by signal 9")],
 )
 def test_a_command_that_fails_is_an_event(tmp_path: Path, text: str, reason: str) -> None:
-    """Not an alarm of its own: that would never end."""
+    """It raises no alarm, because that would run the failing command again."""
     log = play(AlarmSection(command=[script(tmp_path, text)]), ("storage_failed", {"reason": "full"}))
     (failed,) = log.since(-1, 10, ["alarm_failed"])
     assert failed.data["alarm"] == "storage_failed"
     assert reason in failed.data["reason"]
 
 
-def test_a_command_that_is_not_there_is_an_event(tmp_path: Path) -> None:
-    """The configuration may be right and the program be gone."""
+def test_a_missing_command_is_an_event(tmp_path: Path) -> None:
     log = play(AlarmSection(command=[str(tmp_path / "none")]), ("storage_failed", {}))
     (failed,) = log.since(-1, 10, ["alarm_failed"])
     assert "cannot be run" in failed.data["reason"]
@@ -140,7 +138,7 @@ def test_a_command_that_is_not_there_is_an_event(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("run", RUNNERS)
 def test_a_command_for_which_no_file_can_be_opened_is_a_failure_and_no_exception(run: Runner) -> None:
-    """A server whose clients use up its file descriptors would take that for a mistake of its own, and end."""
+    """Otherwise a server whose clients use up its file descriptors would exit with an internal error."""
 
     async def scenario() -> str:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -170,12 +168,12 @@ def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path, run
 
 @pytest.mark.parametrize("run", RUNNERS)
 def test_a_command_that_writes_without_end_fills_no_memory(tmp_path: Path, run: Runner) -> None:
-    """Only the last words are kept."""
+    """Only the end of its output is kept."""
     failure = run(run_command([script(tmp_path, "yes | head -c 3000000; exit 1")], {}, b"", 60.0))
     assert len(failure) < 1000
 
 
 @pytest.mark.parametrize("run", RUNNERS)
 def test_a_command_that_does_not_read_its_input_is_no_failure(tmp_path: Path, run: Runner) -> None:
-    """Even if the input is larger than a pipe."""
+    """That holds even if the input is larger than a pipe's buffer."""
     assert run(run_command([script(tmp_path, "exit 0")], {}, b"x" * 1_000_000, 60.0)) == ""

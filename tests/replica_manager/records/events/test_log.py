@@ -29,7 +29,7 @@ def lines_of(path: Path) -> list[dict[str, object]]:
 
 
 def test_events_have_ascending_ids_a_sentence_and_plain_data() -> None:
-    """Bytes are hexadecimal, so that a digest can be compared by eye; long values are cut."""
+    """Bytes become hexadecimal, and long values are truncated."""
     log = EventLog(1, HandClock())
     log.record("server_left", server=0, fenced=False)
     log.record("vote_differs", digest=b"\x01\xff", names=["a", b"\x02"], long="x" * 99_999, text="s0.g1 differs")
@@ -42,8 +42,8 @@ def test_events_have_ascending_ids_a_sentence_and_plain_data() -> None:
     assert log.newest_id == 2
 
 
-def test_reader_gets_what_it_has_not_seen_filtered_and_limited() -> None:
-    """`since` pages forward; a negative id means the newest."""
+def test_since_pages_forward_and_filters() -> None:
+    """A negative id selects the newest events."""
     log = EventLog(0, HandClock())
     for number in range(10):
         log.record("even" if number % 2 == 0 else "odd", number=number)
@@ -53,7 +53,7 @@ def test_reader_gets_what_it_has_not_seen_filtered_and_limited() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    """The ring forgets the oldest; the ids go on."""
+    """The oldest events are dropped, and the ids continue."""
     log = EventLog(0, HandClock(), rate=EventRate(burst=1000), ring_events_max=5)
     for _ in range(20):
         log.record("tick")
@@ -61,7 +61,6 @@ def test_memory_is_bounded() -> None:
 
 
 def test_a_flood_of_one_kind_is_counted_and_leaves_room_for_others() -> None:
-    """A domain that misbehaves a million times costs one bucket, and its number is told."""
     clock = HandClock()
     log = EventLog(0, clock, rate=EventRate(burst=3, per_second=1))
     for _ in range(1000):
@@ -77,8 +76,8 @@ def test_a_flood_of_one_kind_is_counted_and_leaves_room_for_others() -> None:
     ]
 
 
-def test_suppressed_events_are_told_at_the_end_and_to_a_reader() -> None:
-    """Nothing is lost silently, even if the kind never comes back."""
+def test_suppressed_events_are_reported_on_close_and_on_a_read() -> None:
+    """They are not lost silently, even if the kind never occurs again."""
     clock = HandClock()
     log = EventLog(0, clock, rate=EventRate(burst=1, per_second=1))
     for _ in range(5):
@@ -92,7 +91,7 @@ def test_suppressed_events_are_told_at_the_end_and_to_a_reader() -> None:
 
 
 def test_a_clock_that_steps_back_admits_nothing_more_and_breaks_nothing() -> None:
-    """The wall clock is the operator's; the bucket only ever counts time that passed."""
+    """The rate limit counts only time that has passed."""
     rate = EventRate(burst=1, per_second=1)
     assert rate.admits("x", 5_000_000)
     assert not rate.admits("x", 1_000_000)
@@ -148,8 +147,8 @@ def test_files_are_rotated_and_bounded(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_full_disk_is_an_event_and_not_an_end() -> None:
-    """/dev/full refuses every write like a full disk; recording goes on in memory and is told once."""
+def test_a_full_disk_is_reported_once_and_recording_continues_in_memory() -> None:
+    """/dev/full refuses every write, as a full disk does."""
     log = EventLog(0, HandClock(), EventFile(Path("/dev/full")), rate=EventRate(burst=1000))
     for _ in range(150):
         log.record("tick")
@@ -160,7 +159,7 @@ def test_a_full_disk_is_an_event_and_not_an_end() -> None:
     log.close()
 
 
-def test_watchers_hear_of_every_event_until_they_leave() -> None:
+def test_watchers_are_called_for_every_event_until_they_unsubscribe() -> None:
     """`spare events -f` waits without polling."""
     log = EventLog(0, HandClock())
     heard: list[int] = []
@@ -174,7 +173,7 @@ def test_watchers_hear_of_every_event_until_they_leave() -> None:
 
 @pytest.mark.parametrize("is_flood", [False, True])
 def test_recording_is_cheap(tmp_path: Path, is_flood: bool) -> None:
-    """Few calls for an event with its line in the file, and far fewer for one that is refused."""
+    """It counts the calls for an event that is written, and for one that the rate limit suppresses."""
     rate = EventRate(burst=1 if is_flood else 100_000)
     log = EventLog(0, lambda: 0, EventFile(tmp_path / "events.jsonl"), rate)
     with cProfile.Profile() as profile:
