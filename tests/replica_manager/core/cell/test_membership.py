@@ -6,7 +6,7 @@ Source: SPARE §4.4.4; docs/protocol.md, S2.
 import msgspec
 import pytest
 
-from agreement.paxos.messages import Entry, ServerJoined, ServerLeft, WitnessReplaced
+from agreement.paxos.messages import ServerJoined, ServerLeft, WitnessReplaced
 from replica_manager.core.cell.effects import (
     Effect,
     MembershipChanged,
@@ -17,35 +17,26 @@ from replica_manager.core.cell.effects import (
 )
 from replica_manager.core.cell.entries import (
     DIGEST_INTERVAL,
-    CellEntry,
     OpenClient,
     Progress,
     RepairPoint,
     Resolve,
     Stalled,
     Stopped,
-    encode_entry,
 )
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 A0, P0, A1, P1, A2, P2 = (DomainId(f"s{server}.g{generation}") for server in (0, 1, 2) for generation in (1, 2))
 
 
-class Cell:
-    """The state of a cell of three servers, and the order of its entries."""
+class Cell(OrderedCell):
+    """Three servers that leave, join and report their progress."""
 
     def __init__(self, f: int = 2) -> None:
-        self.state = CellState(f, 10)
-
-    def order(
-        self, entry: CellEntry | ServerLeft | ServerJoined | WitnessReplaced, server: int = 0
-    ) -> tuple[Effect, ...]:
-        sequence = self.state.sequence + 1
-        is_change = isinstance(entry, ServerLeft | ServerJoined | WitnessReplaced)
-        return apply(self.state, sequence, entry if is_change else Entry(server, 1, sequence, encode_entry(entry)))
+        super().__init__(f)
 
     def join(self, server: int, *names: str, incarnation: int = 9) -> tuple[Effect, ...]:
         return self.order(ServerJoined(server, incarnation, msgspec.msgpack.encode(names)))

@@ -5,14 +5,12 @@ Source: docs/protocol.md, L4; docs/decisions.md, 0016.
 
 import msgspec
 
-from agreement.changes import Entry
 from replica_manager.core.cell.effects import CellRestarted
-from replica_manager.core.cell.entries import CellEntry, Progress, RestartBegun, Restarted, encode_entry
+from replica_manager.core.cell.entries import CellEntry, Progress, RestartBegun, Restarted
 from replica_manager.core.cell.restarting import Restarting
-from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 
 def restarting(*cursors: int) -> Restarting:
@@ -57,27 +55,23 @@ def test_all_of_it_travels() -> None:
     assert again.row() == waiting.row()
 
 
-class Cell:
-    """A cell of two servers, and the order of its entries."""
+class Cell(OrderedCell):
+    """A cell that restarts."""
 
-    def __init__(self) -> None:
-        self.state = CellState(1, 10)
-
-    def order(self, server: int, entry: CellEntry) -> list[CellRestarted]:
+    def propose(self, server: int, entry: CellEntry) -> list[CellRestarted]:
         """Apply the next entry; return the ends of restarts that follow from it."""
-        sequence = self.state.sequence + 1
         if isinstance(entry, Progress):
             entry = msgspec.structs.replace(entry, seen=self.state.sequence)
-        effects = apply(self.state, sequence, Entry(server, 1, sequence, encode_entry(entry)))
+        effects = self.order(entry, server)
         return [effect for effect in effects if isinstance(effect, CellRestarted)]
 
     def restart(self, cursor: int) -> CellRestarted:
         """Have all domains come back with one cursor."""
-        self.order(0, RestartBegun(self.state.sequence + 1))
+        self.propose(0, RestartBegun(self.state.sequence + 1))
         token = self.state.restart_token
         ends: list[CellRestarted] = []
         for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"):
-            ends += self.order(int(name[1]), Restarted(name, cursor, token, 1))
+            ends += self.propose(int(name[1]), Restarted(name, cursor, token, 1))
         (end,) = ends
         return end
 
@@ -91,19 +85,19 @@ def test_what_was_stable_everywhere_is_settled_whatever_disks_have_lost() -> Non
     """No round is opened for such a number, and whoever has it may forget it."""
     cell = Cell()
     for server in (0, 1, 0, 1):
-        cell.order(server, progress(3))
+        cell.propose(server, progress(3))
     assert cell.restart(cursor=1).settled_through == 3
 
 
 def test_what_a_server_had_stable_before_a_restart_is_open_there_again() -> None:
     """Else the other one, which has it stable first, would drop what this one still needs."""
     cell = Cell()
-    cell.order(0, progress(0))
-    cell.order(0, progress(2))
+    cell.propose(0, progress(0))
+    cell.propose(0, progress(2))
     assert cell.restart(cursor=1).settled_through == 0
-    cell.order(1, progress(2))
+    cell.propose(1, progress(2))
     assert cell.state.stable_all == 0
-    cell.order(0, progress(1))
+    cell.propose(0, progress(1))
     assert cell.state.stable_all == 1
 
 
@@ -111,31 +105,31 @@ def test_who_claims_what_is_ordered_behind_its_own_word_is_given_up_and_decides_
     """Of a number that counts as settled nobody votes: with one such word all that is yet to come had been settled."""
     cell = Cell()
     cell.state.version = 2
-    cell.order(0, RestartBegun(1))
+    cell.propose(0, RestartBegun(1))
     for name in ("s0.g1", "s0.g2"):
-        assert not cell.order(0, Restarted(name, 2, 1, 1))
-    assert not cell.order(1, Restarted("s1.g1", cell.state.sequence + 2, 1, 1))
+        assert not cell.propose(0, Restarted(name, 2, 1, 1))
+    assert not cell.propose(1, Restarted("s1.g1", cell.state.sequence + 2, 1, 1))
     liar = cell.state.domains[DomainId("s1.g1")]
     assert (liar.role, liar.reason) == (Role.RETIRED, "came back with cursor 5, beyond the end of the order")
-    (end,) = cell.order(1, Restarted("s1.g2", cell.state.sequence + 1, 1, 1))
+    (end,) = cell.propose(1, Restarted("s1.g2", cell.state.sequence + 1, 1, 1))
     assert (end.settled_through, dict(end.cursors)) == (4, {"s0.g1": 2, "s0.g2": 2, "s1.g2": 5})
 
 
 def test_a_cell_of_version_1_believes_every_number() -> None:
     """Its older programs do, and an entry must do the same on all servers (decision 0026)."""
     cell = Cell()
-    cell.order(0, RestartBegun(1))
+    cell.propose(0, RestartBegun(1))
     for name in ("s0.g1", "s0.g2", "s1.g1"):
-        assert not cell.order(int(name[1]), Restarted(name, 2, 1, 1))
-    (end,) = cell.order(1, Restarted("s1.g2", 1_000, 1, 1))
+        assert not cell.propose(int(name[1]), Restarted(name, 2, 1, 1))
+    (end,) = cell.propose(1, Restarted("s1.g2", 1_000, 1, 1))
     assert ("s1.g2", 1_000) in end.cursors
 
 
 def test_a_restart_does_not_wait_for_who_was_given_up_at_its_end() -> None:
     cell = Cell()
     cell.state.version = 2
-    cell.order(0, RestartBegun(1))
+    cell.propose(0, RestartBegun(1))
     for name in ("s0.g1", "s0.g2", "s1.g1"):
-        cell.order(int(name[1]), Restarted(name, 2, 1, 1))
-    (end,) = cell.order(1, Restarted("s1.g2", 1_000, 1, 1))
+        cell.propose(int(name[1]), Restarted(name, 2, 1, 1))
+    (end,) = cell.propose(1, Restarted("s1.g2", 1_000, 1, 1))
     assert end.settled_through == 1

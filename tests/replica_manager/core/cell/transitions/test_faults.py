@@ -5,7 +5,6 @@ Source: docs/protocol.md, L2, L5, L13.
 
 import pytest
 
-from agreement.paxos.messages import Entry, ServerLeft
 from replica_manager.core.cell.effects import (
     ConsentWanted,
     DomainSuspected,
@@ -17,12 +16,10 @@ from replica_manager.core.cell.effects import (
     RoundOpened,
 )
 from replica_manager.core.cell.entries import (
-    CellEntry,
     Consent,
     Convicted,
     Demote,
     Offer,
-    OpenClient,
     Progress,
     Promote,
     RepairPoint,
@@ -30,42 +27,24 @@ from replica_manager.core.cell.entries import (
     Stalled,
     Stopped,
     Suspected,
-    encode_entry,
 )
-from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import IS_STABLE
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 UNKNOWN = DomainId("s1.g9")
 
 
-class Cell:
-    """The state of a cell of two servers, and the order of its entries."""
-
-    def __init__(self, f: int = 1) -> None:
-        self.state = CellState(f, 10)
-
-    def order(self, entry: CellEntry | ServerLeft, server: int = 0) -> tuple[Effect, ...]:
-        sequence = self.state.sequence + 1
-        agreed = entry if isinstance(entry, ServerLeft) else Entry(server, 1, sequence, encode_entry(entry))
-        return apply(self.state, sequence, agreed)
-
-    def clients(self, count: int) -> None:
-        """So many entries that change no role."""
-        for _ in range(count):
-            self.order(OpenClient(bytes(16), 0))
+class Cell(OrderedCell):
+    """A cell in which votes stall."""
 
     def stall(
         self, sequence: int = 1, count: int = 1, contributed: tuple[DomainId, ...] = (), **more: bool | int
     ) -> tuple[Effect, ...]:
         seen = more.get("seen", self.state.sequence)
         return self.order(Stalled(sequence, int(seen), list(contributed), count, bool(more.get("is_late", True))))
-
-    def role_of(self, domain: DomainId) -> Role:
-        return self.state.domains[domain].role
 
 
 # -- ends and proofs -------------------------------------------------------------------------------------------------
@@ -95,7 +74,7 @@ def test_a_convicted_domain_counts_no_more_also_if_it_was_retired_before() -> No
 def test_ends_at_one_number_are_counted_until_it_is_held() -> None:
     """More than `f'`: a poison request."""
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     assert RequestKilled(1, 0, 1) in cell.order(Stopped(A1, "killed", 0, 1))
     assert RequestHeld(1, 0, 0) in cell.order(Stopped(A0, "killed", 0, 1))
     assert not any(
@@ -117,7 +96,7 @@ def test_a_suspicion_is_noted_once() -> None:
 
 def test_a_late_vote_opens_a_round_and_who_is_silent_is_suspected() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     effects = cell.stall(1, 1, (A0,))
     assert effects == (DomainSuspected(A1, "no vote on 1 in time"), RoundOpened(1, 1, 1, (A0,)))
     assert cell.state.round is not None
@@ -126,13 +105,13 @@ def test_a_late_vote_opens_a_round_and_who_is_silent_is_suspected() -> None:
 
 def test_votes_that_diverge_accuse_nobody() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     assert cell.stall(1, 1, (A0,), is_late=False) == (RoundOpened(1, 1, 1, (A0,)),)
 
 
 def test_who_became_active_after_what_the_proposer_had_seen_is_not_late() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.order(Promote(P1, 1))
     assert DomainSuspected(P1, "no vote on 1 in time") not in cell.stall(1, 1, (A0, A1), seen=1)
     assert DomainSuspected(P1, "no vote on 1 in time") in cell.stall(1, 1, (A0, A1), seen=4)
@@ -140,14 +119,14 @@ def test_who_became_active_after_what_the_proposer_had_seen_is_not_late() -> Non
 
 def test_who_was_active_at_the_last_position_that_the_proposer_had_seen_is_late() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.order(Promote(P1, 1))
     assert DomainSuspected(P1, "no vote on 1 in time") in cell.stall(1, 1, (A0, A1), seen=2)
 
 
 def test_who_is_suspected_already_is_not_suspected_again() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.order(Suspected(A1, "late", 0))
     assert cell.stall(1, 1, (A0,)) == (RoundOpened(1, 1, 1, (A0,)),)
 
@@ -159,7 +138,7 @@ def test_a_stall_of_what_all_have_stable_or_that_asks_for_nobody_is_void(
     sequence: int, count: int, is_obsolete: bool
 ) -> None:
     cell = Cell()
-    cell.clients(3)
+    cell.advance(3)
     for server in (0, 1):
         cell.order(Progress(3, 2, 0, 0, b""), server)
     assert (cell.stall(sequence, count) == ()) is is_obsolete
@@ -168,7 +147,7 @@ def test_a_stall_of_what_all_have_stable_or_that_asks_for_nobody_is_void(
 def test_a_stall_of_who_has_not_seen_a_round_for_it_is_void() -> None:
     """L2."""
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.stall(1, 1, (A0,), is_late=False)
     assert cell.stall(1, 1, (A0,), is_late=False, seen=1) == ()
     assert cell.stall(1, 1, (A0,), is_late=False, seen=2) != ()
@@ -179,7 +158,7 @@ def test_a_stall_of_who_has_not_seen_a_round_for_it_is_void() -> None:
 
 def test_offers_are_accepted_of_passive_domains_as_many_as_asked_for() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.stall(1, 1, (A0,), is_late=False)
     assert cell.order(Offer(P0, 2, 0)) == (), "of another round"
     assert cell.order(Offer(A0, 1, 0)) == (), "it is active"
@@ -218,7 +197,7 @@ def test_an_active_domain_is_demoted_as_long_as_enough_stay() -> None:
 
 def test_an_operator_decides_about_open_numbers_only() -> None:
     cell = Cell()
-    cell.clients(3)
+    cell.advance(3)
     for server in (0, 1):
         cell.order(Progress(3, 1, 0, 0, b""), server)
     assert cell.order(Resolve(1, "skip", 7)) == (RequestResolved(1, "skip", 7, "it is not open"),)
@@ -229,7 +208,7 @@ def test_an_operator_decides_about_open_numbers_only() -> None:
 
 def test_a_retry_lets_domains_be_fed_the_number_again() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.order(Stopped(A1, "killed", 0, 1))
     cell.order(Stopped(A0, "killed", 0, 1))
     assert cell.state.poison.is_held(1)
@@ -239,7 +218,7 @@ def test_a_retry_lets_domains_be_fed_the_number_again() -> None:
 
 def test_a_number_is_skipped_when_every_live_server_consents() -> None:
     cell = Cell()
-    cell.clients(2)
+    cell.advance(2)
     cell.order(Resolve(1, "skip", 7))
     assert cell.order(Consent(1, True, True), server=9) == (), "who is no member is not asked"
     assert cell.order(Consent(1, True, False), server=1) == ()
@@ -249,7 +228,7 @@ def test_a_number_is_skipped_when_every_live_server_consents() -> None:
 
 def test_a_server_that_has_it_stable_objects() -> None:
     cell = Cell()
-    cell.clients(2)
+    cell.advance(2)
     cell.order(Resolve(1, "skip", 7))
     (resolved,) = cell.order(Consent(1, False, True), server=1)
     assert isinstance(resolved, RequestResolved)
@@ -272,7 +251,7 @@ def test_an_end_that_leaves_too_few_active_domains_opens_a_round() -> None:
 
 def test_a_round_that_still_looks_for_enough_is_not_followed_by_another() -> None:
     cell = Cell()
-    cell.clients(1)
+    cell.advance(1)
     cell.stall(1, 2, (A0,), is_late=False)
     assert not any(isinstance(effect, RoundOpened) for effect in cell.order(Stopped(A1, "killed", 0, 0)))
     cell.order(Offer(P0, 1, 0))

@@ -5,7 +5,7 @@ Source: SPARE §4.5; docs/protocol.md, L6, L10.
 
 import pytest
 
-from agreement.paxos.messages import Entry, ServerLeft
+from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
@@ -31,29 +31,19 @@ from replica_manager.core.cell.entries import (
     Stopped,
     Suspected,
     Switch,
-    encode_entry,
 )
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
-from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH_0, FRESH_1 = DomainId("s0.g3"), DomainId("s1.g3")
 
 
-class Cell:
-    """The state of a cell of two servers, and the order of its entries."""
-
-    def __init__(self) -> None:
-        self.state = CellState(1, 10)
-
-    def order(self, entry: CellEntry | ServerLeft) -> tuple[Effect, ...]:
-        sequence = self.state.sequence + 1
-        agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
-        return apply(self.state, sequence, agreed)
+class Cell(OrderedCell):
+    """The steps of a recovery on two servers."""
 
     def begin(self, kind: str = LIGHTWEIGHT) -> Recovery:
         self.order(RecoveryBegun(kind, self.state.recoveries.begun_count + 1, 5))

@@ -5,7 +5,7 @@ Source: docs/protocol.md, L4.
 
 import pytest
 
-from agreement.paxos.messages import Entry, ServerLeft
+from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.effects import (
     CellRestarted,
     Effect,
@@ -28,31 +28,23 @@ from replica_manager.core.cell.entries import (
     Restarted,
     Stalled,
     Stopped,
-    encode_entry,
 )
-from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH = DomainId("s0.g3")
 TOKEN, RUN_ID = 100, 7
 
 
-class Cell:
-    """The state of a cell of two servers, and the order of its entries."""
+class Cell(OrderedCell):
+    """The steps of a restart of two servers."""
 
     def __init__(self, served: int = 0) -> None:
         """`served` entries were ordered before."""
-        self.state = CellState(1, 10)
-        for _ in range(served):
-            self.order(OpenClient(bytes(16), 0))
-
-    def order(self, entry: CellEntry | ServerLeft, server: int = 0) -> tuple[Effect, ...]:
-        sequence = self.state.sequence + 1
-        agreed = entry if isinstance(entry, ServerLeft) else Entry(server, 1, sequence, encode_entry(entry))
-        return apply(self.state, sequence, agreed)
+        super().__init__()
+        self.advance(served)
 
     def begin(self, token: int = TOKEN) -> tuple[Effect, ...]:
         return self.order(RestartBegun(token))
@@ -65,9 +57,6 @@ class Cell:
         for domain in (A0, P0, A1, P1):
             effects += self.back(domain, cursor)
         return effects
-
-    def role_of(self, domain: DomainId) -> Role:
-        return self.state.domains[domain].role
 
 
 def test_a_restart_that_was_ordered_twice_or_is_older_begins_once() -> None:

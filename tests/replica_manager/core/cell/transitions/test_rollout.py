@@ -5,10 +5,9 @@ Source: SPARE §4.5.4; docs/protocol.md, M5.
 
 import pytest
 
-from agreement.paxos.messages import Entry, ServerLeft
+from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.effects import (
     CellRestarted,
-    Effect,
     ImageProved,
     ImageSettled,
     RecoveryBegan,
@@ -41,35 +40,28 @@ from replica_manager.core.cell.entries import (
     Suspected,
     Switch,
     VersionRaised,
-    encode_entry,
 )
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
 from replica_manager.core.cell.rollouts import Done, RollOut, RollOuts, RollPlan, RollStep, Waiting
-from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.cell.transitions.rollout import _maybe_raise_format, plan_of
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH = DomainId("s0.g3")
 OLD, NEW = "image-1", "image-2"
 
 
-class Cell:
-    """The state of a cell of two servers on one image, and the order of its entries."""
+class Cell(OrderedCell):
+    """The steps of a roll-out. All servers start on one image."""
 
     def __init__(self, f: int = 1, *, is_settled: bool = True) -> None:
-        self.state = CellState(f, 10)
+        super().__init__(f)
         if is_settled:
             for server in range(f + 1):
                 self.order(SettleImage(server, OLD, 1))
-
-    def order(self, entry: CellEntry | ServerLeft) -> tuple[Effect, ...]:
-        sequence = self.state.sequence + 1
-        agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
-        return apply(self.state, sequence, agreed)
 
     def roll(self, *servers: int, token: int = 5) -> RollOut:
         self.order(RollOutBegun(token, [(server, NEW) for server in servers]))

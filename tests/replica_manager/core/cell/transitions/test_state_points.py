@@ -5,7 +5,7 @@ Source: docs/protocol.md, M12.
 
 import pytest
 
-from agreement.paxos.messages import Entry, ServerLeft
+from agreement.paxos.messages import ServerLeft
 from replica_manager.core.cell.effects import (
     DomainFilled,
     Effect,
@@ -26,28 +26,18 @@ from replica_manager.core.cell.entries import (
     RepairPoint,
     Stopped,
     Suspected,
-    encode_entry,
 )
-from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, REPAIR
-from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
+from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 A0, P0, A1, P1 = (DomainId(name) for name in ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))
 FRESH, SECOND, OTHER = (DomainId(name) for name in ("s0.g3", "s0.g4", "s1.g3"))
 
 
-class Cell:
-    """The state of a cell of two servers, and the order of its entries."""
-
-    def __init__(self) -> None:
-        self.state = CellState(1, 10)
-
-    def order(self, entry: CellEntry | ServerLeft, server: int = 0) -> tuple[Effect, ...]:
-        sequence = self.state.sequence + 1
-        agreed = entry if isinstance(entry, ServerLeft) else Entry(server, 1, sequence, encode_entry(entry))
-        return apply(self.state, sequence, agreed)
+class Cell(OrderedCell):
+    """A cell that takes snapshots."""
 
     def checkpoint(self, token: int = 5) -> tuple[Effect, ...]:
         return self.order(RecoveryPoint(CHECKPOINT, 0, token))
