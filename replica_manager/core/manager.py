@@ -406,7 +406,7 @@ class ManagerCore:
         # This runs several times per request, so the conditions below avoid calls that would do nothing.
         newest_tag = NEWEST_TAG_OF_VERSION[version]
         for payload in output.proposals:
-            assert payload[TAG_BYTE] <= newest_tag, f"an entry is too new for version {version}"
+            assert payload[TAG_BYTE] <= newest_tag, f"V2: an entry is too new for version {version}"
         if parts.upgrade.common > version and parts.membership.member_state is MemberState.SERVING:
             parts.upgrade.maybe_raise(parts.now_ms, output)
         if output.proposals:

@@ -256,7 +256,7 @@ def test_a_frame_that_does_not_follow_the_one_before_is_noticed() -> None:
     sink = RecordingSink()
     client = cell.open_client(0, sink)
     cell.submit(0, sink, client, 1, b"append a x")
-    cell.cores[0].feeds[ACTIVE_0].previous += 1
+    cell.cores[0].feeds[ACTIVE_0].previous -= 1
     with pytest.raises(AssertionError, match="gap"):
         cell.submit(0, sink, client, 2, b"append a x")
 

@@ -202,6 +202,7 @@ class CellState:
         self.threshold = self.mode.threshold(
             self.f_prime, has_unfenced_departure=any(not member.is_fenced for member in gone)
         )
+        assert self.threshold > self.f_prime or not self.mode.is_voting, "S1: f' faulty domains cannot reach T"
 
     def recompute_progress(self) -> None:
         """Advance `stable_all` and `durable_all` to what every live server has reported."""

@@ -521,7 +521,7 @@ class Feed:
         if self.executing or self.applying_up_to or self.is_held_up or len(self.reading) >= EXECUTES_IN_FLIGHT_MAX:
             return False
         position, timestamp_us, reads = self.reads.popleft()
-        assert position + 1 == self.cursor, "the feed has passed the position of a read"
+        assert position + 1 == self.cursor, "R1: the feed has passed the position of a read"
         for index, payload in enumerate(reads.payloads):
             self._read_token = token = self._read_token + 1
             self.reading[token] = (reads, index)
@@ -546,6 +546,9 @@ class Feed:
         if self.answers.usual_bytes and not self.answers.has_room(len(self.executing)):
             return False
         sequence = record.sequence
+        assert self.previous < sequence == self.cursor, "L1: a domain receives each request once, and in order"
+        is_withheld = record.is_held or record.is_frozen or record.is_skipped
+        assert not is_withheld, "L13: no further domain receives a held, frozen or skipped request"
         out.append(new_tuple(Execute, (self.previous, sequence, record.timestamp_us, record.seed, record.payload)))
         self.previous, self.cursor = sequence, sequence + 1
         self.executing.append(sequence)
@@ -585,7 +588,7 @@ class Feed:
     def _maybe_take_state(self, out: list[ToWrapper]) -> bool:
         if not self.points or self.points[0] > self.cursor or self.state_point:
             return False
-        assert self.points[0] == self.cursor, "the feed has passed a position at which a snapshot was requested"
+        assert self.points[0] == self.cursor, "L1: the feed has passed a position at which a snapshot was requested"
         self.state_point, self.state_part_count = self.points.popleft(), 0
         state_format = self._point_formats.pop(self.state_point)
         out.append(TakeState(self.previous, self.state_point, state_format))
@@ -599,6 +602,7 @@ class Feed:
         if limit < self.cursor:
             return False
         batch = buffer.batch(self.cursor, limit, self._settings.batch_bytes_max)
+        assert self.previous < self.cursor <= batch.up_to <= buffer.prefix, "L1: updates are stable, and sent once"
         out.append(ApplyUpdates(self.previous, batch.up_to, batch.updates))
         self._applying_from, self._has_reached_prefix = self.cursor, batch.up_to == buffer.prefix
         self.applying_up_to = self.previous = batch.up_to

@@ -190,7 +190,7 @@ class RequestLog:
 
     def append(self, sequence: int, record: RequestRecord | CommandName) -> None:
         """Add the next sequence number: a request, or the name of a command."""
-        assert sequence == self.last + 1, f"sequence number {sequence} does not follow {self.last}"
+        assert sequence == self.last + 1, f"A1: sequence number {sequence} does not follow {self.last}"
         self.last = sequence
         if isinstance(record, RequestRecord):
             self._records[sequence] = record

@@ -130,7 +130,7 @@ class Retention:
         """
         own = self._digests.get(progress.digest_position)
         assert own is None or own == progress.digest, (
-            f"cell state at {progress.digest_position} differs between this server and server {progress.server}"
+            f"S6: the cell state at {progress.digest_position} differs between this server and server {progress.server}"
         )
         self.drop()
 
@@ -153,6 +153,7 @@ class Retention:
         if self._requests.first <= stable_all - self._records_kept:
             executing = [feed.confirmed for feed in self._present() if _needs_records(feed)]
             self._requests.drop_through(min([stable_all - self._records_kept, *executing]))
+        assert self._requests.first <= self._buffer.prefix + 1, "L12: a request is kept until it is stable"
         self._buffer.drop_below(needed_from)
 
     def maybe_spool(self, settings: SpoolSettings, emit: Callable[..., None]) -> None:

@@ -119,7 +119,7 @@ class UpdateBuffer:
 
     def take_in(self, sequence: int, update: bytes) -> None:
         """Extend the prefix by one sequence number. `update` is empty for commands and read-only requests."""
-        assert sequence == self.prefix + 1, f"update {sequence} does not follow prefix {self.prefix}"
+        assert sequence == self.prefix + 1, f"L1: update {sequence} does not follow prefix {self.prefix}"
         self.prefix = sequence
         if update:
             size = len(update)

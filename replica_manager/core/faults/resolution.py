@@ -125,6 +125,7 @@ class Resolver:
             not self.may_be_answered(record) if is_automatic else self._is_surely_open(record)
         )
         if record is not None and is_open:
+            assert not self._is_revealed(record), "L13: no consent to a skip if this or a later request is stable"
             self._requests.freeze(record)
         has_fresh = any(feed.holds_the_log and feed.cursor <= sequence for feed in self._feeds.values())
         if self._cell.version < FIRST_VERSION_OF_CONSENTS:

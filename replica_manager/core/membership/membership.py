@@ -47,6 +47,12 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import Relay, StatusMessage
 from replica_manager.protocol.roles import Role
 
+NEXT_STATE = {
+    MemberState.LEARNING: MemberState.SERVING,
+    MemberState.SERVING: MemberState.RETURNING,
+    MemberState.RETURNING: MemberState.RESTARTING,
+    MemberState.RESTARTING: MemberState.SERVING,
+}
 JOIN_AGAIN_MS = 1_000
 RELAY_AGAIN_MS = 1_000
 ASK_AGAIN_MS = 1_000
@@ -134,6 +140,8 @@ class Membership:
 
     def _set_state(self, member_state: MemberState, output: CoreOutput) -> None:
         former, self.member_state = self.member_state, member_state
+        assert NEXT_STATE[former] is member_state, f"L4, L9: a {former.value} server cannot become {member_state.value}"
+        assert member_state is not MemberState.SERVING or self._cell.is_live(self._server), "L9: only a member serves"
         output.has_new_member_state = True
         self._broadcast_status(output)
         output.events.append(NamedEvent("standing_changed", {"standing": member_state.value, "former": former.value}))

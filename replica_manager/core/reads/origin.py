@@ -238,6 +238,9 @@ class ReadOrigin:
             if self._is_overtaken(read):
                 self._order(read)
                 continue
+            assert read.voters == self._everyone, "R1: every server confirms a read"
+            assert not read.crashes, "R3: a read that has crashed a domain is ordered or skipped"
+            assert not read.batch.is_spoiled, "R1: a change of roles or members voids the votes on a read"
             client, number, _ = read.submission
             answered[client] = number
             self.answered_count += 1

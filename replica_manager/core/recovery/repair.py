@@ -142,7 +142,9 @@ class Booting:
 
     def _new_generation(self) -> int:
         """Return a generation number that, as far as this server knows, none of its domains has had."""
-        return max(self._cell.next_generation.get(self._server, 1), self._tried_generation + 1)
+        generation = max(self._cell.next_generation.get(self._server, 1), self._tried_generation + 1)
+        assert domain_id(self._server, generation) not in self._cell.domains, "L9: a domain's name is never reused"
+        return generation
 
     def cancel_if_unwanted(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
         """Destroy a domain that is still booting the image of a halted roll-out, so that only one unproven
@@ -534,6 +536,8 @@ class Repair:
             return
         if not self._feeds[filling.domain].is_state_durable or self._awaits_donors(fresh):
             return
+        assert filling.is_whole, "L11: the end of a snapshot is agreed before its domain is ready"
+        assert self._feeds[filling.domain].is_filled, "M7: a domain is ready only when it holds the state"
         fresh.is_ready_ordered = True
         if self._need.image not in (fresh.image, self._booting.image_of(fresh)):
             # The server's image changed after the snapshot was requested. If the domain got a role now, nothing would

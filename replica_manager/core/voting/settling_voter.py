@@ -120,7 +120,7 @@ class SettlingVoter(Voter):
         if record is None:
             return
         if record.stable_digest is not None:
-            assert isinstance(decision, Void) or not decision.update, f"{record.sequence} was answered as a read"
+            assert isinstance(decision, Void) or not decision.update, f"L14: {record.sequence} was answered as a read"
         elif isinstance(decision, Void):
             self._finish(record, VOID, (b"", b""), decision.cause)
         else:
@@ -341,6 +341,7 @@ class SettlingVoter(Voter):
             output.sends.append((server, FetchResult(record.sequence, digest)))
 
     def _finish(self, record: RequestRecord, result: bytes, value: tuple[bytes, bytes], cause: str = "") -> None:
+        assert record.stable_digest is None, "L14: the first decision on a request is final"
         self._open.pop(record.sequence, None)
         record.forget_deaths()
         record.stable_digest = result

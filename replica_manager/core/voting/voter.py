@@ -221,6 +221,9 @@ class Voter:
         record.is_contested = len(set(self.counted_votes(record).values())) > 1
         match outcome:
             case Stable(digest=digest, dissenters=dissenters):
+                agreeing = [*self.counted_votes(record).values()].count(digest)
+                assert agreeing >= self._cell.threshold, "L10: a stable result has T counted votes"
+                assert len(dissenters) <= self._cell.f_prime, "L10: at most f' votes contradict a stable result"
                 self._make_stable(record, digest, dissenters)
             case Diverged():
                 # After a server has left, the votes may be equal but too few. More voters are needed in either case.
@@ -243,6 +246,9 @@ class Voter:
 
     def _make_stable(self, record: RequestRecord, digest: bytes, dissenters: Sequence[DomainId]) -> None:
         """Mark a request as stable, report the domains that voted otherwise, and release the reply if it is here."""
+        assert record.stable_digest is None, "L10: the result of a request never changes"
+        assert not record.is_frozen, "L13: a server that has consented to skip a request does not decide it"
+        assert record.is_skipped or record.sequence <= self._requests.frozen_from, "L13: nor does it decide a later one"
         record.stable_digest = digest
         for domain in dissenters:
             record.is_contested = True

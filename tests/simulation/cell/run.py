@@ -52,6 +52,7 @@ class Run:
     def __init__(self, seed: int, options: Options, plant: Plant | None = None) -> None:
         """Boot the cell."""
         self.options = options
+        self._is_planted = plant is not None
         self.world = World(seed)
         self.history = History()
         faults = NetworkFaults(options.loss, options.duplication, spike=options.spike)
@@ -99,6 +100,8 @@ class Run:
 
     def go(self) -> None:
         """Run both phases and the checkers."""
+        for server in self.servers:
+            server.checks_invariants = not self._is_planted  # else they could hide a checker that misses the mistake
         self.world.run_until(SAFETY_PHASE_US, self._is_quietly_finished)
         domain_checkers.check_can_go_on(self.live, self.history)
         self.network.heal_all()

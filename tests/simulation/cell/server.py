@@ -40,6 +40,7 @@ from tests.simulation.cell.exported import ExportedFile
 from tests.simulation.cell.history import History
 from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.images import first_images
+from tests.simulation.cell.invariants import Before, check_core, check_entry
 from tests.simulation.cell.member import SimulatedMember
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.network import Network
@@ -83,6 +84,8 @@ class SimulatedServer(SimulatedMember):
         self.options = options
         self._members = members
         self._plant = plant
+        self.checks_invariants = False
+        """Set by `Run.go`. A run that counts costs leaves it off."""
         is_old = not options.is_upgraded or number in options.old_servers
         self.newest_version = options.old_version if is_old else options.new_version
         """That its program speaks."""
@@ -271,6 +274,8 @@ class SimulatedServer(SimulatedMember):
         self._keeps_for_others = self._keeps_for_others or bool(self.core.parts.membership.learners)
         if not self._keeps_for_itself and not self._keeps_for_others:
             self.history.kept_most = max(self.history.kept_most, self._kept_by_everybody())
+        if self.checks_invariants:
+            check_core(self.core)
         self.core.on_timer(self.world.now_ms)
         if self.keeps_disks:
             self.hosted.sweep()
@@ -335,10 +340,13 @@ class SimulatedServer(SimulatedMember):
             if delivery.sequence > self.core.cell.sequence:  # else the checkpoint covers it
                 rolling = self.core.cell.roll_outs.current
                 proving = "" if rolling is None else rolling.proving
+                before = Before.of(self.core.cell)
                 try:
                     self.core.deliver(delivery.sequence, delivery.entry)
                 except ReleaseTooOld as error:
                     raise RuleBroken(f"version: server {self.number}: {error}") from error
+                if self.checks_invariants and self.core.request(delivery.sequence) is None:
+                    check_entry(before, self.core.cell)
                 if self.options.is_best_effort:
                     self._note_best_effort(delivery.sequence, proving)
 

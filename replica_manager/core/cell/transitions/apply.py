@@ -116,7 +116,7 @@ def apply(cell: CellState, sequence: int, agreed: Entry | Change) -> tuple[Effec
     Raises:
         EntryError: the payload is not a valid entry (a broken invariant).
     """
-    assert sequence == cell.sequence + 1, f"entry {sequence} after {cell.sequence}: the agreed log has a gap"
+    assert sequence == cell.sequence + 1, f"A1: entry {sequence} after {cell.sequence}: the agreed log has a gap"
     cell.sequence = sequence
     cell.assembled = None
     match agreed:
@@ -299,6 +299,7 @@ def _apply_left(cell: CellState, sequence: int, server: int, *, is_fenced: bool)
         for record in cell.domains_of(server):
             cell.restarting.note_gone(record.domain)
         effects += conclude_restart(cell, sequence)
+    assert not any(one.is_counted for one in cell.domains_of(server)), "L9: no vote of a departed server counts"
     cell.roles_changed_at = sequence
     effects.append(MembershipChanged(cell.live_servers, cell.f_prime, cell.threshold, server))
     cell.recoveries.note_left(server)

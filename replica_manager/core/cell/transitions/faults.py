@@ -221,6 +221,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
             # The domain did nothing wrong, but its state and its later votes may reflect the skipped request.
             effects += cell.table.set_aside(record, EXECUTED_SKIPPED.format(sequence=number), sequence)
             effects += release_point(cell, record.domain)
+        assert not any(map(cell.is_counted, domains)), "L13: a domain that received a skipped request has no vote"
         effects.append(RequestResolved(number, "skip", token, objection, domains))
     return tuple(effects)
 

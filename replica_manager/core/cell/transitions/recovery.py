@@ -145,6 +145,7 @@ def apply_switch(cell: CellState, sequence: int, entry: Switch) -> tuple[Effect,
         renewal.old, renewal.successor = active[0].domain, active[-1].domain
     else:
         current.finish(renewal)
+    assert len(current.leaving) <= 1, "M6: one server switches at a time"
     return tuple(effects)
 
 

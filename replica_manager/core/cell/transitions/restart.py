@@ -99,6 +99,7 @@ def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, 
     cell.rounds.current = None
     if is_reviving(cell):
         effects += revive(cell, sequence)
+    assert not cell.domains_in(Role.STARTING), "L4: only domains that hold the state take part in a restart"
     present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
     cell.restarting = Restarting(token, (record.domain for record in present))
     return (*effects, RestartWanted(token))
@@ -167,6 +168,7 @@ def conclude_restart(cell: CellState, sequence: int) -> list[Effect]:
     cell.restarted_at = sequence
     for member in cell.members.values():
         member.stable = settled
+    assert settled >= max(cell.stable_all, cell.durable_all), "L4: no stable or durable request is voted on again"
     cell.stable_all = settled
     if cell.revival.ended:
         # The reports since the crashes did not cover the disks that were booted again.
