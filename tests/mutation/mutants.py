@@ -20,7 +20,6 @@ TARGETS = (
     "replica_manager/core/cell/*.py",
     "replica_manager/core/cell/entries/*.py",
     "replica_manager/core/execution/feed.py",
-    "replica_manager/core/execution/feed.py",
     "replica_manager/core/faults/*.py",
     "replica_manager/core/recovery/*.py",
     "replica_manager/core/transfer/*.py",

@@ -108,7 +108,7 @@ class RecordingSink:
     """A client connection."""
 
     def __init__(self) -> None:
-        """Nothing heard yet."""
+        """Start with no client and no reply."""
         self.clients: list[ClientId | None] = []
         self.replies: list[tuple[ClientId, int, Outcome, bytes]] = []
 
@@ -146,7 +146,7 @@ class LockstepCell:
         self.settle()
 
     def _begin(self, cores: list[ManagerCore]) -> None:
-        """Nothing has happened yet."""
+        """Start with an empty log."""
         self.now_ms = 0
         self.now_us = 1_000_000
         self.cores = cores
@@ -234,11 +234,11 @@ class LockstepCell:
         self.settle()
 
     def pause(self, *domains: DomainId) -> None:
-        """Take the CPU from domains; nobody is told."""
+        """Stop domains without telling their managers."""
         self.paused |= {domain: [] for domain in domains}
 
     def proceed(self, *domains: DomainId) -> None:
-        """Give it back: they answer everything that they were told meanwhile."""
+        """Resume domains. They answer every frame that they were sent meanwhile."""
         for domain in domains:
             core = self.cores[int(domain[1])]
             for frame in self.paused.pop(domain):

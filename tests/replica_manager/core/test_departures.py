@@ -1,4 +1,4 @@
-"""A living server is let go only with every other departure in view.
+"""A running server is evicted only when all other departures are known.
 
 Source: docs/protocol.md, L12.
 """
@@ -12,7 +12,7 @@ from tests.replica_manager.core.lockstep_cell import core_settings, new_core
 from tests.replica_manager.core.test_malformed_peers import OneServer
 
 
-def test_a_departure_that_was_thought_of_before_another_one_is_thought_over() -> None:
+def test_a_change_of_membership_cancels_a_planned_eviction() -> None:
     """Both come in one iteration of the event loop."""
     core = new_core(core_settings(0, 2), 0, MemberState.SERVING)
     core.parts.output.departures.append(2)
@@ -20,7 +20,7 @@ def test_a_departure_that_was_thought_of_before_another_one_is_thought_over() ->
     assert core.take_output().departures == []
 
 
-def test_no_server_is_let_go_while_another_departure_is_on_its_way_to_the_core() -> None:
+def test_no_server_is_evicted_while_another_departure_is_on_its_way_to_the_core() -> None:
     """Agreement has ordered it, the cell state does not know it yet."""
 
     async def wishes(*, is_known: bool) -> int:

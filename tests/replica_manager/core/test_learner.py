@@ -1,4 +1,4 @@
-"""A server that comes back without its memory reads the order from the begin, and its own former lives in it."""
+"""A server that rejoins without its state reads the log from the start, including its own earlier runs."""
 
 from agreement.changes import Entry, ServerJoined, ServerLeft
 from replica_manager.core.cell.entries import Stopped, Suspected, encode_entry
@@ -25,7 +25,7 @@ def join(incarnation: int, generation: int) -> ServerJoined:
     return ServerJoined(OWN, incarnation, joiners)
 
 
-def test_a_join_of_a_former_life_makes_nobody_serve() -> None:
+def test_the_join_of_an_earlier_incarnation_does_not_make_a_learner_serve() -> None:
     """It would open its ports, and wait for ever for a cell that has gone on without it."""
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
@@ -38,8 +38,8 @@ def test_a_join_of_a_former_life_makes_nobody_serve() -> None:
     assert OWN not in core.parts.membership.learners
 
 
-def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves() -> None:
-    """A domain may end between the request to join with it and the answer; only its own server tells of that."""
+def test_a_new_member_proposes_the_entries_that_were_not_relayed() -> None:
+    """A domain may stop between the request to join and its delivery, and only its own server reports that."""
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
     ended = encode_entry(Stopped("s1.g6", "it crashed", 1))
@@ -53,7 +53,7 @@ def test_what_nobody_has_ordered_for_a_learner_it_orders_itself_once_it_serves()
     assert ended not in core.take_output().proposals
 
 
-def test_who_was_there_from_the_start_and_reads_that_another_one_left_goes_on_learning() -> None:
+def test_a_learner_that_delivers_the_departure_of_another_server_keeps_learning() -> None:
     core = new_core(core_settings(OWN, 2), 0, MemberState.LEARNING, incarnation=lambda: THIS_RUN)
     core.deliver(1, ServerLeft(2, False))
     assert core.member_state is MemberState.LEARNING
@@ -64,8 +64,8 @@ def presences(output: CoreOutput) -> list[tuple[int, str]]:
     return [(server, message.standing) for server, message in output.sends if isinstance(message, StatusMessage)]
 
 
-def test_who_serves_answers_one_that_asks_again() -> None:
-    """What was said when the link came up may be lost, and a server that returned would wait for it for ever."""
+def test_a_serving_server_answers_a_repeated_status_message() -> None:
+    """The first message on a link may be lost, and the returning server would wait for ever."""
     core = new_core(core_settings(PEER, 1), 0)
     core.on_peer_message(OWN, StatusMessage(MemberState.RETURNING.value, 0), 0)
     assert presences(core.take_output()) == [(OWN, "serving")]
@@ -73,8 +73,8 @@ def test_who_serves_answers_one_that_asks_again() -> None:
     assert presences(core.take_output()) == []
 
 
-def test_only_peers_that_say_so_take_entries_of_a_learner() -> None:
-    """In the order as far as it is read, this server itself may be the only one that lives."""
+def test_a_learner_relays_only_to_peers_that_report_that_they_serve() -> None:
+    """In the log that it has read so far, this server may be the only live one."""
     core = learner()
     core.deliver(1, ServerLeft(PEER, False))
     assert core.parts.restart.serving() == []
@@ -83,7 +83,7 @@ def test_only_peers_that_say_so_take_entries_of_a_learner() -> None:
 
 
 def test_a_learner_begins_once_it_has_read_what_its_peer_had_read_even_if_nobody_sends_requests() -> None:
-    """Its former lives have used names up to there.  What a peer says once, when a link is new, has to suffice."""
+    """Its earlier runs have used names up to there. The one status message on a new link must suffice."""
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
     core.on_peer_message(PEER, Position(2, 2), 0)
@@ -95,8 +95,8 @@ def test_a_learner_begins_once_it_has_read_what_its_peer_had_read_even_if_nobody
     assert core.take_output().boots == [("s1.g3", "")]
 
 
-def test_a_peer_that_does_not_serve_tells_nothing_of_former_lives() -> None:
-    """A learner may itself be behind what this server's former lives have done."""
+def test_a_peer_that_does_not_serve_tells_nothing_of_earlier_runs() -> None:
+    """A learner may itself be behind what this server's earlier runs have done."""
     core = learner()
     core.deliver(1, ServerLeft(OWN, False))
     core.on_peer_message(PEER, StatusMessage(MemberState.LEARNING.value, 1), 0)

@@ -1,4 +1,4 @@
-"""Peers fail only by crashing, so one that makes no sense is broken: its link ends, by name, and nothing else does."""
+"""A peer that sends a malformed message is broken. Its link is closed with an event, and nothing else happens."""
 
 import asyncio
 import random
@@ -114,7 +114,7 @@ def _no_domains(server: ReplicaServer) -> LocalDomains:
     ],
     ids=["a batch that is none", "a manager's message of a witness"],
 )
-def test_a_message_that_makes_no_sense_ends_its_link_and_nothing_else(sender: MemberId, message: PeerMessage) -> None:
+def test_a_malformed_message_closes_its_link_and_nothing_else(sender: MemberId, message: PeerMessage) -> None:
     """A named event, no exception in the loop; the link may come up again."""
 
     async def scenario() -> OneServer:
@@ -136,7 +136,7 @@ def test_a_message_that_makes_no_sense_ends_its_link_and_nothing_else(sender: Me
 
 @pytest.mark.parametrize("message", [Votes, StableNotice])
 def test_digests_that_do_not_fit_their_numbers_are_malformed(message: type[Votes] | type[StableNotice]) -> None:
-    """A shorter digest would count as a vote for something that nobody can have."""
+    """A shorter digest would count as a vote for a value that does not exist."""
     values = ("s1.g1", [1], b"d" * 31) if message is Votes else ([1], b"d" * 31)
     with pytest.raises(ValueError, match="31 bytes of digests for 1 sequence numbers"):
         message(*values)  # type: ignore[arg-type]

@@ -38,7 +38,7 @@ def test_a_request_is_answered_once_with_the_stable_reply(f: int, sink: Recordin
 
 
 @pytest.mark.parametrize("f", [1, 2])
-def test_passive_domains_are_woken_only_for_batches_and_end_with_the_same_state(f: int, sink: RecordingSink) -> None:
+def test_passive_domains_are_resumed_only_for_batches_and_end_with_the_same_state(f: int, sink: RecordingSink) -> None:
     cell = LockstepCell(f)
     run_requests(cell, sink, 40)
     passive = DomainId("s0.g2")
@@ -73,7 +73,7 @@ def test_a_checkpoint_gives_equal_digests_of_all_domains_at_one_position(sink: R
 
 
 def test_a_checkpoint_after_a_command_leaves_no_gap_in_an_open_feed(sink: RecordingSink) -> None:
-    """A domain that gives its state has been moved before the point: the next frame follows on from there."""
+    """A domain that sends its snapshot has been moved before the point: the next frame follows on from there."""
     cell = LockstepCell(1)
     client = cell.open_client(0, sink)
     cell.muted.add(DomainId("s1.g1"))
@@ -86,7 +86,7 @@ def test_a_checkpoint_after_a_command_leaves_no_gap_in_an_open_feed(sink: Record
 
 
 def test_refreshes_are_staggered_again_after_a_checkpoint(sink: RecordingSink) -> None:
-    """M8: a point wakes all sleepers at once; from there they would be stale and busy together for ever."""
+    """M8: a point wakes all passive replicas at once; from there they would be stale and busy together for ever."""
     cell = LockstepCell(1)
     client = run_requests(cell, sink, 33)
     cell.cores[1].order_checkpoint(7)
@@ -127,7 +127,7 @@ def test_entries_of_the_manager_go_before_requests_of_clients_when_agreement_was
 
 
 def test_two_servers_that_believed_different_domains_are_an_alarm() -> None:
-    """Honesty: more than f faults; what was answered cannot be taken back, but it is said."""
+    """This takes more than f faults. Replies cannot be taken back, but the server reports it."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -166,7 +166,7 @@ def test_a_request_of_an_unknown_client_is_refused_and_never_executed(sink: Reco
     assert cell.domains[DomainId("s0.g1")].rows == {}
 
 
-def test_records_are_dropped_once_every_server_has_them_stable_and_every_domain_was_handed_them(
+def test_records_are_dropped_once_every_server_has_them_stable_and_every_domain_was_sent_them(
     sink: RecordingSink,
 ) -> None:
     cell = LockstepCell(1)
@@ -242,7 +242,7 @@ def test_a_stopped_active_domain_is_replaced_by_the_minimum_of_passive_ones(sink
     assert second.replies[-1][2] is Outcome.ANSWERED
 
 
-def test_a_lying_domain_is_outvoted_by_a_sleeper_and_convicted(sink: RecordingSink) -> None:
+def test_a_lying_domain_is_outvoted_by_a_passive_replica_and_convicted(sink: RecordingSink) -> None:
     """Detected, replaced for the vote, proven: no timer passes here."""
     cell = LockstepCell(1)
     liar = DomainId("s1.g1")
@@ -257,7 +257,7 @@ def test_a_lying_domain_is_outvoted_by_a_sleeper_and_convicted(sink: RecordingSi
 
 
 def test_lying_domains_beyond_the_bound_keep_their_request_open_and_are_named(sink: RecordingSink) -> None:
-    """Honesty: three domains say three things; nothing is answered, also later."""
+    """Three domains give three results. The request is never answered."""
     cell = LockstepCell(1)
     client = cell.open_client(0, sink)
     for domain in ("s1.g1", "s0.g2", "s1.g2"):

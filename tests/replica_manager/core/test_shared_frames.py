@@ -1,4 +1,4 @@
-"""What agreement and manager have to tell a peer in one turn of the event loop costs one write."""
+"""Agreement and the manager share one write to a peer per iteration of the event loop."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A cell goes over to a newer version when every member speaks it, never before, and never back.
+"""A cell raises its version when every member supports it, and never lowers it.
 
 Source: docs/decisions.md, 0026.
 """
@@ -98,7 +98,7 @@ def raising(cell: CellState | None = None, newest: int = 2) -> VersionUpgrade:
 
 
 def test_a_witness_counts_like_a_server() -> None:
-    """What it does not know of agreement's messages must not be said to it either."""
+    """A witness must not receive messages of agreement that it does not know."""
     one = raising()
     one.on_up(S1, 2)
     assert one.common == 0
@@ -108,7 +108,7 @@ def test_a_witness_counts_like_a_server() -> None:
     assert one.common == 2
 
 
-def test_who_is_not_heard_any_more_may_be_another_program() -> None:
+def test_a_disconnected_member_may_return_with_another_release() -> None:
     one = raising()
     one.on_up(S1, 2)
     one.on_up(W0, 2)
@@ -135,8 +135,8 @@ def order(state: CellState, *agreed: CellEntry | ServerLeft | ServerJoined) -> C
     return state
 
 
-def test_the_entry_is_void_while_a_server_is_away() -> None:
-    """It may have left between the proposal and the entry, and come back as an older program."""
+def test_the_entry_is_ignored_while_a_server_is_away() -> None:
+    """It may have left between the proposal and the entry, and come back as an older release."""
     state = order(CellState(1, 10), ServerLeft(1, False), RAISED)
     assert state.version == 1
     back = ServerJoined(1, 7, encode_joiners(DomainId("s1.g3"), DomainId("s1.g4")))
@@ -148,7 +148,7 @@ def test_the_version_never_falls() -> None:
 
 
 def test_at_version_1_the_state_has_the_bytes_that_it_always_had() -> None:
-    """Programs of version 1 compare digests with ours and read our snapshots; at version 2 the version is in both."""
+    """Releases of version 1 compare digests with ours and read our snapshots; at version 2 the version is in both."""
     one, two = CellState(1, 10), order(CellState(1, 10), RAISED)
     assert len(msgspec.msgpack.decode(one.encode())[0]) == 5
     assert msgspec.msgpack.decode(two.encode())[0][5:] == [2]
@@ -164,8 +164,8 @@ def held_back(member_state: MemberState = MemberState.SERVING, cell: CellState |
     return new_core(replace(core_settings(1, 1), newest_version=1), 0, member_state, cell)
 
 
-def test_a_server_that_reads_in_the_order_that_the_cell_speaks_what_it_does_not_ends() -> None:
-    """By an error of its own, with both versions."""
+def test_a_server_exits_when_the_log_raises_the_version_beyond_its_own() -> None:
+    """The error names both versions."""
     with pytest.raises(
         ReleaseTooOld, match="the agreed log has protocol version 2, but this process supports only up to version 1"
     ):
@@ -181,13 +181,13 @@ def test_a_server_starts_with_no_state_of_a_newer_version() -> None:
         held_back(MemberState.LEARNING).install_snapshot(1, state)
 
 
-def test_a_cell_state_that_a_newer_program_wrote_is_refused_before_anything_else_in_it_is_read() -> None:
+def test_a_cell_state_that_a_newer_release_wrote_is_refused_before_anything_else_in_it_is_read() -> None:
     control = [["whatever"], 1, 2, 3, 4, NEWEST_VERSION + 1, {"new": "things"}]
     with pytest.raises(ReleaseTooOld, match=f"version {NEWEST_VERSION + 1}"):
         CellState.decode(msgspec.msgpack.encode([control, b"", b""]))
 
 
-def test_a_log_that_a_newer_program_wrote_is_refused() -> None:
+def test_a_log_that_a_newer_release_wrote_is_refused() -> None:
     """The mark outlives the checkpoints: it is of the file as a whole."""
     storage = FakeStableStorage()
     require_readable(storage, OLDEST_VERSION)
@@ -229,8 +229,8 @@ def test_the_version_of_an_entry_is_seen_in_its_bytes(kind: type) -> None:
     assert is_known_to(NEWEST_VERSION, payload)
 
 
-def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() -> None:
-    """A mistake in this program must not end all the others."""
+def test_a_server_exits_before_it_proposes_an_entry_that_is_too_new() -> None:
+    """A mistake in this release must not stop all other servers."""
     core = LockstepCell().cores[0]
     core.order_activation(DomainId("s0.g2"))
     assert core.take_output().proposals
@@ -239,7 +239,7 @@ def test_a_server_that_would_order_what_another_one_cannot_read_ends_before() ->
         core.take_output()
 
 
-def test_an_entry_of_no_version_is_named_as_one() -> None:
-    """Should it come to that: the program ends, which is a crash, and nobody goes on differently."""
+def test_an_entry_of_no_known_version_is_refused() -> None:
+    """The process exits, which is a crash, so no server diverges."""
     with pytest.raises(EntryError, match="invalid entry"):
         decode_entry(msgspec.msgpack.encode([99, 1]))

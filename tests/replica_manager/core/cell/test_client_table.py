@@ -1,4 +1,4 @@
-"""The client table's bound: who is forgotten, and when."""
+"""The limit of the client table: which client is evicted, and when."""
 
 from replica_manager.core.cell.client_table import PAYLOAD_DIGEST_BYTES, ClientTable, Verdict
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
@@ -17,11 +17,11 @@ def known(table: ClientTable) -> list[bytes]:
     return [row[:CLIENT_ID_BYTES] for row in table.rows()]
 
 
-def test_as_many_clients_as_the_bound_says_are_known() -> None:
+def test_the_table_holds_as_many_clients_as_its_limit() -> None:
     assert known(full_table()) == [ONE, TWO]
 
 
-def test_one_client_more_has_the_least_recently_used_one_forgotten() -> None:
+def test_one_more_client_evicts_the_least_recently_used_one() -> None:
     """A request and a repetition both count as use; a refusal does not."""
     table = full_table()
     table.judge(ONE, 1, b"x", 3)
@@ -33,7 +33,7 @@ def test_one_client_more_has_the_least_recently_used_one_forgotten() -> None:
     assert known(table) == [THREE, ONE]
 
 
-def test_a_verdict_says_one_thing() -> None:
+def test_a_verdict_has_exactly_one_field_set() -> None:
     """L7: an older number, or the last one with another payload, is neither executed nor answered."""
     table = full_table()
     verdicts = [
@@ -48,8 +48,8 @@ def test_a_verdict_says_one_thing() -> None:
     ]
 
 
-def test_all_of_it_travels_in_the_order_of_last_use() -> None:
-    """Who goes on from a snapshot forgets the same client next."""
+def test_a_snapshot_keeps_the_order_of_last_use() -> None:
+    """A server that continues from a snapshot evicts the same client next."""
     table, again = full_table(), ClientTable(2)
     table.judge(ONE, 1, b"x", 3)
     again.load(table.encode())

@@ -1,4 +1,7 @@
-"""What becomes of domains.  Source: docs/protocol.md, M12, L9."""
+"""Role changes in the domain table.
+
+Source: docs/protocol.md, M12, L9.
+"""
 
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import RoleChanged
@@ -31,7 +34,7 @@ def test_a_cell_begins_with_an_active_and_a_passive_domain_on_each_server() -> N
     assert table.next_generation == {0: 3, 1: 3}
 
 
-def test_a_suspected_sleeper_is_retired_when_a_clean_one_is_there_and_not_before() -> None:
+def test_a_suspected_passive_replica_is_retired_only_when_a_clean_one_exists() -> None:
     """M12: the replacement is filled first."""
     table = table_with_fresh(Role.STARTING)
     table.suspect(table.records[PASSIVE], "late")
@@ -41,7 +44,7 @@ def test_a_suspected_sleeper_is_retired_when_a_clean_one_is_there_and_not_before
     assert "late" in table.records[PASSIVE].reason
 
 
-def test_a_suspected_sleeper_stays_while_its_server_has_no_active_domain() -> None:
+def test_a_suspected_passive_replica_stays_while_its_server_has_no_active_domain() -> None:
     """Suspicion is no proof: if the other server crashed just now these two would have to vote (seed 701089)."""
     table = DomainTable([0, 1])
     table.suspect(table.records[ACTIVE], "late")
@@ -54,8 +57,8 @@ def test_a_suspected_sleeper_stays_while_its_server_has_no_active_domain() -> No
     assert retired(table) == [ACTIVE]
 
 
-def test_of_two_clean_sleepers_the_one_stays_that_was_never_active() -> None:
-    """Its state was voted on all along; the other's is what it executed."""
+def test_of_two_clean_passive_replicas_the_one_that_was_never_active_stays() -> None:
+    """Its state consists only of updates that were voted on."""
     table = table_with_fresh()
     table.records[PASSIVE] = table.records[PASSIVE]._replace(was_active=True)
     assert retired(table) == [PASSIVE]
@@ -66,21 +69,21 @@ def test_of_two_that_were_never_active_the_newer_one_stays() -> None:
     assert retired(table_with_fresh()) == [PASSIVE]
 
 
-def test_a_server_without_active_domain_keeps_both_sleepers() -> None:
+def test_a_server_without_active_domain_keeps_both_passive_replicas() -> None:
     """One of them is about to be active."""
     table = table_with_fresh()
     table.change(table.records[ACTIVE], Role.RETIRED, "killed", 7)
     assert retired(table) == []
 
 
-def test_another_servers_sleepers_are_no_replacement() -> None:
+def test_another_servers_passive_replicas_are_no_replacement() -> None:
     """Redundancy is per server."""
     table = DomainTable([0, 1])
     table.suspect(table.records[PASSIVE], "late")
     assert retired(table) == []
 
 
-def test_names_are_taken_once() -> None:
+def test_a_domain_name_is_used_only_once() -> None:
     """L9: votes of a domain of that name may still be on their way."""
     table = table_with_fresh(Role.STARTING)
     assert table.next_generation[0] == 4
@@ -91,16 +94,15 @@ def test_names_are_taken_once() -> None:
     assert not table.may_begin([ACTIVE])
 
 
-def test_a_repair_is_of_one_server_and_of_different_domains() -> None:
-    """What else could a manager order that has gone wrong?"""
+def test_a_repair_names_distinct_domains_of_one_server() -> None:
     table = DomainTable([0, 1])
     assert not table.may_begin([])
     assert not table.may_begin(["s0.g3", "s1.g3"])
     assert not table.may_begin(["s0.g3", "s0.g3"])
 
 
-def test_a_convicted_domain_counts_no_more_and_a_stopped_one_does() -> None:
-    """It did nothing wrong by dying."""
+def test_votes_of_a_faulty_domain_stop_counting_and_those_of_a_stopped_one_do_not() -> None:
+    """A crash is no proof of a wrong vote."""
     table = DomainTable([0, 1])
     table.change(table.records[ACTIVE], Role.RETIRED, "killed", 3)
     assert table.records[ACTIVE].is_counted
@@ -108,8 +110,8 @@ def test_a_convicted_domain_counts_no_more_and_a_stopped_one_does() -> None:
     assert not table.records[ACTIVE].is_counted
 
 
-def test_a_server_joins_with_what_its_domains_have_booted_as_far_as_that_was_told() -> None:
-    """Where domains are not repaired in place the cell meets them only now."""
+def test_a_server_joins_with_the_images_that_its_domains_have_reported() -> None:
+    """In a mode without repair, the cell first learns of the domains here."""
     table = DomainTable([0, 1])
     list(table.begin([FRESH], "to be filled", 5, "image-1", 2))
     silent, unknown = DomainId("s0.g4"), DomainId("s0.g5")
@@ -135,15 +137,15 @@ def test_long_retired_domains_are_forgotten_but_for_the_six_newest_of_each_serve
     assert table.next_generation[0] == 50
 
 
-def test_all_of_it_travels() -> None:
+def test_the_table_survives_a_snapshot() -> None:
     """S6."""
     table = table_with_fresh()
     table.suspect(table.records[PASSIVE], "late")
     assert DomainTable.of_rows([list(map(list, table.rows()[0])), table.rows()[1]]).rows() == table.rows()  # type: ignore[call-overload]
 
 
-def test_why_a_domain_was_retired_stays_when_its_server_leaves() -> None:
-    """A conviction is to be read also after that: a server whose only domain was convicted leaves at once."""
+def test_the_reason_for_a_retirement_stays_when_the_server_leaves() -> None:
+    """A server whose only domain is proven faulty leaves at once, and the operator still needs the reason."""
     table = DomainTable([0, 1])
     table.mark_proven_faulty(table.records[DomainId("s0.g1")], "convicted: its vote on 3 differs", 4)
     assert [changed.domain for changed in table.leave(0, 5)] == ["s0.g2"]
@@ -152,7 +154,7 @@ def test_why_a_domain_was_retired_stays_when_its_server_leaves() -> None:
 
 
 def test_selections_follow_every_change() -> None:
-    """They are kept, so what changes a record has to drop them."""
+    """They are cached, so every change of a record must drop them."""
     table = DomainTable((0, 1))
     assert [record.domain for record in table.in_role(Role.PASSIVE)] == ["s0.g2", "s1.g2"]
     assert [record.domain for record in table.of_server(1)] == ["s1.g1", "s1.g2"]

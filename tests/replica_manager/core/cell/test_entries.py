@@ -1,4 +1,4 @@
-"""What managers order, as bytes.
+"""The encoding of log entries.
 
 Source: docs/decisions.md, 0026.
 """
@@ -40,8 +40,8 @@ REQUEST = Request(bytes(24), 1, 1_000, bytes(16), b"read")
         (NextBooted("s0.g3", 2), [20, "s0.g3", 2, "", 0]),
     ],
 )
-def test_where_there_is_nothing_to_say_an_entry_says_so(entry: CellEntry, written: list[object]) -> None:
-    """No request that killed, no first attempt that was not enough, no format: all programs read the same."""
+def test_optional_fields_default_to_empty_values(entry: CellEntry, written: list[object]) -> None:
+    """All releases must read the same defaults."""
     assert msgspec.msgpack.decode(encode_entry(entry)) == written
     assert decode_entry(encode_entry(entry)) == entry
 
@@ -51,13 +51,13 @@ def test_bytes_that_are_no_entry_are_a_broken_invariant() -> None:
         decode_entry(b"\x91\x00")
 
 
-def test_an_offer_is_told_from_all_others() -> None:
+def test_an_offer_is_distinguished_from_every_other_entry() -> None:
     assert is_offer(encode_entry(Offer("s0.g2", 1, 7)))
     assert not is_offer(encode_entry(REQUEST))
 
 
 def test_an_entry_of_a_newer_version_may_not_be_ordered_in_an_older_cell() -> None:
-    """Who does not know it could not go on."""
+    """A server that does not know the entry could not continue."""
     payloads = [encode_entry(entry) for entry in (HaltRollOut(1, "enough"), VersionRaised(2, 7))]
     assert [[is_known_to(version, payload) for payload in payloads] for version in (1, 2)] == [
         [True, False],
@@ -65,7 +65,7 @@ def test_an_entry_of_a_newer_version_may_not_be_ordered_in_an_older_cell() -> No
     ]
 
 
-def test_people_are_told_what_was_agreed_that_no_domain_executes() -> None:
+def test_commands_have_names_for_operators() -> None:
     assert command_name(Entry(0, 1, 1, encode_entry(OpenClient(bytes(16), 0)))) == "OpenClient"
     assert command_name(Entry(0, 1, 1, encode_entry(REQUEST))) == "Request, not executed"
     assert command_name(ServerLeft(1, True)) == "ServerLeft"

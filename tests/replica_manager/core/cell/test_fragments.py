@@ -66,7 +66,7 @@ def test_duplicates_and_fragments_behind_a_gap_change_nothing() -> None:
     assert accepted(cell, [b, a, a, c, b, b, d, c, d, d]) == [UPLOAD]
 
 
-def test_fragments_of_other_servers_and_former_processes_are_not_mixed_in() -> None:
+def test_fragments_of_other_servers_and_earlier_runs_are_not_mixed_in() -> None:
     cell, entry = cell_with_request()
     ours, former = fragments_of(entry, run_id=2), fragments_of(bytes(len(entry)), run_id=1)
     assert accepted(cell, former[:1] + ours[1:]) == []

@@ -1,4 +1,4 @@
-"""What departures, arrivals and reports of servers do to the cell state.
+"""How departures, joins and progress reports change the cell state.
 
 Source: SPARE §4.4.4; docs/protocol.md, S2.
 """
@@ -45,7 +45,7 @@ class Cell(OrderedCell):
         return self.order(Progress(self.state.sequence, stable, durable, 0, b""), server)
 
 
-def test_a_new_cell_has_all_servers_in_their_first_lives() -> None:
+def test_a_new_cell_has_all_servers_in_their_first_incarnation() -> None:
     members = Cell().state.members
     assert list(members) == [0, 1, 2]
     assert {(one.is_live, one.incarnation, one.is_fenced, one.stable, one.durable) for one in members.values()} == {
@@ -53,8 +53,8 @@ def test_a_new_cell_has_all_servers_in_their_first_lives() -> None:
     }
 
 
-def test_domains_of_a_new_cell_have_their_roles_from_its_begin_and_nobody_has_told_what_they_booted() -> None:
-    """Members start from the same state, whatever their programs are: its digests are compared."""
+def test_domains_of_a_new_cell_have_their_first_roles_and_no_known_image() -> None:
+    """All releases must start from the same state, because its digests are compared."""
     first = Cell().state.domains.values()
     assert {(one.since, one.suspicion, one.image, one.state_format) for one in first} == {(0, "", "", 0)}
 
@@ -63,8 +63,8 @@ def test_domains_of_a_new_cell_have_their_roles_from_its_begin_and_nobody_has_to
 
 
 @pytest.mark.parametrize(("fenced", "threshold"), [(True, 2), (False, 3)])
-def test_who_left_without_being_fenced_costs_one_vote_more(fenced: bool, threshold: int) -> None:
-    """S2: it may in truth run on behind a broken network."""
+def test_an_unfenced_departure_costs_one_more_vote(fenced: bool, threshold: int) -> None:
+    """S2: the server may still be running behind a broken network."""
     cell = Cell()
     assert (cell.state.f_prime, cell.state.threshold) == (2, 3)
     effects = cell.order(ServerLeft(2, fenced))
@@ -75,15 +75,15 @@ def test_who_left_without_being_fenced_costs_one_vote_more(fenced: bool, thresho
     assert cell.state.members[2].is_fenced is fenced
 
 
-def test_one_unfenced_departure_is_enough_for_that() -> None:
+def test_one_unfenced_departure_among_several_raises_the_threshold() -> None:
     cell = Cell()
     cell.order(ServerLeft(2, False))
     cell.order(ServerLeft(1, True))
     assert (cell.state.f_prime, cell.state.threshold) == (0, 2)
 
 
-def test_domains_of_who_left_are_retired_for_ever_and_their_votes_count_no_more() -> None:
-    """Also of those that were retired before, whose earlier votes had counted on; but that is no news."""
+def test_a_departure_retires_the_domains_and_their_votes_stop_counting() -> None:
+    """This includes domains that were already retired, for which no new effect is reported."""
     cell = Cell()
     cell.order(Stopped(P2, "killed", 0, 0))
     assert cell.state.is_counted(P2)
@@ -103,7 +103,7 @@ def test_a_departure_that_leaves_too_few_active_domains_opens_a_round() -> None:
     assert RoundOpened(1, 1) not in Cell().order(ServerLeft(2, True))
 
 
-def test_a_departure_ends_a_state_that_was_given_for_it() -> None:
+def test_a_departure_closes_the_snapshot_position_of_that_server() -> None:
     cell = Cell()
     cell.order(RepairPoint(["s2.g3"], 0, 0))
     assert StateEnded(1) in cell.order(ServerLeft(2, True))
@@ -112,8 +112,8 @@ def test_a_departure_ends_a_state_that_was_given_for_it() -> None:
     assert StateEnded(1) not in other.order(ServerLeft(2, True))
 
 
-def test_who_left_is_not_waited_for_any_more() -> None:
-    """Neither for what all have stable, nor for what all have on their disks."""
+def test_a_departed_server_no_longer_holds_back_progress() -> None:
+    """Neither `stable_all` nor `durable_all` waits for it."""
     cell = Cell()
     cell.report(0, 5, 3)
     cell.report(1, 4, 4)
@@ -134,7 +134,7 @@ def returned() -> Cell:
     return cell
 
 
-def test_who_joins_brings_an_active_and_a_passive_domain_and_the_threshold_back() -> None:
+def test_a_join_adds_an_active_and_a_passive_domain_and_restores_the_threshold() -> None:
     cell = returned()
     for server in (0, 1):
         cell.report(server, 4, 2)
@@ -150,7 +150,7 @@ def test_who_joins_brings_an_active_and_a_passive_domain_and_the_threshold_back(
     assert cell.state.roles_changed_at == cell.state.sequence
 
 
-def test_what_it_had_begun_to_fill_and_gave_up_is_retired() -> None:
+def test_a_join_retires_the_other_starting_domains_of_the_server() -> None:
     cell = returned()
     cell.order(RepairPoint(["s2.g5"], 0, cell.state.sequence))
     cell.join(2, "s2.g4", "s2.g5")
@@ -167,8 +167,8 @@ def test_one_of_the_two_that_died_since_it_was_named_stays_retired_and_the_other
     assert cell.state.domains[DomainId("s2.g4")].was_active
 
 
-def test_an_arrival_whose_domains_have_both_died_opens_a_round() -> None:
-    """The threshold is higher, and nobody more is active."""
+def test_a_join_whose_domains_have_both_crashed_opens_a_round() -> None:
+    """The threshold rises, but no further domain is active."""
     cell = Cell()
     cell.order(ServerLeft(2, True))
     for name in ("s2.g3", "s2.g4"):
@@ -178,7 +178,7 @@ def test_an_arrival_whose_domains_have_both_died_opens_a_round() -> None:
     assert RoundOpened(1, 1) in cell.join(2, "s2.g3", "s2.g4")
 
 
-def test_a_skip_is_given_up_when_somebody_joins() -> None:
+def test_a_join_cancels_a_pending_skip() -> None:
     cell = returned()
     cell.order(Resolve(1, "skip", 3))
     assert cell.state.poison.is_being_skipped(1)
@@ -195,7 +195,7 @@ def test_a_witness_that_is_replaced_changes_nothing_here() -> None:
 # -- reports ---------------------------------------------------------------------------------------------------------
 
 
-def test_what_all_live_servers_have_is_the_least_of_their_reports_and_never_shrinks() -> None:
+def test_common_progress_is_the_minimum_of_the_reports_and_never_shrinks() -> None:
     cell = Cell()
     cell.report(0, 9, 7)
     cell.report(1, 8, 8)
@@ -207,7 +207,7 @@ def test_what_all_live_servers_have_is_the_least_of_their_reports_and_never_shri
     assert made == ProgressMade(2, 8, 7, 0, b"")
 
 
-def test_domains_that_were_retired_before_what_all_have_stable_are_forgotten_but_for_the_newest() -> None:
+def test_old_retired_domains_are_forgotten_except_the_newest() -> None:
     """A cell whose domains are replaced every hour for years would carry them all."""
     cell = Cell()
     names = [DomainId(f"s0.g{generation}") for generation in range(3, 11)]
@@ -220,15 +220,15 @@ def test_domains_that_were_retired_before_what_all_have_stable_are_forgotten_but
     assert [name in cell.state.domains for name in (names[0], names[-1])] == [False, True]
 
 
-def test_reports_of_who_left_or_is_unknown_say_nothing() -> None:
+def test_reports_of_departed_or_unknown_servers_are_ignored() -> None:
     cell = Cell()
     cell.order(ServerLeft(2, True))
     assert cell.report(2, 9) == ()
     assert cell.report(7, 9) == ()
 
 
-def test_what_all_have_stable_needs_no_round_and_one_that_was_closed_so_is_opened_for_all_numbers() -> None:
-    """It may have been the one that looked for domains in place of those that stopped."""
+def test_progress_closes_a_round_and_reopens_it_if_domains_are_missing() -> None:
+    """The closed round may have been the one that looked for replacements of stopped domains."""
     cell = Cell(1)
     cell.order(OpenClient(bytes(16), 0))
     cell.order(Stalled(1, 1, [], 2, True))
@@ -243,8 +243,8 @@ def test_what_all_have_stable_needs_no_round_and_one_that_was_closed_so_is_opene
     assert cell.state.roles_changed_at == cell.state.sequence, "who planned before that would activate one too many"
 
 
-def test_a_snapshot_holds_the_chain_of_what_was_before() -> None:
-    """The digest stands for every entry since the begin."""
+def test_a_snapshot_holds_the_chain_of_earlier_digests() -> None:
+    """The digest covers every entry since the start."""
     cell = Cell()
     first = cell.state.chain
     for _ in range(DIGEST_INTERVAL - 1):
@@ -256,7 +256,7 @@ def test_a_snapshot_holds_the_chain_of_what_was_before() -> None:
     assert again.digest() == cell.state.digest()
 
 
-def test_a_restart_of_this_process_takes_everything_from_a_snapshot() -> None:
+def test_loading_a_snapshot_replaces_the_whole_state() -> None:
     cell = returned()
     cell.report(0, 2, 1)
     again = CellState(2, 10)

@@ -1,4 +1,7 @@
-"""Requests that kill who executes them.  Source: docs/protocol.md, L13."""
+"""Requests that crash the domains that execute them.
+
+Source: docs/protocol.md, L13.
+"""
 
 from replica_manager.core.cell.poison import Death, Poison
 from replica_manager.protocol.reasons import IS_STABLE, NO_FRESH_DOMAIN, OVERTAKEN
@@ -10,14 +13,14 @@ def held_after(deaths: int, f_prime: int) -> Poison:
     return poison
 
 
-def test_a_number_is_held_after_more_than_f_prime_deaths() -> None:
-    """Up to f' are within the bound: others are fed it."""
+def test_a_request_is_held_after_more_than_f_prime_crashes() -> None:
+    """Up to f' crashes are within the bound, so other domains still receive it."""
     assert not held_after(1, 1).is_held(7)
     assert held_after(2, 1).is_held(7)
     assert not held_after(2, 2).is_held(7)
 
 
-def test_domains_that_were_active_on_one_server_together_and_end_there_are_one_fault() -> None:
+def test_crashes_of_domains_that_were_active_together_on_one_server_count_once() -> None:
     """Its hypervisor may have crashed."""
     poison = Poison()
     together = [Death(0, 1, 20), Death(0, 5, 21)]
@@ -27,27 +30,27 @@ def test_domains_that_were_active_on_one_server_together_and_end_there_are_one_f
     assert [poison.note_death(7, 1, death) for death in together] == [False, False], "counted anew"
 
 
-def test_a_domain_that_became_active_after_another_one_had_died_dies_of_the_number() -> None:
-    """Of whatever ended the first one it cannot have died."""
+def test_a_domain_that_was_activated_after_the_first_crash_counts_again() -> None:
+    """It cannot have shared the cause of the first crash, unless that is the request."""
     poison = Poison()
     assert [poison.note_death(7, 1, death) for death in (Death(0, 1, 20), Death(0, 21, 30))] == [False, True]
 
 
-def test_deaths_at_different_numbers_are_no_poison() -> None:
+def test_crashes_at_different_requests_hold_nothing() -> None:
     """Each of them may be an accident."""
     poison = Poison()
     assert not any(poison.note_death(sequence, 1) for sequence in range(1, 20))
 
 
-def test_holding_is_told_once() -> None:
-    """A third death changes nothing."""
+def test_a_hold_is_reported_once() -> None:
+    """A third crash changes nothing."""
     poison = held_after(2, 1)
     assert not poison.note_death(7, 1)
     assert poison.is_held(7)
 
 
-def test_a_retry_counts_deaths_anew() -> None:
-    """Else the next death would hold it again at once."""
+def test_a_retry_counts_crashes_from_zero() -> None:
+    """Otherwise the next crash would hold the request again at once."""
     poison = held_after(2, 1)
     poison.retry(7)
     assert not poison.is_held(7)
@@ -55,8 +58,8 @@ def test_a_retry_counts_deaths_anew() -> None:
     assert poison.note_death(7, 1)
 
 
-def test_a_number_is_skipped_when_every_live_server_consents_and_some_domain_has_nothing_of_it() -> None:
-    """Stability is no agreed knowledge."""
+def test_a_skip_needs_all_consents_and_a_domain_without_the_request() -> None:
+    """Stability is local knowledge, so every live server is asked."""
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
     assert poison.consent(0, 7, is_open=True, has_fresh_domain=False) is None
@@ -69,7 +72,7 @@ def test_a_number_is_skipped_when_every_live_server_consents_and_some_domain_has
     assert not poison.note_death(7, 0), "a late death at a skipped number holds nothing"
 
 
-def test_who_left_is_not_waited_for() -> None:
+def test_a_skip_does_not_wait_for_a_departed_server() -> None:
     """Its answer will not come."""
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
@@ -77,8 +80,8 @@ def test_who_left_is_not_waited_for() -> None:
     assert poison.decide_skips([1], lambda _: True) == [(7, 3, "")]
 
 
-def test_without_a_domain_that_has_nothing_of_it_a_number_is_not_skipped() -> None:
-    """The cell would have no state to go on from."""
+def test_a_request_that_every_domain_has_received_is_not_skipped() -> None:
+    """The cell would have no state to continue from."""
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
     for server in (0, 1):
@@ -87,8 +90,8 @@ def test_without_a_domain_that_has_nothing_of_it_a_number_is_not_skipped() -> No
     assert poison.is_held(7)
 
 
-def test_a_server_that_has_it_stable_objects_for_all() -> None:
-    """What was answered is not taken back."""
+def test_one_server_with_a_stable_result_refuses_the_skip() -> None:
+    """A reply that was sent cannot be taken back."""
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
     assert poison.consent(1, 7, is_open=False, has_fresh_domain=True) == (3, IS_STABLE.format(1))
@@ -97,8 +100,8 @@ def test_a_server_that_has_it_stable_objects_for_all() -> None:
     assert not poison.skipped
 
 
-def test_an_answer_to_an_earlier_order_says_nothing_about_this_one() -> None:
-    """Who gave it lets votes end the number again."""
+def test_a_consent_to_an_earlier_skip_does_not_count_for_this_one() -> None:
+    """That server has resumed voting on the request."""
     poison = held_after(2, 1)
     poison.begin_skipping(7, token=3)
     assert poison.end_skipping(7) == (3, OVERTAKEN)
@@ -110,13 +113,13 @@ def test_an_answer_to_an_earlier_order_says_nothing_about_this_one() -> None:
     assert poison.executed == {7: ()}
 
 
-def test_an_answer_that_nobody_asked_for_is_nothing() -> None:
-    """Of a question that has ended."""
+def test_an_unrequested_consent_is_ignored() -> None:
+    """It answers a skip that has ended."""
     poison = Poison()
     assert poison.consent(0, 7, is_open=False, has_fresh_domain=True) is None
 
 
-def test_what_every_server_has_stable_is_neither_held_nor_skipped_any_more() -> None:
+def test_a_request_that_is_stable_everywhere_is_neither_held_nor_skipped() -> None:
     """Up to and including that number."""
     poison = Poison()
     for sequence in (4, 5):
@@ -129,7 +132,7 @@ def test_what_every_server_has_stable_is_neither_held_nor_skipped_any_more() -> 
 
 
 def test_everything_below_stable_all_is_forgotten() -> None:
-    """L12: the state would grow with every accident else."""
+    """L12: otherwise the state would grow with every crash."""
     poison = held_after(2, 1)
     poison.note_death(9, 1)
     poison.skipped.add(6)
@@ -137,8 +140,8 @@ def test_everything_below_stable_all_is_forgotten() -> None:
     assert poison.rows() == [[(9, 1)], [], [], []]
 
 
-def test_all_of_it_travels() -> None:
-    """S6: what `apply` reads is in the snapshot."""
+def test_crashes_and_skips_survive_a_snapshot() -> None:
+    """S6: everything that `apply` reads is in the snapshot."""
     poison = held_after(2, 1)
     poison.skipped.add(6)
     poison.begin_skipping(7, token=3)

@@ -53,7 +53,7 @@ def test_next_generations_are_booted_one_server_at_a_time() -> None:
     assert recovery.of_fresh("s9.g9") is None
 
 
-def test_after_the_point_nobody_boots_and_people_are_told_what_goes_on() -> None:
+def test_after_the_snapshot_position_no_server_boots_and_the_stage_changes() -> None:
     _, recovery = begun()
     recovery.point = 50
     renewal_of(recovery, 0).fresh = FRESH_0
@@ -64,7 +64,7 @@ def test_after_the_point_nobody_boots_and_people_are_told_what_goes_on() -> None
     assert recovery.stage == "switching"
 
 
-def test_a_server_is_through_when_its_old_domain_has_ended() -> None:
+def test_a_server_has_finished_when_its_old_domain_is_retired() -> None:
     recoveries, recovery = begun()
     renewal = renewal_of(recovery, 0)
     renewal.fresh, renewal.old, renewal.successor = FRESH_0, OLD, SUCCESSOR
@@ -76,7 +76,7 @@ def test_a_server_is_through_when_its_old_domain_has_ended() -> None:
     assert recoveries.maybe_end() is None, "the other server is not through"
 
 
-def test_a_server_whose_successor_ends_first_is_given_up() -> None:
+def test_a_server_whose_successor_stops_first_is_left_out() -> None:
     recoveries, recovery = begun()
     renewal = renewal_of(recovery, 0)
     renewal.fresh, renewal.old, renewal.successor = FRESH_0, OLD, SUCCESSOR
@@ -86,7 +86,7 @@ def test_a_server_whose_successor_ends_first_is_given_up() -> None:
 
 
 @pytest.mark.parametrize(("boots", "point", "is_given_up"), [(1, 0, False), (2, 0, False), (3, 0, True), (1, 50, True)])
-def test_a_next_generation_that_ends_is_booted_again_before_the_point_and_only_so_often(
+def test_a_next_generation_that_stops_is_rebooted_a_few_times_before_the_snapshot(
     boots: int, point: int, is_given_up: bool
 ) -> None:
     recoveries, recovery = begun()
@@ -110,7 +110,7 @@ def test_a_step_of_a_roll_out_ends_with_its_next_generation() -> None:
     assert recoveries.debt == 0
 
 
-def test_a_server_that_leaves_is_no_debt() -> None:
+def test_a_departure_does_not_make_a_recovery_incomplete() -> None:
     """It comes back with fresh domains in any case."""
     recoveries, recovery = begun()
     recoveries.note_left(0)
@@ -124,8 +124,8 @@ def test_a_server_that_leaves_is_no_debt() -> None:
     recoveries.abort("nothing is under way")
 
 
-def test_an_abort_before_the_point_goes_on_without_those_that_have_not_booted() -> None:
-    """And ends by that where nobody has."""
+def test_an_abort_before_the_snapshot_leaves_out_servers_that_have_not_booted() -> None:
+    """If no server has booted, that ends the recovery."""
     recoveries, recovery = begun()
     renewal_of(recovery, 0).fresh = FRESH_0
     recoveries.abort("late")
@@ -135,7 +135,7 @@ def test_an_abort_before_the_point_goes_on_without_those_that_have_not_booted() 
     assert recoveries.maybe_end() is recovery
 
 
-def test_an_abort_after_the_point_goes_on_without_those_that_are_not_filled() -> None:
+def test_an_abort_after_the_snapshot_leaves_out_servers_that_have_not_loaded_it() -> None:
     recoveries, recovery = begun()
     recovery.point = 50
     renewal_of(recovery, 1).is_filled = True
@@ -182,7 +182,7 @@ def test_a_step_of_a_roll_out_that_a_restart_interrupts_has_not_failed() -> None
     assert step.given_up == []
 
 
-def test_all_of_it_travels_in_a_snapshot() -> None:
+def test_a_recovery_survives_a_snapshot() -> None:
     recoveries, recovery = begun()
     recovery.point = 50
     recovery.skip_server(renewal_of(recovery, 1), "late")

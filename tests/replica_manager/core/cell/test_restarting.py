@@ -1,4 +1,4 @@
-"""Which numbers nobody votes on after a restart of the cell.
+"""Which requests are not voted on again after a cell restart.
 
 Source: docs/protocol.md, L4; docs/decisions.md, 0016.
 """
@@ -14,7 +14,7 @@ from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
 
 def restarting(*cursors: int) -> Restarting:
-    """Return a restart in which as many domains are back."""
+    """Return a restart in which one domain is back for each cursor."""
     names = [DomainId(f"s{index % 2}.g{1 + index // 2}") for index in range(len(cursors))]
     back = Restarting(1, names)
     for name, cursor in zip(names, cursors, strict=True):
@@ -22,19 +22,19 @@ def restarting(*cursors: int) -> Restarting:
     return back
 
 
-def test_no_number_needs_the_vote_of_a_domain_that_may_lie_about_its_cursor() -> None:
-    """Of four one claims to have done nothing, and says nothing any more: two of the others must be able to vote."""
+def test_no_request_needs_the_vote_of_a_domain_that_may_lie_about_its_cursor() -> None:
+    """One of four claims to have executed nothing and then stays silent. Two others must be able to vote."""
     assert restarting(1, 82, 88, 99).settled_through(2, 1) == 87
 
 
-def test_nobody_votes_on_what_any_domain_has() -> None:
-    """From version 2 on: a server may end before all have executed what they lack, and both its domains with it."""
+def test_no_vote_is_taken_on_a_request_that_any_disk_holds() -> None:
+    """From version 2: a server may stop, with both its domains, before all domains have caught up."""
     assert restarting(1, 82, 88, 99).executed_through() == 98
     assert restarting(99).executed_through() == 98, "a server may leave, and fewer votes be needed from then on"
     assert restarting().executed_through() == 0
 
 
-def test_with_fewer_back_all_of_them_have_to_be_able_to_vote() -> None:
+def test_if_few_domains_are_back_all_of_them_must_be_able_to_vote() -> None:
     assert restarting(5, 9).settled_through(2, 1) == 8
 
 
@@ -42,7 +42,7 @@ def test_with_fewer_than_the_threshold_nothing_is_settled() -> None:
     assert restarting(5).settled_through(2, 1) == 0
 
 
-def test_all_of_it_travels() -> None:
+def test_a_restart_survives_a_snapshot() -> None:
     """A server that goes on from a snapshot ends the restart as the others do."""
     waiting = restarting(5, 9)
     waiting.note_back(DomainId("s1.g1"), 7, 2)
@@ -59,7 +59,7 @@ class Cell(OrderedCell):
     """A cell that restarts."""
 
     def propose(self, server: int, entry: CellEntry) -> list[CellRestarted]:
-        """Apply the next entry; return the ends of restarts that follow from it."""
+        """Apply the next entry, and return the `CellRestarted` effects."""
         if isinstance(entry, Progress):
             entry = msgspec.structs.replace(entry, seen=self.state.sequence)
         effects = self.order(entry, server)
@@ -77,20 +77,20 @@ class Cell(OrderedCell):
 
 
 def progress(stable: int) -> Progress:
-    """Return a report of a server that has so much stable, and nothing on its disks."""
+    """Return the report of a server with this stable prefix and nothing on its disks."""
     return Progress(0, stable, 0, 0, b"")
 
 
-def test_what_was_stable_everywhere_is_settled_whatever_disks_have_lost() -> None:
-    """No round is opened for such a number, and whoever has it may forget it."""
+def test_a_request_that_was_stable_everywhere_is_settled_whatever_the_disks_lost() -> None:
+    """No round is opened for it, and every server may drop it."""
     cell = Cell()
     for server in (0, 1, 0, 1):
         cell.propose(server, progress(3))
     assert cell.restart(cursor=1).settled_through == 3
 
 
-def test_what_a_server_had_stable_before_a_restart_is_open_there_again() -> None:
-    """Else the other one, which has it stable first, would drop what this one still needs."""
+def test_a_restart_resets_the_stable_prefix_that_each_server_has_reported() -> None:
+    """Otherwise a faster server would drop data that a slower one still needs."""
     cell = Cell()
     cell.propose(0, progress(0))
     cell.propose(0, progress(2))
@@ -101,8 +101,8 @@ def test_what_a_server_had_stable_before_a_restart_is_open_there_again() -> None
     assert cell.state.stable_all == 1
 
 
-def test_who_claims_what_is_ordered_behind_its_own_word_is_given_up_and_decides_nothing() -> None:
-    """Of a number that counts as settled nobody votes: with one such word all that is yet to come had been settled."""
+def test_a_domain_with_a_cursor_beyond_the_log_is_retired_and_settles_nothing() -> None:
+    """One such claim would otherwise settle all future requests without a vote."""
     cell = Cell()
     cell.state.version = 2
     cell.propose(0, RestartBegun(1))
@@ -115,8 +115,8 @@ def test_who_claims_what_is_ordered_behind_its_own_word_is_given_up_and_decides_
     assert (end.settled_through, dict(end.cursors)) == (4, {"s0.g1": 2, "s0.g2": 2, "s1.g2": 5})
 
 
-def test_a_cell_of_version_1_believes_every_number() -> None:
-    """Its older programs do, and an entry must do the same on all servers (decision 0026)."""
+def test_a_cell_at_version_1_believes_every_cursor() -> None:
+    """Its older releases do, and an entry must have the same effect on all servers (decision 0026)."""
     cell = Cell()
     cell.propose(0, RestartBegun(1))
     for name in ("s0.g1", "s0.g2", "s1.g1"):
@@ -125,7 +125,7 @@ def test_a_cell_of_version_1_believes_every_number() -> None:
     assert ("s1.g2", 1_000) in end.cursors
 
 
-def test_a_restart_does_not_wait_for_who_was_given_up_at_its_end() -> None:
+def test_a_restart_does_not_wait_for_a_domain_that_is_retired_for_its_cursor() -> None:
     cell = Cell()
     cell.state.version = 2
     cell.propose(0, RestartBegun(1))

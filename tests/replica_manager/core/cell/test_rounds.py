@@ -11,15 +11,15 @@ def stalled(sequence: int, seen: int) -> Stalled:
     return Stalled(sequence, seen, [], 1, True)
 
 
-def test_a_second_stalled_of_the_same_number_by_who_had_not_seen_the_round_is_void() -> None:
-    """Every server orders one; one round is enough."""
+def test_a_second_stall_that_has_not_seen_the_round_is_ignored() -> None:
+    """Every server proposes one, and one round is enough."""
     rounds = Rounds()
     rounds.open(5, 1, position=10)
     assert rounds.is_obsolete(stalled(5, seen=9))
     assert not rounds.is_obsolete(stalled(5, seen=10)), "who had seen it wants another one"
 
 
-def test_an_accepted_offer_for_a_lower_number_helps_a_higher_one_and_not_the_other_way_round() -> None:
+def test_an_offer_for_an_earlier_request_also_covers_later_ones_but_not_the_reverse() -> None:
     """The domain that was activated votes on every number from its cursor on."""
     rounds = Rounds()
     opened = rounds.open(5, 2, position=10)
@@ -30,7 +30,7 @@ def test_an_accepted_offer_for_a_lower_number_helps_a_higher_one_and_not_the_oth
     assert not rounds.is_obsolete(stalled(6, seen=12))
 
 
-def test_an_accepted_offer_of_a_round_for_every_number_helps_each() -> None:
+def test_an_offer_in_a_general_round_covers_every_request() -> None:
     """A round that was opened because too few are active."""
     rounds = Rounds()
     opened = rounds.open(0, 1, position=10)
@@ -38,14 +38,14 @@ def test_an_accepted_offer_of_a_round_for_every_number_helps_each() -> None:
     assert rounds.is_obsolete(stalled(1, seen=11))
 
 
-def test_a_round_for_another_number_does_not_void() -> None:
+def test_a_round_for_another_request_does_not_make_a_stall_obsolete() -> None:
     """L2: only an accepted offer of it would help."""
     rounds = Rounds()
     rounds.open(4, 1, position=10)
     assert not rounds.is_obsolete(stalled(5, seen=9))
 
 
-def test_offers_are_accepted_as_many_as_asked_for_of_the_current_round_only() -> None:
+def test_only_the_requested_number_of_offers_for_the_current_round_is_accepted() -> None:
     """All managers accept the same ones."""
     rounds = Rounds()
     first = rounds.open(5, 2, position=10)
@@ -56,8 +56,8 @@ def test_offers_are_accepted_as_many_as_asked_for_of_the_current_round_only() ->
     assert second.is_complete
 
 
-def test_what_every_server_has_stable_needs_no_round() -> None:
-    """L12: rounds are closed and forgotten below `stable_all`; the state would grow for ever else."""
+def test_rounds_for_requests_that_are_stable_everywhere_are_dropped() -> None:
+    """L12: otherwise the state would grow without limit."""
     rounds = Rounds()
     for sequence in (5, 6, 7):
         opened = rounds.open(sequence, 1, position=10 + sequence)
@@ -69,8 +69,8 @@ def test_what_every_server_has_stable_needs_no_round() -> None:
     assert rounds.rows() == [None, 3, [], []]
 
 
-def test_the_first_number_of_all_is_a_number() -> None:
-    """Only 0 stands for every one."""
+def test_sequence_number_one_is_an_ordinary_request() -> None:
+    """Only 0 stands for all requests."""
     rounds = Rounds()
     opened = rounds.open(1, 1, position=3)
     rounds.maybe_accept(opened.number, position=4)
@@ -84,7 +84,7 @@ def test_without_a_round_no_offer_is_accepted() -> None:
     assert not Rounds().maybe_accept(1, position=3)
 
 
-def test_all_of_it_travels() -> None:
+def test_rounds_survive_a_snapshot() -> None:
     rounds = Rounds()
     rounds.maybe_accept(rounds.open(5, 2, position=10).number, position=12)
     again = Rounds.of_rows(rounds.rows())
@@ -92,7 +92,7 @@ def test_all_of_it_travels() -> None:
     assert again.rows() == rounds.rows()
 
 
-def test_a_round_for_every_number_is_not_closed_by_progress() -> None:
+def test_progress_does_not_close_a_general_round() -> None:
     """Too few are still active."""
     rounds = Rounds()
     rounds.open(0, 1, position=10)

@@ -1,4 +1,4 @@
-"""The replicated cell state is a function of the agreed order, and all of it travels in a snapshot.
+"""The cell state is a function of the agreed log, and a snapshot holds all of it.
 
 Source: docs/protocol.md, S6.
 """
@@ -137,7 +137,7 @@ def agreed(order: list[CellEntry | Change]) -> Iterator[Entry | Change]:
 
 
 @given(orders, st.integers(0, 50), st.integers(0, 1))
-def test_a_server_that_goes_on_from_a_snapshot_does_what_the_others_do(
+def test_a_server_that_continues_from_a_snapshot_has_the_same_effects_as_the_others(
     order: list[CellEntry | Change], cut: int, clock_start_us: int
 ) -> None:
     """S6: all that `apply` reads is in `encode`: effects and digests are equal ever after."""
@@ -227,8 +227,8 @@ def request(state: CellState, client: ClientId, number: int, timestamp_us: int, 
     return apply(state, sequence, Entry(0, 1, sequence, encode_entry(entry)))[0]
 
 
-def test_a_client_is_called_by_the_position_at_which_it_was_opened() -> None:
-    """And by what its intake server drew, so that nobody can guess it."""
+def test_a_client_id_contains_the_position_at_which_it_was_issued() -> None:
+    """It also contains random bytes of its server, so that it cannot be guessed."""
     effects = apply(CellState(1, 10), 1, Entry(0, 1, 1, encode_entry(OpenClient(b"r" * 16, 7))))
     assert effects == (ClientIssued(ClientId((1).to_bytes(8) + b"r" * 16), 7),)
 
@@ -268,8 +268,8 @@ def test_a_service_clock_that_starts_elsewhere_runs_on_from_there() -> None:
     assert [stamp.timestamp_us for stamp in stamps] == [9_000, 9_500, 9_501]
 
 
-def test_a_cell_is_raised_to_a_newer_version_once() -> None:
-    """Every server that hears all others speak it may order that."""
+def test_the_version_is_raised_once() -> None:
+    """Several servers may propose it."""
     state = CellState(1, 10)
     raised = [
         apply(state, at, Entry(0, 1, at, encode_entry(VersionRaised(to, 0)))) for at, to in enumerate((1, 2, 2), 1)
@@ -277,12 +277,12 @@ def test_a_cell_is_raised_to_a_newer_version_once() -> None:
     assert raised == [(), (VersionRaisedTo(2),), ()]
 
 
-def test_the_chain_of_digests_begins_alike_in_every_program() -> None:
+def test_the_digest_chain_starts_alike_in_every_release() -> None:
     """Members of different releases compare theirs."""
     assert CellState(1, 10).chain == sha256(b"spare cell state").digest()
 
 
-def test_a_name_of_a_domain_is_never_given_again() -> None:
+def test_a_domain_name_is_never_reused() -> None:
     """Generation numbers come from the cell state: votes of a former domain may still be on their way."""
     state = CellState(1, 10)
     apply(state, 1, ServerLeft(0, True))

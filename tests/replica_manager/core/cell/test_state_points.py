@@ -1,4 +1,7 @@
-"""Who gives its state for a repair.  Source: docs/protocol.md, M12."""
+"""Which domains send their snapshots for a repair.
+
+Source: docs/protocol.md, M12.
+"""
 
 import pytest
 
@@ -19,20 +22,20 @@ def passives(*names: str) -> list[DomainRecord]:
     return [record(name, Role.PASSIVE) for name in names]
 
 
-def test_sleepers_alone_give_their_state_when_they_are_enough() -> None:
-    """M12: it costs no client anything."""
+def test_only_passive_replicas_donate_if_they_are_enough() -> None:
+    """M12: no client has to wait."""
     donors = choose_donors(actives("s0.g1", "s1.g1", "s2.g1"), passives("s0.g2", "s1.g2", "s2.g2"), 3, 0, attempt=0)
     assert donors == ("s0.g2", "s1.g2", "s2.g2")
 
 
-def test_all_clean_sleepers_give_their_state_also_if_fewer_would_do() -> None:
+def test_all_clean_passive_replicas_donate_even_if_fewer_would_do() -> None:
     """More states are compared, and no client waits for that; a suspected one may not answer."""
-    sleepers = [*passives("s0.g2", "s1.g2", "s2.g2"), record("s3.g2", Role.PASSIVE, "late")]
-    assert choose_donors(actives("s0.g1"), sleepers, 1, 0, attempt=0) == ("s0.g2", "s1.g2", "s2.g2")
+    replicas = [*passives("s0.g2", "s1.g2", "s2.g2"), record("s3.g2", Role.PASSIVE, "late")]
+    assert choose_donors(actives("s0.g1"), replicas, 1, 0, attempt=0) == ("s0.g2", "s1.g2", "s2.g2")
 
 
 @pytest.mark.parametrize(("host", "chosen"), [(0, "s0.g1"), (1, "s1.g1")])
-def test_of_the_active_ones_as_few_as_are_missing_and_the_hosts_own_first(host: int, chosen: str) -> None:
+def test_active_domains_make_up_the_shortfall_starting_with_the_local_one(host: int, chosen: str) -> None:
     """Its parts need not travel."""
     donors = choose_donors(actives("s0.g1", "s1.g1"), passives("s1.g2"), 2, host, attempt=0)
     assert set(donors) == {"s1.g2", chosen}
@@ -45,14 +48,13 @@ def test_a_suspected_active_one_is_asked_last() -> None:
     assert donors == ("s1.g1", "s1.g2")
 
 
-def test_if_that_was_not_enough_everybody_gives_its_state() -> None:
-    """The next attempt."""
+def test_a_second_attempt_asks_all_domains() -> None:
     donors = choose_donors(actives("s0.g1", "s1.g1"), passives("s0.g2", "s1.g2"), 2, 0, attempt=1)
     assert donors == ("s0.g1", "s0.g2", "s1.g1", "s1.g2")
 
 
-def test_a_point_lasts_until_its_last_fresh_domain_needs_it_no_more() -> None:
-    """A server that rejoins fills two."""
+def test_a_snapshot_position_stays_open_until_its_last_fresh_domain_is_done() -> None:
+    """A server that rejoins loads two."""
     first, second = DomainId("s0.g3"), DomainId("s0.g4")
     point = StatePoint(9, REPAIR, (DomainId("s1.g2"),), 0, (first, second), 0, 2)
     rest = point.without(first)

@@ -1,4 +1,4 @@
-"""What one domain was handed, has confirmed and has on its disk."""
+"""What one domain was sent, has confirmed and has on its disk."""
 
 import pytest
 
@@ -46,7 +46,7 @@ class Bench:
         return frames
 
 
-def test_what_is_being_applied_is_neither_confirmed_nor_durable() -> None:
+def test_updates_being_applied_are_neither_confirmed_nor_durable() -> None:
     """A4: the log may be dropped only below what is on every domain's disk."""
     bench = Bench(Role.PASSIVE)
     for _ in range(2):
@@ -115,8 +115,7 @@ def test_a_command_is_confirmed_as_soon_as_it_is_passed_where_no_answer_is_outst
 
 
 def test_large_requests_do_not_fill_the_queue_to_a_domain() -> None:
-    """A link that holds too much ends, as one whose domain does not read: clients must not be able to bring that
-    about for all domains at once."""
+    """A link that holds too much is closed. Clients must not be able to cause that for all domains at once."""
     bench = Bench(Role.ACTIVE)
     size = EXECUTE_BYTES_IN_FLIGHT_MAX * 2 // 5
     for _ in range(5):
@@ -129,8 +128,8 @@ def test_large_requests_do_not_fill_the_queue_to_a_domain() -> None:
     assert frame.sequence == 3
 
 
-def test_one_request_above_the_bound_is_handed_alone() -> None:
-    """Else it would never be."""
+def test_one_request_above_the_bound_is_sent_alone() -> None:
+    """Otherwise it would never be."""
     bench = Bench(Role.ACTIVE)
     bench.order()
     bench.order(payload=b"x" * (EXECUTE_BYTES_IN_FLIGHT_MAX + 1))
@@ -140,7 +139,7 @@ def test_one_request_above_the_bound_is_handed_alone() -> None:
 
 
 def test_a_domain_that_becomes_passive_goes_on_executing_what_was_settled_at_a_restart() -> None:
-    """There are no updates of it: a batch behind it must not pass over what the domain was not handed yet."""
+    """There are no updates of it: a batch behind it must not pass over what the domain was not sent yet."""
     bench = Bench(Role.ACTIVE)
     settled = EXECUTES_IN_FLIGHT_MAX + 2
     for _ in range(settled):
@@ -165,8 +164,8 @@ def test_a_domain_that_becomes_passive_goes_on_executing_what_was_settled_at_a_r
     assert (batch.previous, batch.up_to, len(batch.updates)) == (settled, settled + 2, 2)
 
 
-def test_what_a_domain_was_handed_before_it_became_passive_is_durable_only_when_it_was_executed() -> None:
-    """A4: the log was cut above it, and after a power cut nobody could have handed it again."""
+def test_a_request_sent_before_a_demotion_is_durable_only_once_it_is_executed() -> None:
+    """A4: otherwise the log could be cut above it, and it would be lost in a power cut."""
     bench = Bench(Role.ACTIVE)
     bench.order()
     bench.pump()
@@ -198,7 +197,7 @@ def fresh(role: Role) -> Feed:
 
 @pytest.mark.parametrize("role", [Role.ACTIVE, Role.PASSIVE, Role.STARTING])
 @pytest.mark.parametrize(("cursor", "is_possible"), [(0, False), (1, True), (6, True), (7, False)])
-def test_a_domain_cannot_be_beyond_the_order(role: Role, cursor: int, is_possible: bool) -> None:
+def test_a_cursor_beyond_the_log_is_refused(role: Role, cursor: int, is_possible: bool) -> None:
     """The first number that is not in its state is at most the one that comes next."""
     feed = fresh(role)
     if is_possible:
@@ -210,7 +209,7 @@ def test_a_domain_cannot_be_beyond_the_order(role: Role, cursor: int, is_possibl
         assert (feed.is_linked, feed.power) == (False, Power.STARTING)
 
 
-def test_a_domain_cannot_be_beyond_a_position_where_it_was_to_halt() -> None:
+def test_a_cursor_beyond_a_pending_snapshot_position_is_refused() -> None:
     """The state there is wanted, and it would have passed it."""
     feed = fresh(Role.PASSIVE)
     feed.request_state(3, 1)
@@ -220,7 +219,7 @@ def test_a_domain_cannot_be_beyond_a_position_where_it_was_to_halt() -> None:
     assert feed.cursor == 3
 
 
-def test_a_domain_may_claim_anything_while_the_order_is_not_known() -> None:
+def test_any_cursor_is_accepted_while_the_end_of_the_log_is_unknown() -> None:
     """After a power cut its disk may be ahead of what was read here so far."""
     feed = fresh(Role.ACTIVE)
     feed.on_linked(1000, None)
@@ -229,7 +228,7 @@ def test_a_domain_may_claim_anything_while_the_order_is_not_known() -> None:
         fresh(Role.ACTIVE).on_linked(0, None)
 
 
-def test_what_a_domain_came_back_with_is_not_on_its_disk_before_it_says_so() -> None:
+def test_the_state_of_a_rebooted_domain_is_durable_only_after_a_sync() -> None:
     """It may come from pages that no kernel has written yet."""
     bench = Bench(Role.ACTIVE)
     bench.settle(b"u")
@@ -249,7 +248,7 @@ def test_a_new_domain_has_nothing_that_would_have_to_be_synced() -> None:
     assert bench.feed.durable_through(bench.buffer) == 0
 
 
-def test_a_fresh_domain_stands_where_it_will_be_filled_whatever_it_claims() -> None:
+def test_the_cursor_of_a_fresh_domain_is_its_snapshot_position_whatever_it_claims() -> None:
     """It is empty."""
     feed = fresh(Role.STARTING)
     feed.await_state(7)
@@ -271,7 +270,7 @@ def test_a_domain_that_has_not_said_hello_may_need_everything(role: Role) -> Non
     assert feed.state_format == 0, "it gives none yet"
 
 
-def test_what_changed_nothing_is_on_the_disk_of_a_passive_domain_before_it_says_hello() -> None:
+def test_entries_without_effect_are_durable_on_a_passive_domain_before_its_hello() -> None:
     buffer = UpdateBuffer()
     buffer.take_in(1, b"")
     assert fresh(Role.PASSIVE).durable_through(buffer) == 1
@@ -327,7 +326,7 @@ def test_a_fresh_domain_is_fed_nothing_until_it_is_filled_and_its_state_is_durab
     assert bench.feed.durable_through(bench.buffer) == 4
 
 
-def test_nothing_is_handed_to_a_domain_that_is_gone_or_not_there_or_has_no_processor() -> None:
+def test_nothing_is_sent_to_a_domain_that_is_gone_or_not_there_or_has_no_processor() -> None:
     bench = Bench(Role.ACTIVE)
     bench.order()
     bench.feed.power = Power.SUSPENDED
@@ -377,7 +376,7 @@ def test_a_batch_is_confirmed_once_and_by_its_last_number() -> None:
         bench.feed.on_applied(0)
 
 
-def test_a_sync_is_answered_once_and_for_no_more_than_was_handed() -> None:
+def test_a_sync_is_answered_once_and_for_no_more_than_was_sent() -> None:
     bench = Bench(Role.ACTIVE)
     with pytest.raises(FeedMisuse, match="synced up to 1"):
         bench.feed.on_synced(1)
@@ -416,7 +415,7 @@ def test_a_sync_covers_what_the_domain_has_answered(role: Role) -> None:
     assert bench.feed.synced_cursor == 3
 
 
-def test_only_what_changed_something_has_to_be_synced() -> None:
+def test_only_changes_have_to_be_synced() -> None:
     """A read-only request leaves nothing to write, and an empty batch neither."""
     bench = Bench(Role.ACTIVE)
     bench.order()
@@ -501,7 +500,7 @@ def test_the_first_refresh_comes_earlier_on_some_servers_and_the_following_ones_
 
 
 def test_after_a_point_the_refreshes_are_staggered_again() -> None:
-    """A point wakes the sleepers of all servers at once."""
+    """A point wakes the passive replicas of all servers at once."""
     bench = Bench(Role.PASSIVE, settings(refresh_updates_max=3), first_refresh=1)
     bench.settle(b"u")
     bench.pump()
@@ -516,7 +515,7 @@ def test_after_a_point_the_refreshes_are_staggered_again() -> None:
     assert len(bench.pump()) == 1
 
 
-def test_a_sleeper_that_is_alerted_is_refreshed_with_whatever_waits() -> None:
+def test_a_passive_replica_that_is_alerted_is_refreshed_with_whatever_waits() -> None:
     """A vote stalls: it should be as far as updates reach."""
     bench = Bench(Role.PASSIVE)
     bench.feed.is_alert = True
@@ -538,7 +537,7 @@ def test_a_long_stretch_of_read_only_requests_refreshes_too() -> None:
     assert bench.pump() == [ApplyUpdates(0, 4, ())]
 
 
-def test_a_sleeper_whose_disk_the_log_waits_for_is_awake_until_it_is_durable() -> None:
+def test_a_passive_replica_whose_disk_the_log_waits_for_is_awake_until_it_is_durable() -> None:
     """One update waits, and nothing but large requests without effect follows: the log could not be cut for hours."""
     bench = Bench(Role.PASSIVE, settings(refresh_updates_max=100), first_refresh=100)
     bench.settle(b"u", b"", b"")
@@ -560,7 +559,7 @@ def test_a_sleeper_whose_disk_the_log_waits_for_is_awake_until_it_is_durable() -
 
 
 def test_after_a_refresh_for_the_log_the_refreshes_are_staggered_again() -> None:
-    """The log is equally long on all servers, and wakes their sleepers together."""
+    """The log is equally long on all servers, and wakes their passive replicas together."""
     bench = Bench(Role.PASSIVE, settings(refresh_updates_max=3), first_refresh=1)
     bench.settle(b"u")
     bench.pump()
@@ -645,8 +644,8 @@ def test_a_passive_domain_syncs_at_its_refresh_when_it_has_confirmed() -> None:
 # -- points ------------------------------------------------------------------------------------------------------
 
 
-def test_a_domain_gives_its_state_exactly_at_the_point() -> None:
-    """Whatever is known beyond it by then.  An active one goes on behind it, a passive one does one thing at a time."""
+def test_a_domain_sends_its_snapshot_exactly_at_the_position() -> None:
+    """An active domain continues meanwhile. A passive one does one thing at a time."""
     before, state = ApplyUpdates(0, 2, ((1, b"u"), (2, b"u"))), TakeState(2, 3, 1)
     for role in (Role.ACTIVE, Role.PASSIVE):
         bench = Bench(role)
@@ -658,7 +657,7 @@ def test_a_domain_gives_its_state_exactly_at_the_point() -> None:
         assert (bench.feed.state_point, list(bench.feed.points)) == (3, [])
 
 
-def test_the_sleeper_is_woken_for_a_point_when_everything_before_it_is_stable() -> None:
+def test_the_passive_replica_is_resumed_for_a_point_when_everything_before_it_is_stable() -> None:
     bench = Bench(Role.PASSIVE)
     bench.feed.request_state(3, 1)
     bench.settle(b"")
@@ -689,7 +688,7 @@ def test_no_update_passes_a_second_point_while_the_first_state_is_given() -> Non
     assert bench.pump() == []
 
 
-def test_a_sleeper_is_refreshed_behind_a_point_while_it_gives_its_state() -> None:
+def test_a_passive_replica_is_refreshed_behind_a_point_while_it_sends_its_snapshot() -> None:
     bench = Bench(Role.PASSIVE)
     bench.feed.request_state(1, 1)
     bench.settle(b"u", b"u")
@@ -704,8 +703,8 @@ def test_the_count_of_parts_begins_anew_with_each_state() -> None:
     assert bench.feed.state_part_count == 0
 
 
-def test_a_state_that_nobody_needs_is_not_given() -> None:
-    """Neither one that is still to come; and whether it streams is told, so that it can be ended."""
+def test_a_cancelled_snapshot_is_not_sent() -> None:
+    """The result shows whether it was already streaming, so that the caller can stop it."""
     bench = Bench(Role.ACTIVE)
     bench.feed.request_state(2, 1)
     assert not bench.feed.cancel_state(2)
@@ -749,7 +748,7 @@ def test_a_domain_owes_a_state_from_when_it_is_wanted_until_it_is_given() -> Non
     assert not bench.feed.owes_state(1)
 
 
-def test_the_end_of_a_state_is_the_end_of_that_state() -> None:
+def test_only_the_end_of_the_current_snapshot_ends_it() -> None:
     bench = Bench(Role.ACTIVE)
     bench.feed.request_state(1, 1)
     bench.pump()
@@ -762,7 +761,7 @@ def test_the_end_of_a_state_is_the_end_of_that_state() -> None:
 # -- requests ----------------------------------------------------------------------------------------------------
 
 
-def test_what_is_stable_already_comes_as_an_update_and_the_rest_as_requests() -> None:
+def test_stable_entries_are_sent_as_updates_and_the_rest_as_requests() -> None:
     bench = Bench(Role.ACTIVE)
     bench.settle(b"u")
     sequence = bench.order(payload=b"payload")
@@ -792,8 +791,8 @@ def test_bytes_up_to_the_bound_are_in_flight_and_none_of_a_domain_that_is_gone()
     assert len(bench.pump()) == 2
 
 
-def test_nobody_is_handed_what_is_held_or_frozen_and_a_skipped_number_is_passed() -> None:
-    """A poison request; and nothing behind it, since order is order."""
+def test_held_or_frozen_requests_are_not_sent_and_skipped_ones_are_passed() -> None:
+    """Later requests wait too, because the order is fixed."""
     for attribute in ("is_held", "is_frozen"):
         bench = Bench(Role.ACTIVE)
         record = bench.requests.get(bench.order())
@@ -817,10 +816,10 @@ def test_nobody_is_handed_what_is_held_or_frozen_and_a_skipped_number_is_passed(
         (5, 9, False, True, True),
     ],
 )
-def test_who_was_activated_after_a_death_waits_for_a_survivor(
+def test_a_domain_activated_after_a_crash_waits_for_a_survivor(
     deadly_at: int, active_since: int, has_votes: bool, is_stable: bool, is_handed: bool
 ) -> None:
-    """Those that were active before meet the number in any case, and one of them is correct."""
+    """The domains that were already active receive the request in any case, and one of them is correct."""
     bench = Bench(Role.ACTIVE)
     record = bench.requests.get(bench.order())
     assert record is not None
@@ -836,7 +835,7 @@ def test_who_was_activated_after_a_death_waits_for_a_survivor(
 # -- a restart of the cell -----------------------------------------------------------------------------------------
 
 
-def test_what_was_settled_at_a_restart_is_executed_from_the_cursor_on_and_kept_for_that() -> None:
+def test_settled_requests_are_kept_and_executed_from_the_cursor_on() -> None:
     bench = Bench(Role.ACTIVE)
     for _ in range(3):
         bench.order()
@@ -916,8 +915,8 @@ def test_a_passive_domain_that_owes_something_stays_awake(attribute: str) -> Non
     assert bench.feed.plan_power(bench.buffer) is PowerAction.SUSPEND
 
 
-def test_a_sleeper_that_gives_its_state_yields_to_those_who_serve() -> None:
-    """Clients wait for active domains, nobody waits for its state; it is never suspended half-way."""
+def test_a_passive_replica_that_sends_its_snapshot_gets_a_low_cpu_share() -> None:
+    """No client waits for it, but it is never suspended halfway."""
     bench = Bench(Role.PASSIVE)
     bench.feed.state_point = 1
     assert bench.feed.plan_power(bench.buffer) is PowerAction.YIELD
@@ -936,7 +935,7 @@ def test_a_sleeper_that_gives_its_state_yields_to_those_who_serve() -> None:
 
 
 @pytest.mark.parametrize("role", [Role.ACTIVE, Role.PASSIVE])
-def test_a_sleeper_that_is_needed_has_the_full_share_though_it_still_gives_its_state(role: Role) -> None:
+def test_a_passive_replica_that_is_needed_has_the_full_share_though_it_still_sends_its_snapshot(role: Role) -> None:
     """A vote stalls, or it was activated."""
     bench = Bench(Role.PASSIVE)
     bench.feed.state_point = 1

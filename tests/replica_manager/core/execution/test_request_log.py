@@ -1,4 +1,4 @@
-"""What an operator can ask of a sequence number, also when nobody else needs it any more."""
+"""What an operator can learn about a sequence number, even after its record was dropped."""
 
 import pytest
 

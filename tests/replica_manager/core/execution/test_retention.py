@@ -52,8 +52,8 @@ def test_a_cell_state_that_differs_from_a_peers_ends_the_process() -> None:
         core.deliver(core.cell.sequence + 1, progress(core, b"x" * 32))
 
 
-def test_a_sleeper_that_takes_no_updates_is_given_up_before_it_fills_the_memory() -> None:
-    """Everything has a limit; the other servers' intakes do not know that this buffer is full."""
+def test_a_passive_replica_that_takes_no_updates_is_abandoned_before_it_fills_the_memory() -> None:
+    """Other servers keep accepting requests, because they do not know that this buffer is full."""
     cell = LockstepCell(1)
     for core in cell.cores:
         core.settings = core.parts.settings = dataclasses.replace(core.settings, buffer_entries_max=25)
@@ -69,7 +69,7 @@ def test_a_sleeper_that_takes_no_updates_is_given_up_before_it_fills_the_memory(
     assert all(outcome.name == "ANSWERED" for _, _, outcome, _ in sink.replies)
 
 
-def test_a_busy_sleeper_is_not_given_up_for_what_it_has_confirmed() -> None:
+def test_a_busy_passive_replica_is_not_abandoned_for_what_it_has_confirmed() -> None:
     """Confirmed updates stay in the buffer until the next report; they are nobody's fault."""
     cell = LockstepCell(1)
     for core in cell.cores:
@@ -121,8 +121,8 @@ def test_a_server_that_left_holds_no_values_up() -> None:
     assert kept_values(cell.cores[0]) == 0
 
 
-def test_what_comes_after_a_joiners_point_is_kept_until_it_has_told_that_it_has_it() -> None:
-    """L12: it may read of its own point late, and would wait for a value that nobody has any more."""
+def test_values_after_the_snapshot_of_a_learner_are_kept_until_it_reports_them() -> None:
+    """L12: it may deliver its own snapshot position late, and would wait for a value that was dropped."""
     cell = LockstepCell(1, is_repairing=False)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -140,7 +140,7 @@ def test_what_comes_after_a_joiners_point_is_kept_until_it_has_told_that_it_has_
     assert kept_values(cell.cores[0]) == 0
 
 
-def test_updates_that_a_sleeper_has_applied_go_though_nothing_else_happens() -> None:
+def test_updates_that_a_passive_replica_has_applied_go_though_nothing_else_happens() -> None:
     """An idle cell reports nothing, and must still let go."""
     cell = LockstepCell(1)
     sink = RecordingSink()
@@ -154,8 +154,8 @@ def test_updates_that_a_sleeper_has_applied_go_though_nothing_else_happens() -> 
         assert core.parts.buffer.entry_count == core.parts.buffer.waiting_count(passive.cursor)
 
 
-def test_a_server_tells_that_its_disks_cover_what_the_log_waits_for_though_only_repetitions_came() -> None:
-    """They execute nothing, and so are nothing to report; but each is in the log with its whole payload."""
+def test_a_server_reports_durable_progress_even_if_only_repetitions_were_ordered() -> None:
+    """They execute nothing, but each is in the log with its whole payload."""
     cell = LockstepCell(1)
     sink = RecordingSink()
     client = cell.open_client(0, sink)
@@ -175,12 +175,8 @@ def test_a_server_tells_that_its_disks_cover_what_the_log_waits_for_though_only_
     assert cell.sequence == rest, "it was told once"
 
 
-def test_the_log_is_kept_for_who_is_being_filled() -> None:
-    """`L4`: after a loss of power it comes back with that state, and nobody else has what came behind it.
-
-    Its server would take what it lacks for numbers without effect, and after a recovery of all servers several would
-    agree on a wrong answer.
-    """
+def test_the_log_is_kept_for_a_domain_that_is_loading_its_snapshot() -> None:
+    """L4: after a power cut it comes back with that snapshot, and needs every later entry."""
     buffer = UpdateBuffer()
     for number in range(1, 13):
         buffer.take_in(number, b"u")

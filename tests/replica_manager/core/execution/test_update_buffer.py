@@ -1,4 +1,4 @@
-"""Stable updates that wait for sleepers."""
+"""Stable updates that wait for passive replicas."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,6 +1,6 @@
-"""What one server does when votes do not end: stalls, rounds, offers, convictions, and the way back to normal.
+"""How one server handles votes that do not complete: stalls, rounds, offers and proofs.
 
-Source: SPARE §4.4.2, §4.4.3, §4.4.5.
+Source: SPARE §4.4.
 """
 
 import pytest
@@ -127,8 +127,8 @@ class Bench:
 # -- convictions -------------------------------------------------------------------------------------------------
 
 
-def test_a_proof_convicts_once() -> None:
-    """Every vote of it that differs is a proof again."""
+def test_a_proof_is_proposed_once() -> None:
+    """Every differing vote of the domain is another proof."""
     bench = Bench()
     bench.request()
     for _ in range(2):
@@ -138,8 +138,8 @@ def test_a_proof_convicts_once() -> None:
     assert bench.ordered() == [Convicted(A0, 1, "its vote on 1 equivocates", 1)]
 
 
-def test_who_does_not_count_any_more_is_not_convicted_again() -> None:
-    """By a server that has read what others had ordered."""
+def test_a_domain_that_no_longer_counts_is_not_proven_faulty_again() -> None:
+    """A server may read entries that others have proposed."""
     bench = Bench()
     bench.order(Convicted(A1, 0, "differs", 0))
     bench.faults.on_contradiction(Contradiction(A1, 1, "differs"), bench.output)
@@ -151,7 +151,7 @@ def test_who_does_not_count_any_more_is_not_convicted_again() -> None:
 
 
 def test_a_vote_that_stays_out_stalls_at_the_limit_after_the_first_one() -> None:
-    """And sleepers are woken at half of it, in parallel with ordering."""
+    """And passive replicas are resumed at half of it, in parallel with ordering."""
     bench = Bench()
     record = bench.request()
     assert bench.look(NOW_MS - 5 * LIMIT_MS) == []
@@ -174,7 +174,7 @@ def test_a_vote_that_stays_out_stalls_at_the_limit_after_the_first_one() -> None
     ]
 
 
-def test_when_the_vote_comes_the_sleepers_may_sleep() -> None:
+def test_when_the_vote_comes_the_passive_replicas_may_sleep() -> None:
     bench = Bench()
     record = bench.request()
     bench.vote(record, s1_g1=RIGHT)
@@ -186,7 +186,7 @@ def test_when_the_vote_comes_the_sleepers_may_sleep() -> None:
     assert not bench.feeds[P0].is_alert
 
 
-def test_each_lowest_open_number_has_a_clock_of_its_own() -> None:
+def test_each_lowest_open_request_has_a_clock_of_its_own() -> None:
     """L12: one late number must not make the next one look late."""
     bench = Bench()
     first, second = bench.request(), bench.request()
@@ -200,8 +200,8 @@ def test_each_lowest_open_number_has_a_clock_of_its_own() -> None:
     assert [type(entry) for entry in bench.look(NOW_MS + 2 * LIMIT_MS - 1)] == [Stalled]
 
 
-def test_nobody_is_late_for_a_while_after_a_domain_was_activated() -> None:
-    """It has to wake and to catch up; without this it would be suspected, replaced, and the next one too."""
+def test_no_domain_is_late_for_a_while_after_an_activation() -> None:
+    """The activated domain must resume and catch up. Otherwise each replacement would be suspected in turn."""
     bench = Bench()
     record = bench.request()
     bench.vote(record, s1_g1=RIGHT)
@@ -214,7 +214,7 @@ def test_nobody_is_late_for_a_while_after_a_domain_was_activated() -> None:
     assert len(bench.look(NOW_MS + ACTIVATION_MS)) == 1
 
 
-def test_unless_told_otherwise_an_activated_domain_has_more_than_a_second() -> None:
+def test_by_default_an_activated_domain_has_more_than_a_second() -> None:
     """An emulated machine takes that long to wake."""
     bench = Bench(settings=FaultSettings(LIMIT_MS, MAX_MS))
     bench.vote(bench.request(), s1_g1=RIGHT)
@@ -223,8 +223,8 @@ def test_unless_told_otherwise_an_activated_domain_has_more_than_a_second() -> N
     assert bench.look(NOW_MS + 1_000) == []
 
 
-def test_after_a_pause_of_this_process_nobody_is_late() -> None:
-    """M1: what came meanwhile was not late; all input is handled first."""
+def test_no_domain_is_late_after_a_pause_of_this_process() -> None:
+    """M1: all waiting input is handled first."""
     bench = Bench()
     record = bench.request()
     bench.tick(NOW_MS)
@@ -236,7 +236,7 @@ def test_after_a_pause_of_this_process_nobody_is_late() -> None:
     assert len(bench.look(NOW_MS + pause_ms + LIMIT_MS)) == 1
 
 
-def test_nobody_is_late_while_all_who_have_not_voted_give_their_states() -> None:
+def test_no_domain_is_late_while_the_silent_ones_send_their_snapshots() -> None:
     """A service that blocks executes nothing meanwhile."""
     bench = Bench()
     bench.rest.is_blocking = True
@@ -256,7 +256,7 @@ def test_slow_votes_are_waited_for_longer_for_a_while_also_if_nothing_is_open_th
     assert bench.faults.clock.limit_ms == LIMIT_MS
 
 
-def test_if_no_vote_counts_any_more_as_many_domains_are_asked_for_as_have_to_agree() -> None:
+def test_if_no_vote_counts_the_round_asks_for_the_whole_threshold() -> None:
     bench = Bench()
     bench.vote(bench.request(), s1_g1=RIGHT)
     bench.look(NOW_MS)
@@ -285,8 +285,8 @@ def test_the_first_tick_of_a_process_is_after_no_pause() -> None:
 # -- votes that diverge ------------------------------------------------------------------------------------------
 
 
-def test_votes_that_diverge_stall_at_once_and_sleepers_are_offered_ahead() -> None:
-    """No timeout; and since all have voted, nobody is to be let offer first."""
+def test_votes_that_diverge_stall_at_once_and_passive_replicas_are_offered_ahead() -> None:
+    """No timeout is needed. All servers have voted, so none lets the others offer first."""
     bench = Bench()
     record = bench.request()
     bench.vote(record, s0_g1=RIGHT, s1_g1=WRONG)
@@ -295,7 +295,7 @@ def test_votes_that_diverge_stall_at_once_and_sleepers_are_offered_ahead() -> No
     assert ("stall_began", {"sequence": 1, "diverged": True}) in bench.told()
 
 
-def test_who_has_not_voted_may_still_agree_and_is_not_replaced() -> None:
+def test_a_domain_that_has_not_voted_may_still_agree_and_is_not_replaced() -> None:
     """`T - m` less those that are silent, unless they are late."""
     bench = Bench(2)
     record = bench.request()
@@ -328,8 +328,8 @@ def test_the_larger_the_agreement_the_fewer_are_needed() -> None:
     assert again.look(NOW_MS)[0] == Stalled(1, 1, [A0, A1, A2], 1, False)
 
 
-def test_what_was_settled_at_a_restart_of_the_cell_is_not_open() -> None:
-    """Nobody votes on it: it would stall for ever."""
+def test_a_request_that_a_restart_has_settled_is_not_open() -> None:
+    """No domain votes on it, so it would stall for ever."""
     bench = Bench()
     bench.request()
     bench.buffer.restart_at(1)
@@ -393,7 +393,7 @@ def test_a_round_that_was_open_when_the_next_one_was_asked_for_is_no_answer_to_t
     assert bench.look(NOW_MS + 1) == []
 
 
-def test_a_stall_of_a_higher_number_begins_anew() -> None:
+def test_a_stall_of_a_later_request_begins_anew() -> None:
     bench = Bench()
     first, second = bench.request(), bench.request()
     for record in (first, second):
@@ -410,7 +410,7 @@ def test_a_stall_of_a_higher_number_begins_anew() -> None:
 
 
 @pytest.mark.parametrize("attribute", ["is_held", "is_frozen"])
-def test_no_domain_is_woken_for_a_number_that_is_held_or_frozen(attribute: str) -> None:
+def test_no_domain_is_resumed_for_a_request_that_is_held_or_frozen(attribute: str) -> None:
     """Activating more can only lose their state."""
     bench = Bench()
     record = bench.request()
@@ -423,7 +423,7 @@ def test_no_domain_is_woken_for_a_number_that_is_held_or_frozen(attribute: str) 
     assert not bench.feeds[P0].is_alert
 
 
-def test_a_number_on_which_a_domain_ended_wakes_nobody_until_somebody_survives_it() -> None:
+def test_a_request_that_crashed_a_domain_resumes_no_replica_until_one_survives_it() -> None:
     bench = Bench(2)
     record = bench.request()
     bench.order(Stopped(A1, "killed", 1, 1))
@@ -432,11 +432,11 @@ def test_a_number_on_which_a_domain_ended_wakes_nobody_until_somebody_survives_i
     assert not bench.feeds[P0].is_alert
     bench.vote(record, s0_g1=RIGHT)
     bench.look(NOW_MS)
-    assert bench.feeds[P0].is_alert, "too few are active, and one lives"
+    assert bench.feeds[P0].is_alert, "too few are active, and one is left"
 
 
-def test_a_number_is_held_once_nobody_is_left_to_survive_it_and_let_go_when_a_late_vote_says_that_one_did() -> None:
-    """The dead had come to different numbers, as it seemed, so that none was held by their count."""
+def test_a_request_without_survivors_is_held_until_a_late_vote_shows_one() -> None:
+    """The domains seemed to crash at different requests, so their count held none."""
     bench = Bench(1)
     record = bench.request()
     record.deadly_at, record.dead_on, record.crashes_tolerated = 2, frozenset({0, 1}), 1
@@ -455,8 +455,8 @@ def test_a_number_is_held_once_nobody_is_left_to_survive_it_and_let_go_when_a_la
     assert not record.is_held
 
 
-def test_one_domain_goes_ahead_where_those_that_died_may_have_been_a_single_fault() -> None:
-    """A server had two active domains, and its hypervisor crashed.  Or the request kills: then only one more dies."""
+def test_one_domain_tries_a_request_if_the_crashes_may_be_a_single_fault() -> None:
+    """The hypervisor of a server with two active domains may have crashed. At worst, one more domain crashes."""
     bench = Bench(1)
     record = bench.request()
     record.deadly_at, record.dead_on, record.crashes_tolerated = 2, frozenset({0}), 1
@@ -464,8 +464,8 @@ def test_one_domain_goes_ahead_where_those_that_died_may_have_been_a_single_faul
     bench.order(Stopped(A1, "killed", 1, 0))
     bench.look(NOW_MS)
     assert (record.is_held, record.scouts) == (False, frozenset()), "nobody is active yet"
-    for sleeper in (P0, P1):
-        bench.order(Promote(sleeper, bench.cell.sequence))
+    for passive in (P0, P1):
+        bench.order(Promote(passive, bench.cell.sequence))
     bench.look(NOW_MS)
     assert (record.is_held, record.scouts) == (False, {P1})
     bench.look(NOW_MS + 60_000)
@@ -495,7 +495,7 @@ def test_a_rebooting_cell_tries_one_domain_of_the_affected_server_if_no_scout_vo
     assert record.scouts == {P0, P1}
 
 
-def test_more_contradictions_than_may_be_faulty_wake_nobody() -> None:
+def test_more_contradictions_than_faults_resume_no_replica() -> None:
     bench = Bench()
     record = bench.request()
     bench.vote(record, s0_g1=RIGHT, s1_g1=WRONG, s0_g2=OTHER, s1_g2=b"x" * 32)
@@ -504,7 +504,7 @@ def test_more_contradictions_than_may_be_faulty_wake_nobody() -> None:
     assert not bench.feeds[P0].is_alert
 
 
-def test_with_too_few_active_domains_sleepers_are_awake_whether_something_is_open_or_not() -> None:
+def test_with_too_few_active_domains_passive_replicas_are_awake_whether_something_is_open_or_not() -> None:
     """Asked of the order alone."""
     bench = Bench()
     bench.look(NOW_MS)
@@ -517,7 +517,7 @@ def test_with_too_few_active_domains_sleepers_are_awake_whether_something_is_ope
     assert bench.feeds[P0].is_alert
 
 
-def test_only_a_sleeper_that_is_there_is_said_to_be_woken_and_once() -> None:
+def test_only_an_existing_passive_replica_is_reported_as_resumed_and_only_once() -> None:
     bench = Bench()
     bench.order(Stopped(A1, "killed", 0, 0))
     bench.feeds[P0].is_linked = False
@@ -543,7 +543,7 @@ def test_a_round_brings_votes_again_that_its_opener_lacked() -> None:
     assert ("stall_began", {"sequence": 1, "diverged": False}) in bench.told()
 
 
-def test_what_is_stable_here_ends_the_stall_elsewhere() -> None:
+def test_a_result_that_is_stable_here_ends_the_stall_elsewhere() -> None:
     """Deviates from the thesis: saves activations."""
     bench = Bench()
     record = bench.request()
@@ -554,8 +554,8 @@ def test_what_is_stable_here_ends_the_stall_elsewhere() -> None:
     assert record.stalled_ms is None
 
 
-def test_a_skip_is_no_result() -> None:
-    """Who has not delivered it yet would answer its client with it."""
+def test_a_skip_is_not_sent_as_a_result() -> None:
+    """A peer that has not delivered it yet would answer its client with it."""
     bench = Bench()
     record = bench.request()
     bench.voter.record_skip(record)
@@ -590,7 +590,7 @@ def test_a_server_whose_domain_is_the_silent_one_offers_at_once() -> None:
 
 
 def test_in_a_round_for_any_number_a_server_with_an_active_domain_waits_and_one_without_does_not() -> None:
-    """The server whose domain died offers first: its sleeper is nearest."""
+    """The server whose domain died offers first: its passive replica is nearest."""
     bench = Bench()
     bench.open_round(Stopped(A1, "killed", 0, 0), NOW_MS)
     assert bench.ordered() == []
@@ -601,7 +601,7 @@ def test_in_a_round_for_any_number_a_server_with_an_active_domain_waits_and_one_
     assert without.feeds[P0].is_alert
 
 
-def test_in_each_round_a_sleeper_is_offered_again() -> None:
+def test_in_each_round_a_passive_replica_is_offered_again() -> None:
     """Its former offer may have come too late."""
     bench = Bench(2)
     record = bench.request()
@@ -612,7 +612,7 @@ def test_in_each_round_a_sleeper_is_offered_again() -> None:
     assert bench.ordered() == [Offer(P0, 2, 3)]
 
 
-def test_nobody_is_offered_when_the_round_has_enough() -> None:
+def test_no_replica_is_offered_when_the_round_has_enough() -> None:
     bench = Bench()
     record = bench.request()
     bench.vote(record, s0_g1=RIGHT)
@@ -624,7 +624,7 @@ def test_nobody_is_offered_when_the_round_has_enough() -> None:
 
 
 @pytest.mark.parametrize("attribute", ["is_held", "stable_digest"])
-def test_nobody_is_offered_for_a_number_that_needs_nobody(attribute: str) -> None:
+def test_no_replica_is_offered_for_a_request_that_needs_none(attribute: str) -> None:
     bench = Bench()
     record = bench.request()
     bench.vote(record, s0_g1=RIGHT)
@@ -634,7 +634,7 @@ def test_nobody_is_offered_for_a_number_that_needs_nobody(attribute: str) -> Non
     assert bench.ordered() == []
 
 
-def test_in_a_round_for_a_number_that_is_stable_by_now_sleepers_are_offered_if_too_few_are_active() -> None:
+def test_in_a_round_for_a_number_that_is_stable_by_now_passive_replicas_are_offered_if_too_few_are_active() -> None:
     """No other one is opened while it is open."""
     bench = Bench()
     record = bench.request()
@@ -646,7 +646,7 @@ def test_in_a_round_for_a_number_that_is_stable_by_now_sleepers_are_offered_if_t
     assert bench.ordered() == [Offer(P0, 1, 3)]
 
 
-def test_nobody_is_offered_for_a_number_that_is_not_kept_any_more() -> None:
+def test_no_replica_is_offered_for_a_request_that_was_dropped() -> None:
     """Its round stays open where the cell state came from a peer."""
     bench = Bench()
     bench.vote(bench.request(), s0_g1=RIGHT)
@@ -656,7 +656,7 @@ def test_nobody_is_offered_for_a_number_that_is_not_kept_any_more() -> None:
     assert bench.ordered() == []
 
 
-def test_in_a_round_for_any_number_nobody_is_offered_once_enough_are_active() -> None:
+def test_no_replica_is_offered_in_a_general_round_once_enough_are_active() -> None:
     """A planner or an operator may have been quicker than the offers."""
     bench = Bench()
     bench.open_round(Stopped(A1, "killed", 0, 0), NOW_MS)
@@ -665,7 +665,7 @@ def test_in_a_round_for_any_number_nobody_is_offered_once_enough_are_active() ->
     assert bench.ordered() == []
 
 
-def test_a_round_for_any_number_tells_that_the_lowest_open_one_stalls() -> None:
+def test_a_general_round_reports_the_lowest_open_request_as_stalled() -> None:
     bench = Bench()
     lowest, _ = bench.request(), bench.request()
     bench.open_round(Stopped(A1, "killed", 0, 2), NOW_MS)
@@ -673,8 +673,8 @@ def test_a_round_for_any_number_tells_that_the_lowest_open_one_stalls() -> None:
     assert ("stall_began", {"sequence": 1, "diverged": False}) in bench.told()
 
 
-def test_a_round_wakes_sleepers_if_too_few_are_active_and_the_number_is_not_held() -> None:
-    """One that is held waits for an operator: whoever met it would be lost."""
+def test_a_round_wakes_passive_replicas_if_too_few_are_active_and_the_number_is_not_held() -> None:
+    """A held request waits for an operator, because it would crash every domain that receives it."""
     for entry, is_held, is_woken in (
         (Stalled(1, 1, [A0], 1, True), False, False),
         (Stopped(A1, "killed", 0, 1), False, True),
@@ -696,7 +696,7 @@ def test_a_server_that_begins_while_a_round_is_open_offers_at_once() -> None:
 
 
 @pytest.mark.parametrize("why", ["gone", "not linked", "unknown"])
-def test_a_sleeper_that_is_not_there_is_not_offered(why: str) -> None:
+def test_a_passive_replica_that_is_not_there_is_not_offered(why: str) -> None:
     bench = Bench()
     if why == "gone":
         bench.feeds[P0].power = Power.GONE
@@ -724,7 +724,7 @@ def test_a_stall_that_was_read_from_the_log_is_timed_from_the_first_tick() -> No
     assert record.stalled_ms == NOW_MS
 
 
-def test_a_suspected_sleeper_comes_forward_when_no_clean_one_of_the_cell_has() -> None:
+def test_a_suspected_passive_replica_comes_forward_when_no_clean_one_of_the_cell_has() -> None:
     """And before the next round, which would have it wait again."""
     bench = Bench()
     bench.order(Suspected(P0, "late", 0))
@@ -739,7 +739,7 @@ def test_a_suspected_sleeper_comes_forward_when_no_clean_one_of_the_cell_has() -
     assert bench.ordered() == [Offer(P0, 1, 4)]
 
 
-def test_a_suspected_sleeper_is_not_offered_ahead() -> None:
+def test_a_suspected_passive_replica_is_not_offered_ahead() -> None:
     bench = Bench()
     bench.order(Suspected(P0, "late", 0))
     record = bench.request()
@@ -747,7 +747,7 @@ def test_a_suspected_sleeper_is_not_offered_ahead() -> None:
     assert bench.look(NOW_MS) == [Stalled(2, 2, [A0, A1], 1, False)]
 
 
-def test_what_was_offered_ahead_is_offered_again_only_if_that_was_lost() -> None:
+def test_an_early_offer_is_repeated_only_if_it_was_lost() -> None:
     bench = Bench()
     record = bench.request()
     bench.vote(record, s0_g1=RIGHT, s1_g1=WRONG)
@@ -759,7 +759,7 @@ def test_what_was_offered_ahead_is_offered_again_only_if_that_was_lost() -> None
     assert bench.ordered() == [Offer(P0, 1, 2)]
 
 
-def test_a_sleeper_is_offered_ahead_once_however_often_the_round_is_asked_for() -> None:
+def test_a_passive_replica_is_offered_ahead_once_however_often_the_round_is_asked_for() -> None:
     """It is offered again when the round is there."""
     bench = Bench()
     bench.vote(bench.request(), s0_g1=RIGHT, s1_g1=WRONG)
@@ -767,7 +767,7 @@ def test_a_sleeper_is_offered_ahead_once_however_often_the_round_is_asked_for() 
     assert [type(entry) for entry in bench.look(NOW_MS + LIMIT_MS)] == [Stalled]
 
 
-def test_nobody_is_offered_ahead_while_a_voter_is_silent_or_another_round_searches() -> None:
+def test_no_early_offer_is_made_while_a_voter_is_silent_or_another_round_is_open() -> None:
     silent = Bench(2)
     record = silent.request()
     silent.vote(record, s0_g1=RIGHT, s1_g1=WRONG)
@@ -779,8 +779,8 @@ def test_nobody_is_offered_ahead_while_a_voter_is_silent_or_another_round_search
     assert [type(entry) for entry in searching.look(NOW_MS)] == [Stalled]
 
 
-def test_a_round_of_somebody_else_has_its_time_too() -> None:
-    """Whoever ordered it: before it could have helped nobody asks for the next."""
+def test_a_round_of_another_server_gets_its_time_too() -> None:
+    """No server asks for the next round before this one could have helped."""
     bench = Bench()
     record = bench.request()
     bench.vote(record, s1_g1=RIGHT)
@@ -816,7 +816,7 @@ def test_the_lowest_live_server_orders_the_next_step_when_roles_were_quiet_for_a
     assert len(bench.tick(NOW_MS + 4 * PLAN_MS + 1)) == 1
 
 
-def test_unless_told_otherwise_the_next_step_waits_for_a_while_too() -> None:
+def test_by_default_the_next_step_waits_for_a_while_too() -> None:
     """What a fault has begun is to end first."""
     bench = Bench(settings=FaultSettings(LIMIT_MS, MAX_MS))
     suspect_active(bench)
@@ -843,8 +843,8 @@ def three_active(stable_votes: bool) -> Bench:
     return bench
 
 
-def test_one_too_many_is_sent_to_sleep_when_those_who_stay_have_voted_on_the_newest_stable_number() -> None:
-    """Else the next request would stall for want of the one demoted."""
+def test_a_surplus_domain_is_demoted_when_the_others_have_voted_on_the_newest_result() -> None:
+    """Otherwise the next request would stall for want of the one demoted."""
     bench = three_active(stable_votes=True)
     bench.tick(NOW_MS)
     assert bench.tick(NOW_MS + PLAN_MS) == [Demote(P1, 2)]
@@ -873,15 +873,15 @@ def test_the_oldest_number_that_is_kept_is_looked_at_too() -> None:
     assert bench.tick(NOW_MS + PLAN_MS) == []
 
 
-def test_where_nothing_stable_is_kept_nobody_is_waited_for() -> None:
+def test_without_a_stable_request_a_demotion_waits_for_no_vote() -> None:
     bench = three_active(stable_votes=True)
     bench.requests.drop_through(2)
     bench.tick(NOW_MS)
     assert bench.tick(NOW_MS + PLAN_MS) == [Demote(P1, 2)]
 
 
-def test_nobody_is_sent_to_sleep_while_a_number_stalls() -> None:
-    """Who was activated for it must not go before it could vote; but one that is held waits for an operator."""
+def test_no_domain_is_demoted_while_a_request_stalls() -> None:
+    """A domain that was activated for it must be able to vote. A held request is the exception."""
     bench = three_active(stable_votes=True)
     stalled = bench.request()
     stalled.stalled_ms = NOW_MS

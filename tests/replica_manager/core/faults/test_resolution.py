@@ -25,7 +25,7 @@ RIGHT = b"r" * 32
 
 
 class Bench:
-    """One server, to which two requests were delivered; its active domain was handed the first one."""
+    """One server with two delivered requests. Its active domain was sent the first one."""
 
     def __init__(self) -> None:
         self.cell = CellState(1, 100)
@@ -64,18 +64,15 @@ class Bench:
         self.resolver.on_resolved(RequestResolved(sequence, action, 5, objection), self.output)
 
 
-def test_a_number_at_which_a_domain_stopped_is_deadly_from_then_on() -> None:
+def test_a_request_at_which_a_domain_stopped_is_marked_as_deadly() -> None:
     bench = Bench()
     bench.resolver.on_killed(RequestKilled(1, 1, 0))
     bench.resolver.on_killed(RequestKilled(9, 9, 0))
     assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (7, 0)
 
 
-def test_what_a_dead_domain_had_been_handed_behind_it_is_deadly_too_from_the_first_death_on() -> None:
-    """Answers that had not left the domain are lost: it may have died of any of them.
-
-    Who was activated after the first death keeps waiting when a second one follows.
-    """
+def test_later_requests_that_the_crashed_domain_had_received_are_marked_too() -> None:
+    """Unsent answers are lost, so any of them may be the cause. A second crash does not release a replacement."""
     bench = Bench()
     bench.resolver.on_killed(RequestKilled(1, 2, 0))
     assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (7, 7)
@@ -84,7 +81,7 @@ def test_what_a_dead_domain_had_been_handed_behind_it_is_deadly_too_from_the_fir
     assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (7, 7)
 
 
-def test_a_number_is_held_if_it_is_open_here() -> None:
+def test_a_request_is_held_if_it_is_open_here() -> None:
     bench = Bench()
     bench.record(2).stable_digest = RIGHT
     for sequence in (1, 2, 9):
@@ -94,7 +91,7 @@ def test_a_number_is_held_if_it_is_open_here() -> None:
 
 
 @pytest.mark.parametrize(("sequence", "is_stable", "is_open"), [(1, False, True), (1, True, False), (9, False, False)])
-def test_a_server_consents_to_skip_what_is_open_and_lets_no_vote_end_it_then(
+def test_a_server_consents_to_skip_an_open_request_and_freezes_its_vote(
     sequence: int, is_stable: bool, is_open: bool
 ) -> None:
     bench = Bench()
@@ -110,7 +107,7 @@ def test_a_server_consents_to_skip_what_is_open_and_lets_no_vote_end_it_then(
     ("cursors", "is_gone", "has_fresh"),
     [((2, 1), False, True), ((2, 2), False, False), ((2, 1), True, False), ((1, 2), False, True)],
 )
-def test_a_domain_that_was_not_handed_the_number_has_nothing_of_it(
+def test_a_domain_that_was_not_sent_the_number_has_nothing_of_it(
     cursors: tuple[int, int], is_gone: bool, has_fresh: bool
 ) -> None:
     bench = Bench()
@@ -121,8 +118,8 @@ def test_a_domain_that_was_not_handed_the_number_has_nothing_of_it(
     assert bench.ordered() == [Consent(1, True, has_fresh)]
 
 
-def test_at_version_2_a_server_names_the_order_that_it_answers_and_who_executed_the_number() -> None:
-    """All decide alike then whose word does not count any more."""
+def test_from_version_2_a_consent_names_its_token_and_the_domains_that_executed() -> None:
+    """All servers then agree on whose votes no longer count."""
     bench = Bench()
     bench.cell.version = 2
     bench.resolver.on_consent_wanted(1, 5, bench.output)
@@ -144,8 +141,8 @@ def test_nothing_behind_a_number_becomes_stable_while_servers_are_asked_to_skip_
     assert bench.record(2).stable_digest == RIGHT
 
 
-def test_a_skip_ends_the_number_and_gives_up_who_executed_it() -> None:
-    """It may have something of it in its state, which the others have not."""
+def test_a_skip_ends_the_request_and_retires_the_domains_that_executed_it() -> None:
+    """Their state may reflect it."""
     bench = Bench()
     bench.record().is_frozen = bench.record().is_held = True
     bench.resolve("skip")
@@ -157,7 +154,7 @@ def test_a_skip_ends_the_number_and_gives_up_who_executed_it() -> None:
 
 
 @pytest.mark.parametrize("why", ["gone", "empty"])
-def test_who_is_gone_or_was_never_filled_is_not_given_up(why: str) -> None:
+def test_a_stopped_or_empty_domain_is_not_retired_for_a_skip(why: str) -> None:
     bench = Bench()
     if why == "gone":
         bench.feeds[ACTIVE].power = Power.GONE
@@ -167,14 +164,14 @@ def test_who_is_gone_or_was_never_filled_is_not_given_up(why: str) -> None:
     assert bench.ordered() == []
 
 
-def test_what_became_stable_here_meanwhile_is_not_skipped() -> None:
+def test_a_request_that_became_stable_meanwhile_is_not_skipped() -> None:
     bench = Bench()
     bench.record().stable_digest = RIGHT
     bench.resolve("skip")
     assert (bench.record().is_skipped, bench.record().stable_digest, bench.ordered()) == (False, RIGHT, [])
 
 
-def test_a_retry_lets_domains_be_fed_the_number_again() -> None:
+def test_a_retry_releases_a_held_request() -> None:
     bench = Bench()
     bench.record().is_held, bench.record().deadly_at = True, 5
     bench.record().scouts, bench.record().scouted_ms = frozenset({ACTIVE}), 100
@@ -184,8 +181,8 @@ def test_a_retry_lets_domains_be_fed_the_number_again() -> None:
     assert bench.ordered() == []
 
 
-def test_an_objection_lets_votes_end_the_number_again() -> None:
-    """Those that came meanwhile are counted now."""
+def test_a_refused_skip_resumes_the_vote() -> None:
+    """The votes that arrived meanwhile are counted now."""
     bench = Bench()
     bench.record().is_frozen = True
     for domain in (ACTIVE, PEER):
@@ -195,7 +192,7 @@ def test_an_objection_lets_votes_end_the_number_again() -> None:
     assert (bench.record().is_skipped, bench.record().stable_digest) == (False, RIGHT)
 
 
-def test_a_number_that_is_not_kept_here_any_more_is_told_and_nothing_else() -> None:
+def test_the_resolution_of_a_dropped_request_is_only_reported() -> None:
     bench = Bench()
     bench.resolve("skip", sequence=9)
     assert [one.sequence for one in bench.output.resolved] == [9]

@@ -77,7 +77,7 @@ def test_from_any_roles_the_plan_ends_never_below_the_threshold_and_with_clean_d
     active = table.active()
     clean = [record for record in table.in_role(Role.PASSIVE) if not record.suspicion]
     healthy = [record for record in active if not record.suspicion]
-    assert len(healthy) >= wanted or not clean, "clean sleepers are used while too few healthy ones are active"
+    assert len(healthy) >= wanted or not clean, "clean passive replicas are used while too few healthy ones are active"
     assert len(active) <= wanted, "not more than wanted"
     busy = {record.server for record in active}
     idle = [record for record in clean if record.server not in busy]
@@ -110,7 +110,7 @@ def test_nothing_is_planned_for_a_cell_as_it_starts() -> None:
     assert table.plan(2, 0) is None
 
 
-def test_nobody_is_moved_to_an_idle_server_from_one_with_a_single_active_domain() -> None:
+def test_no_active_role_moves_to_an_idle_server_from_one_with_a_single_active_domain() -> None:
     """It would be moved back and forth for ever."""
     records = [record_of(f"s{server}.g1", Role.ACTIVE if server < 2 else Role.PASSIVE) for server in range(3)]
     assert Table(records).plan(2, 0) is None
@@ -127,8 +127,8 @@ def test_a_suspected_active_domain_is_replaced_before_it_is_demoted() -> None:
     assert steps == [("s0.g2", True), ("s0.g1", False)]
 
 
-def test_nobody_is_demoted_before_those_who_stay_have_voted() -> None:
-    """Else the next request would stall for want of the one demoted."""
+def test_no_domain_is_demoted_before_the_remaining_ones_have_voted() -> None:
+    """Otherwise the next request would stall for want of the one demoted."""
     table = Table([record_of("s0.g1", Role.ACTIVE), record_of("s1.g1", Role.ACTIVE), record_of("s1.g2", Role.ACTIVE)])
     voted = {DomainId("s1.g1"), DomainId("s1.g2")}
     assert table.plan(2, 0, voted) is None
@@ -138,8 +138,8 @@ def test_nobody_is_demoted_before_those_who_stay_have_voted() -> None:
     assert step.domain == "s1.g2"
 
 
-def test_a_suspected_sleeper_is_not_promoted() -> None:
-    """It may be offered when nobody else comes forward; the planner leaves it to repair."""
+def test_a_suspected_passive_replica_is_not_promoted() -> None:
+    """It may be offered if no other replica is. The planner leaves it to the repair."""
     table = Table([record_of("s0.g1", Role.ACTIVE), record_of("s1.g2", Role.PASSIVE, "late")])
     assert table.plan(2, 0) is None
 
@@ -154,7 +154,7 @@ def test_extra_active_domains_are_kept() -> None:
     assert table.plan(2, 1) is None
 
 
-def test_a_domain_that_proves_a_new_image_is_not_sent_to_sleep_unless_it_is_suspected() -> None:
+def test_a_domain_that_proves_a_new_image_is_not_demoted_unless_it_is_suspected() -> None:
     """All are active after a restart of the cell: without its votes the image would never be proven."""
     names = ("s0.g2", "s0.g3", "s1.g1", "s1.g2")
     for suspicion, chosen in (("", "s1.g2"), ("late", "s0.g3")):

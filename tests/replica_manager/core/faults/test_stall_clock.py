@@ -1,4 +1,7 @@
-"""How long a vote may stay out.  Source: docs/protocol.md, M1."""
+"""How long a vote may be late.
+
+Source: docs/protocol.md, M1.
+"""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,8 +19,7 @@ def clock_of(sequence: int, now_ms: int, *, has_vote: bool) -> StallClock:
     return clock
 
 
-def test_nothing_open_uses_no_time() -> None:
-    """The clock runs for a number."""
+def test_the_clock_does_not_run_without_an_open_request() -> None:
     assert clock_of(0, 100, has_vote=False).share(1_000_000) == 0.0
 
 
@@ -42,7 +44,7 @@ def test_without_any_vote_it_does_not_stall() -> None:
     assert clock.share(1_000 + 100 * MAX_MS) == 0.0
 
 
-def test_the_next_number_has_its_own_time() -> None:
+def test_the_next_request_has_its_own_time() -> None:
     """The clock of a number runs when it is the oldest unanswered one."""
     clock = clock_of(7, 1_000, has_vote=True)
     clock.watch(8, 1_240, has_vote=True)
@@ -65,7 +67,7 @@ def test_slow_domains_are_given_twice_the_lag_that_was_seen() -> None:
     assert clock.limit_ms == 800
 
 
-def test_a_lag_is_forgotten_by_and_by_also_while_nobody_votes() -> None:
+def test_an_observed_lag_decays_even_without_votes() -> None:
     """A service that was slow for a while is not waited for for ever; a domain may fall silent meanwhile."""
     clock = StallClock(START_MS, MAX_MS)
     clock.note_lag(SLOW, 800, 1_000)
@@ -75,7 +77,7 @@ def test_a_lag_is_forgotten_by_and_by_also_while_nobody_votes() -> None:
     assert clock.limit_ms == START_MS
 
 
-def test_how_slow_a_domain_was_is_forgotten_with_it_if_it_was_at_fault() -> None:
+def test_the_lag_of_a_faulty_domain_is_forgotten_with_it() -> None:
     """The next one that is silent would be waited for as long as the one that was replaced."""
     clock = StallClock(START_MS, MAX_MS)
     clock.note_lag(SLOW, 1_500, 1_000)
@@ -84,7 +86,7 @@ def test_how_slow_a_domain_was_is_forgotten_with_it_if_it_was_at_fault() -> None
     assert clock.limit_ms == 400
 
 
-def test_how_slow_the_domains_were_that_a_recovery_has_replaced_is_still_known_at_the_next_one() -> None:
+def test_the_lag_of_domains_that_a_recovery_has_replaced_is_remembered() -> None:
     """It says how slow machines are while others boot."""
     clock = StallClock(START_MS, MAX_MS)
     for domain, lag_ms in ((SLOW, 800), (FAST, 200)):
@@ -104,7 +106,7 @@ def test_a_machine_that_was_busy_is_remembered_until_it_is_busy_again() -> None:
 
 
 def after_waiting(waits: int, wait_ms: int, *, worked_ms: int = 0) -> StallClock:
-    """A clock that had to wait so often and so long for votes, while a domain here worked for `worked_ms`."""
+    """Return a clock that has waited this often and this long, while a local domain worked for `worked_ms`."""
     clock, now_ms = StallClock(START_MS, MAX_MS), 0
     clock.note_lag(SLOW, MAX_MS, now_ms)
     clock.note_work(worked_ms)
@@ -115,26 +117,26 @@ def after_waiting(waits: int, wait_ms: int, *, worked_ms: int = 0) -> StallClock
     return clock
 
 
-def test_patience_ends_when_the_cell_has_waited_too_much_of_late() -> None:
-    """One domain could set its own limit else, and the pace of the whole cell."""
+def test_the_timeout_is_reset_when_the_cell_has_recently_waited_too_much() -> None:
+    """Otherwise one domain could set its own limit, and the pace of the whole cell."""
     assert after_waiting(4, 2_000).limit_ms > START_MS
     assert after_waiting(6, 2_000).limit_ms == START_MS
 
 
-def test_patience_does_not_end_where_requests_are_heavy() -> None:
+def test_the_timeout_is_not_reset_for_heavy_requests() -> None:
     """Domains that are slower than others, but not by an order of magnitude, are no fault."""
     assert after_waiting(6, 2_000, worked_ms=2_000).limit_ms > START_MS
 
 
-def test_who_votes_from_now_on_is_not_blamed_for_what_was_waited_for() -> None:
+def test_a_new_voter_is_not_blamed_for_earlier_waits() -> None:
     """A domain that was just activated is cold."""
     clock = after_waiting(6, 2_000)
     clock.forgive()
     assert clock.limit_ms > START_MS
 
 
-def test_patience_ends_within_one_long_wait() -> None:
-    """Not only when the next number is watched."""
+def test_the_timeout_is_reset_during_one_long_wait() -> None:
+    """Not only when the next request is watched."""
     clock = after_waiting(4, 2_000)
     clock.watch(9, 8_000, has_vote=True)
     assert clock.share(8_000 + START_MS) < 1

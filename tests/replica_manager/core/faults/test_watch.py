@@ -1,4 +1,4 @@
-"""What a server knows alone of its own domains.
+"""The faults of its domains that only their own server can see.
 
 Source: docs/protocol.md, M1, M7.
 """
@@ -35,7 +35,7 @@ class SyncsNothing(AppliesNothing):
 
 
 class GivesNothing(AppliesNothing):
-    """Never gives its state."""
+    """Never sends its snapshot."""
 
     silent = (TakeState, NextPart)
 
@@ -93,7 +93,7 @@ def test_a_suspicion_is_ordered_once() -> None:
     assert cell.sequence < before + 20
 
 
-def test_a_domain_that_does_not_give_its_state_is_suspected() -> None:
+def test_a_domain_that_does_not_send_its_snapshot_is_suspected() -> None:
     """A checkpoint waits for nobody for ever."""
     cell = cell_with(PASSIVE_0, GivesNothing)
     cell.cores[1].order_checkpoint(1)
@@ -171,8 +171,8 @@ def test_a_request_that_takes_longer_than_any_may_stops_its_domain() -> None:
     assert record.is_counted
 
 
-def test_an_extra_voter_has_its_time_from_when_the_others_have_agreed() -> None:
-    """A request that takes long takes them all long; nobody waits for the last vote, and nobody is late."""
+def test_an_extra_voter_is_timed_from_when_the_others_have_agreed() -> None:
+    """A slow request is slow on all domains, so none is late."""
     cell = LockstepCell(1, faults=replace(FAULTS, extra_active=1))
     cell.pass_time(5_000)
     voters = [record.domain for record in cell.cores[0].cell.domains_in(Role.ACTIVE)]

@@ -163,7 +163,7 @@ class Judged:
         ([("paused", 9), ("version 1", 9), ("starting", 9)], ""),
     ],
 )
-def test_what_lasts_raises_one_alarm(course: list[tuple[str, int]], alarms: str) -> None:
+def test_a_lasting_condition_raises_one_alarm(course: list[tuple[str, int]], alarms: str) -> None:
     raised: list[str | None] = []
     watch = StateWatch(lambda kind, **data: raised.append(alarm_of(kind, data)))
     for name, looks in course:

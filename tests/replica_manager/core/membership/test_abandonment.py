@@ -1,4 +1,4 @@
-"""A server that vanishes while its repair is under way keeps no other repair out."""
+"""A server that disappears during its repair does not block other repairs."""
 
 import pytest
 
@@ -33,7 +33,7 @@ class Bench:
         return [decode_entry(proposal) for proposal in output.proposals]
 
 
-def test_the_lowest_live_server_gives_up_the_domains_of_one_that_has_vanished_and_again_if_that_is_lost() -> None:
+def test_the_lowest_server_retires_the_domains_of_a_vanished_one_and_repeats_that() -> None:
     bench = Bench()
     reason = "server 1 disappeared while it was joining"
     given_up = [Stopped(domain, reason, 1) for domain in FRESH]
@@ -50,7 +50,7 @@ def test_the_others_leave_it_to_the_lowest() -> None:
     assert bench.tick(NOW_MS + TIMEOUT_MS) == []
 
 
-def test_whoever_is_there_again_begins_anew() -> None:
+def test_a_server_that_reappears_gets_a_new_timeout() -> None:
     bench = Bench()
     bench.tick(NOW_MS)
     bench.learners.add(1)
@@ -70,7 +70,7 @@ def test_other_points_and_those_of_live_servers_are_left_alone(kind: str, host: 
 
 
 def test_a_roll_out_waits_for_no_server_that_has_vanished() -> None:
-    """Where it was to join on an image that is to go; what it has filled is given up without an open point too."""
+    """The server was to join with an image that is rolled back. Its domains are retired without an open snapshot."""
     bench = Bench()
     bench.cell.state_point = None
     list(bench.cell.table.begin(FRESH[:1], "to be filled", 1))
@@ -83,14 +83,14 @@ def test_a_roll_out_waits_for_no_server_that_has_vanished() -> None:
     assert bench.tick(NOW_MS + TIMEOUT_MS) == [Stopped(FRESH[0], reason, 1)]
 
 
-def test_without_a_point_there_is_nothing_to_give_up() -> None:
+def test_without_a_snapshot_position_nothing_is_retired() -> None:
     bench = Bench()
     bench.cell.state_point = None
     bench.tick(NOW_MS)
     assert bench.tick(NOW_MS + TIMEOUT_MS) == []
 
 
-def test_who_vanishes_for_a_moment_is_not_given_up_with_who_has_been_away_for_long() -> None:
+def test_each_vanished_server_has_its_own_timeout() -> None:
     """A roll-out that goes back waits for several servers at a time."""
     cell, learners = CellState(2, 100), {2}
     for position, server in enumerate((1, 2), 1):

@@ -1,4 +1,4 @@
-"""How one server comes back together with all others.
+"""How one server restarts together with all others.
 
 Source: docs/protocol.md, L4.
 """
@@ -99,7 +99,7 @@ def test_the_cell_restarts_when_every_live_server_has_started_again(
     assert bench.begin() == ([RestartBegun(TOKEN)] if is_together else [])
 
 
-def test_who_has_left_is_not_waited_for() -> None:
+def test_a_restart_does_not_wait_for_a_departed_server() -> None:
     bench = Bench()
     apply(bench.cell, 1, ServerLeft(1, True))
     assert bench.restart.missing == []
@@ -141,7 +141,7 @@ def test_a_server_keeps_its_state_until_it_has_read_what_the_serving_peer_had_re
     assert bench.restart.has_missed_the_cell()
 
 
-def test_a_peer_that_has_read_the_end_of_this_restart_before_shows_nothing() -> None:
+def test_a_peer_that_delivered_the_end_of_this_restart_first_proves_nothing() -> None:
     """This server reads it next."""
     bench = Bench()
     bench.answer()
@@ -153,16 +153,16 @@ def test_a_peer_that_has_read_the_end_of_this_restart_before_shows_nothing() -> 
     assert bench.restart.has_missed_the_cell()
 
 
-def test_a_restart_that_this_process_has_not_answered_is_no_excuse_for_a_peer_that_serves() -> None:
-    """Also the first one that there can be: of a cell in which nothing had been ordered."""
+def test_an_unanswered_restart_does_not_explain_a_serving_peer() -> None:
+    """This includes the first possible restart, of a cell with an empty log."""
     bench = Bench()
     bench.restart.note_peer(1, MemberState.SERVING)
     bench.cell.restarting = Restarting(1, [A0])
     assert bench.restart.has_missed_the_cell()
 
 
-def test_a_server_that_serves_without_a_domain_is_no_cell_that_went_on() -> None:
-    """It joined right behind the order to restart, which had given up its fresh domains: it has no state."""
+def test_a_serving_peer_without_a_domain_does_not_show_that_the_cell_continued() -> None:
+    """It joined just after the restart had retired its fresh domains, so it has no state."""
     bench = Bench()
     bench.restart.note_peer(1, MemberState.SERVING)
     for record in bench.cell.domains_of(1):
@@ -195,7 +195,7 @@ def test_a_restart_that_this_process_has_answered_is_not_ordered_again() -> None
     assert bench.begin(NOW_MS + 10 * ORDER_AGAIN_MS, TOKEN + 1) == []
 
 
-def test_one_that_another_process_had_ordered_does_not_stand_for_the_own_one() -> None:
+def test_a_restart_proposed_by_another_process_does_not_replace_the_own_one() -> None:
     bench = Bench()
     bench.restart.note_peer(1, MemberState.RESTARTING)
     bench.begin()
@@ -247,7 +247,7 @@ def test_in_a_restart_that_follows_another_domains_that_are_back_say_so_again() 
 # -- the end -------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_settled_is_executed_by_everybody_and_voted_on_by_nobody() -> None:
+def test_settled_requests_are_executed_by_every_domain_without_a_vote() -> None:
     bench = Bench()
     records = [bench.request() for _ in range(5)]
     records[0].deadly_at = records[4].deadly_at = 3
@@ -262,8 +262,8 @@ def test_what_is_settled_is_executed_by_everybody_and_voted_on_by_nobody() -> No
     assert [feed.replay_through for feed in bench.feeds.values()] == [3, 3]
 
 
-def test_what_was_skipped_is_not_held_again_whatever_it_had_ended() -> None:
-    """Nobody executes it: there is nothing to decide, and no operator could."""
+def test_a_skipped_request_is_not_held_again() -> None:
+    """No domain executes it, so there is nothing to resolve."""
     bench = Bench()
     held, skipped = (bench.request() for _ in range(2))
     for record in (held, skipped):
@@ -307,7 +307,7 @@ def test_only_domains_that_are_back_execute_what_is_settled() -> None:
 def test_the_end_of_an_earlier_restart_is_not_the_one_of_this_process(
     run_ids: list[tuple[DomainId, int]], is_ours: bool
 ) -> None:
-    """The log may tell of it, when the power went again."""
+    """The log may contain it after repeated power cuts."""
     bench = Bench()
     bench.restart.note_peer(1, MemberState.RESTARTING)
     bench.begin()

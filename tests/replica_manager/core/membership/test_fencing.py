@@ -1,4 +1,4 @@
-"""Who fences whom, and when; the rules of a cell without witnesses."""
+"""Which server fences which, and when, in a cell without witnesses."""
 
 from replica_manager.core.membership.fencing import RETRY_MS_MIN, Fencing
 
@@ -9,7 +9,7 @@ def fencing(server: int) -> Fencing:
 
 
 def test_the_lowest_id_fences_at_once_and_the_others_in_their_turn() -> None:
-    """S5: two that switch each other off at the same moment leave nobody."""
+    """S5: two servers that power each other off at the same moment leave none."""
     first, second, third = fencing(0), fencing(1), fencing(2)
     for one, suspect in ((first, 1), (second, 0), (third, 0)):
         one.on_suspected(suspect, 0)
@@ -20,15 +20,14 @@ def test_the_lowest_id_fences_at_once_and_the_others_in_their_turn() -> None:
     assert third.take_due(2000, (0, 1, 2), may_fence=True) == [0]
 
 
-def test_a_server_that_starts_fences_nobody() -> None:
-    """It was fenced itself, perhaps, and finds its old configuration."""
+def test_a_starting_server_does_not_fence() -> None:
+    """It may have been fenced itself, and only finds its old configuration."""
     one = fencing(0)
     one.on_suspected(1, 0)
     assert one.take_due(10_000, (0, 1), may_fence=False) == []
 
 
-def test_who_has_left_is_not_fenced() -> None:
-    """Neither by who left, nor who left."""
+def test_a_departed_server_neither_fences_nor_is_fenced() -> None:
     one = fencing(0)
     one.on_suspected(1, 0)
     assert one.take_due(10, (0,), may_fence=True) == []
@@ -38,7 +37,7 @@ def test_who_has_left_is_not_fenced() -> None:
     assert two.take_due(10_000, (0, 1), may_fence=True) == []
 
 
-def test_a_suspicion_ends_when_somebody_leads_or_nobody_renews_it() -> None:
+def test_a_suspicion_ends_when_there_is_a_leader_or_it_is_not_renewed() -> None:
     """The server has answered."""
     one = fencing(1)
     one.on_suspected(0, 0)
@@ -53,8 +52,8 @@ def test_a_suspicion_ends_when_somebody_leads_or_nobody_renews_it() -> None:
     assert one.take_due(9000, (0, 1), may_fence=True) == [0]
 
 
-def test_who_stood_still_hears_the_others_before_it_fences_one() -> None:
-    """A machine that was frozen for a snapshot: the server that it suspected has answered meanwhile."""
+def test_a_paused_server_listens_before_it_fences() -> None:
+    """The machine was frozen for a snapshot, and the suspected server has answered meanwhile."""
     one = fencing(1)
     one.on_suspected(0, 0)
     assert one.take_due(300, (0, 1), may_fence=True) == []

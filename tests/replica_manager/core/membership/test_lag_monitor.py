@@ -33,18 +33,18 @@ class Bench:
         self.output = CoreOutput()
 
     def tick(self, now_ms: int, stable: int = 6) -> list[int]:
-        """One tick; return who is to leave."""
+        """Run one tick, and return the servers to evict."""
         self.lag_monitor.on_timer(now_ms, stable, self.output)
         found = list(self.output.departures)
         self.output.departures.clear()
         return found
 
     def watch(self) -> list[int]:
-        """Two looks, as far apart as need be; return who is to leave."""
+        """Run two checks a timeout apart, and return the servers to evict."""
         return self.tick(NOW_MS) + self.tick(NOW_MS + TIMEOUT_MS)
 
 
-def test_a_server_that_has_not_reached_what_was_stable_here_so_long_ago_is_to_leave() -> None:
+def test_a_server_that_has_not_reached_an_old_stable_prefix_is_evicted() -> None:
     bench = Bench()
     assert bench.tick(NOW_MS) == []
     assert bench.tick(NOW_MS + TIMEOUT_MS - 1) == []
@@ -54,7 +54,7 @@ def test_a_server_that_has_not_reached_what_was_stable_here_so_long_ago_is_to_le
     assert (event.data["kept_requests"], event.data["objection"]) == (REQUESTS_MAX + 1, "")
 
 
-def test_at_the_first_look_nobody_is_behind() -> None:
+def test_no_server_lags_at_the_first_check() -> None:
     """Nothing is known yet of what was stable before."""
     bench = Bench()
     bench.cell.members[2].stable = 0
@@ -70,18 +70,18 @@ def test_at_the_first_look_nobody_is_behind() -> None:
         (1, BYTES_MAX + 1, True),
     ],
 )
-def test_as_long_as_what_is_kept_is_within_the_bounds_nobody_leaves(kept: int, size: int, is_too_much: bool) -> None:
+def test_no_server_is_evicted_while_the_kept_data_is_within_the_limits(kept: int, size: int, is_too_much: bool) -> None:
     assert bool(Bench(kept=kept, size=size).watch()) is is_too_much
 
 
-def test_unless_told_otherwise_a_server_may_be_behind_by_thousands_of_requests_and_for_seconds() -> None:
+def test_by_default_a_server_may_be_behind_by_thousands_of_requests_and_for_seconds() -> None:
     few = Bench(kept=10_000, size=100_000_000, settings=LagSettings())
     assert few.tick(NOW_MS) + few.tick(NOW_MS + 60_000) == []
     many = Bench(kept=100_000, settings=LagSettings())
     assert many.tick(NOW_MS) + many.tick(NOW_MS + 5_000) == []
 
 
-def test_who_has_reached_it_is_not_behind() -> None:
+def test_a_server_that_has_caught_up_does_not_lag() -> None:
     """However far it was behind a moment ago."""
     bench = Bench()
     bench.cell.members[2].stable = 6
@@ -93,7 +93,7 @@ def test_who_has_reached_it_is_not_behind() -> None:
     assert bench.tick(NOW_MS + 2 * TIMEOUT_MS) == [2]
 
 
-def test_the_lowest_server_that_keeps_up_says_it_and_of_two_the_one_that_is_farther_behind_goes_first() -> None:
+def test_the_lowest_current_server_evicts_the_one_that_lags_most() -> None:
     assert Bench(server=1).watch() == []
     bench = Bench(server=1)
     bench.cell.members[0].stable = 1
@@ -111,7 +111,7 @@ def test_a_server_does_not_take_itself_for_one_that_is_behind() -> None:
 
 @pytest.mark.parametrize("why", ["unfenced", "restarting", "too few"])
 def test_a_server_without_which_the_cell_could_not_go_on_stays(why: str) -> None:
-    """S2: two that are in truth alive are more than the higher threshold makes up for."""
+    """S2: the higher threshold covers only one server that is still running."""
     bench = Bench()
     if why == "unfenced":
         apply(bench.cell, 1, ServerLeft(1, False))

@@ -50,7 +50,7 @@ class Bench:
         self.now_ms = NOW_MS
 
     def order(self, entry: CellEntry | ServerLeft, *, is_stable: bool = True) -> None:
-        """Have an entry delivered, and its effects handled as `manager_core` does."""
+        """Deliver an entry, and handle its effects as `EntryHandler` does."""
         sequence = self.cell.sequence + 1
         agreed = entry if isinstance(entry, ServerLeft) else Entry(0, 1, sequence, encode_entry(entry))
         for effect in apply(self.cell, sequence, agreed):
@@ -92,12 +92,12 @@ class Bench:
         self.output.events.clear()
         return found
 
-    def lose_sleeper(self) -> None:
+    def lose_passive(self) -> None:
         self.order(Stopped(P0, "killed", 0, 0))
 
     def boot(self) -> DomainId:
-        """Lose the sleeper, and boot a fresh domain; return it."""
-        self.lose_sleeper()
+        """Lose the passive replica, and boot a fresh domain; return it."""
+        self.lose_passive()
         self.tick()
         self.tick(SETTLE_MS)
         (fresh,) = self.booted()
@@ -117,7 +117,7 @@ class Bench:
         return self.cell.sequence
 
     def give(self, domain: DomainId, parts: list[bytes], *, count: int | None = None) -> list[CellEntry]:
-        """A domain gives its state, or the first parts of it; return what is ordered then."""
+        """A domain sends its snapshot, or the first parts of it; return what is ordered then."""
         point = self.cell.open_point
         digests = [part_digest(point, index, index == len(parts) - 1, data) for index, data in enumerate(parts)]
         taken = digests[:count]
@@ -142,7 +142,7 @@ class Bench:
         return self.ordered()
 
     def agree(self) -> None:
-        """Sleeper and own active domain give the same state."""
+        """Passive replica and own active domain give the same state."""
         for donor in (A0, P1):
             self.give(donor, GOOD)
 

@@ -1,4 +1,4 @@
-"""When a fresh domain is booted, and what it is put to.
+"""When a fresh domain is booted, and what it is used for.
 
 Source: docs/protocol.md, L9.
 """
@@ -43,12 +43,12 @@ from tests.replica_manager.core.recovery.repair_bench import (
 )
 
 
-def test_a_server_without_a_sleeper_boots_a_fresh_domain_when_things_have_settled() -> None:
-    """What made it necessary mostly holds up a reply too, and those who end that need the CPU more."""
+def test_a_server_without_a_passive_replica_boots_a_fresh_domain_when_things_have_settled() -> None:
+    """The same fault usually stalls a reply too, and the domains that resolve the stall need the CPU first."""
     bench = Bench()
     assert bench.tick() == []
     assert bench.booted() == []
-    bench.lose_sleeper()
+    bench.lose_passive()
     bench.tick(50)
     bench.tick(SETTLE_MS - 1)
     assert (bench.booted(), bench.repair.fresh) == ([], None)
@@ -59,11 +59,11 @@ def test_a_server_without_a_sleeper_boots_a_fresh_domain_when_things_have_settle
     assert bench.booted() == [], "one at a time"
 
 
-def test_half_a_second_is_how_long_unless_told() -> None:
+def test_the_default_delay_before_a_boot_is_half_a_second() -> None:
     assert RepairSettings(True, TIMEOUT_MS, FEED).settle_ms == 500
 
 
-def test_a_need_that_is_over_settles_anew() -> None:
+def test_the_delay_starts_again_when_the_need_has_passed() -> None:
     bench = Bench()
     bench.order(Suspected(P0, "late", 0))
     bench.tick()
@@ -77,7 +77,7 @@ def test_a_need_that_is_over_settles_anew() -> None:
     assert bench.booted() == [FRESH]
 
 
-def test_a_suspected_sleeper_is_replaced() -> None:
+def test_a_suspected_passive_replica_is_replaced() -> None:
     """Never destroyed on suspicion alone."""
     bench = Bench()
     bench.order(Suspected(P0, "late", 0))
@@ -88,7 +88,7 @@ def test_a_suspected_sleeper_is_replaced() -> None:
 
 def test_repair_may_be_left_to_the_next_recovery() -> None:
     bench = Bench(is_immediate=False)
-    bench.lose_sleeper()
+    bench.lose_passive()
     bench.tick()
     bench.tick(SETTLE_MS)
     assert bench.booted() == []
@@ -112,7 +112,7 @@ def test_a_server_with_nothing_left_leaves_the_cell_instead() -> None:
     assert bench.booted() == []
 
 
-def test_no_domain_is_booted_where_one_of_two_active_ones_is_about_to_be_sent_to_sleep() -> None:
+def test_no_domain_is_booted_where_one_of_two_active_ones_is_about_to_be_demoted() -> None:
     bench = Bench()
     bench.order(Promote(P0, 0))
     bench.tick()
@@ -120,7 +120,7 @@ def test_no_domain_is_booted_where_one_of_two_active_ones_is_about_to_be_sent_to
     assert bench.booted() == []
 
 
-def test_of_two_active_ones_a_suspected_one_is_no_sleeper_to_be() -> None:
+def test_a_suspected_active_domain_is_not_counted_as_a_future_passive_replica() -> None:
     bench = Bench()
     bench.order(Promote(P0, 0))
     bench.order(Suspected(A0, "late", 0))
@@ -166,7 +166,7 @@ def test_after_each_failed_boot_the_next_one_comes_later_up_to_a_bound() -> None
         assert bench.repair.fresh is not None
 
 
-def test_the_end_of_another_domain_is_nothing_to_a_repair() -> None:
+def test_the_end_of_another_domain_does_not_affect_a_repair() -> None:
     bench = Bench()
     fresh = bench.boot()
     bench.repair.on_gone(A0, "killed", bench.now_ms, bench.output)
@@ -183,8 +183,8 @@ def test_when_the_fresh_domain_is_there_its_point_is_ordered_once() -> None:
     assert bench.tick(5 * TIMEOUT_MS) == [], "it is on its way through agreement"
 
 
-def test_the_cell_is_told_the_image_that_was_wanted_and_without_one_what_was_booted() -> None:
-    """What was injected into an image must not show."""
+def test_the_cell_learns_the_requested_image_or_else_the_booted_one() -> None:
+    """A substitute image that injects faults must stay hidden."""
     bench = Bench()
     fresh = bench.boot()
     bench.booting.images[fresh] = "image-1"
@@ -212,13 +212,13 @@ def test_while_another_server_changes_its_image_a_repair_here_boots_the_one_that
     bench = Bench()
     bench.cell.roll_outs.settled = {0: "image-1", 1: "image-1"}
     bench.cell.recoveries.begin_step(1, Role.ACTIVE, "image-2", 1)
-    bench.lose_sleeper()
+    bench.lose_passive()
     bench.tick()
     bench.tick(SETTLE_MS)
     assert bench.output.boots == [FreshBoot(FRESH, "image-1")]
 
 
-def test_where_nothing_is_repaired_nothing_was_announced() -> None:
+def test_without_a_repair_no_domain_is_announced() -> None:
     assert not Bench().repair.has_announced(A0)
 
 
@@ -231,7 +231,7 @@ def test_a_step_of_a_roll_out_whose_domain_ends_while_it_boots_is_over() -> None
     assert bench.ordered() == [RecoveryAborted(1, "s0.g3 on image-2: killed")]
 
 
-def test_a_repair_that_fails_is_nothing_to_the_step_of_a_roll_out_on_another_server() -> None:
+def test_a_failed_repair_does_not_affect_a_roll_out_step_on_another_server() -> None:
     bench = Bench()
     fresh = bench.boot()
     bench.cell.recoveries.begin_step(1, Role.ACTIVE, "image-2", 1)
@@ -253,7 +253,7 @@ def test_a_boot_has_its_own_time_limit() -> None:
     assert bench.link(fresh) == [RepairPoint([fresh], 0, 1)]
 
 
-def test_a_point_that_was_void_is_ordered_again() -> None:
+def test_a_point_that_was_ignored_is_ordered_again() -> None:
     bench = Bench()
     fresh = bench.boot()
     bench.link(fresh)
@@ -264,7 +264,7 @@ def test_a_point_that_was_void_is_ordered_again() -> None:
 
 
 def test_while_another_servers_point_is_open_none_is_ordered() -> None:
-    """It would be void."""
+    """It would be ignored."""
     bench = Bench()
     fresh = bench.boot()
     bench.order(RepairPoint([OTHER_FRESH], 0, 1))
@@ -275,15 +275,15 @@ def test_while_another_servers_point_is_open_none_is_ordered() -> None:
 
 
 @pytest.mark.parametrize("kind", ["checkpoint", "export"])
-def test_what_serves_an_operator_does_not_hold_up_a_repair(kind: str) -> None:
+def test_a_checkpoint_or_export_does_not_delay_a_repair(kind: str) -> None:
     bench = Bench()
     fresh = bench.boot()
     bench.order(RecoveryPoint(kind, 1, 7))
     assert bench.link(fresh) == [RepairPoint([fresh], 0, 2)]
 
 
-def test_a_name_that_a_former_life_has_used_is_given_up() -> None:
-    """L9: what that one had said was ordered late, and what else it has said may come yet."""
+def test_a_name_that_an_earlier_run_has_used_is_abandoned() -> None:
+    """L9: an entry of that run was delivered late, and more may follow."""
     bench = Bench()
     fresh = bench.boot()
     bench.order(RepairPoint([fresh], 0, 1))
@@ -297,8 +297,8 @@ def test_a_name_that_a_former_life_has_used_is_given_up() -> None:
     assert bench.booted() == [NEXT]
 
 
-def test_a_name_that_a_former_life_has_used_for_another_image_is_given_up_though_this_one_told_of_it_too() -> None:
-    """Its word was ordered first, and the cell would take this domain for one on that image."""
+def test_a_name_that_an_earlier_run_used_for_another_image_is_abandoned_after_its_announcement() -> None:
+    """The earlier entry came first, so the cell would record the wrong image."""
     bench = Bench()
     fresh = bench.boot()
     (point,) = bench.link(fresh)
@@ -311,7 +311,7 @@ def test_a_name_that_a_former_life_has_used_for_another_image_is_given_up_though
 
 
 def refuse(bench: Bench, entry: CellEntry) -> None:
-    """Have an entry delivered that must be void."""
+    """Have an entry delivered that must be ignored."""
     sequence = bench.cell.sequence + 1
     (refused,) = apply(bench.cell, sequence, Entry(0, 1, sequence, encode_entry(entry)))
     assert isinstance(refused, RepairRefused)
@@ -319,8 +319,8 @@ def refuse(bench: Bench, entry: CellEntry) -> None:
     bench.repair.on_refused(refused.domains)
 
 
-def test_a_name_below_one_of_a_former_life_is_given_up_after_one_void_point() -> None:
-    """It can never be taken in; the next one has a name above all."""
+def test_a_name_below_one_of_an_earlier_run_is_abandoned_after_one_refusal() -> None:
+    """The cell can never accept it. The next domain gets a higher name."""
     bench = Bench()
     fresh = bench.boot()
     (point,) = bench.link(fresh)
@@ -336,7 +336,7 @@ def test_a_name_below_one_of_a_former_life_is_given_up_after_one_void_point() ->
     assert bench.link(DomainId("s0.g5")) == [RepairPoint([DomainId("s0.g5")], 0, bench.cell.sequence)]
 
 
-def test_a_domain_that_does_not_read_what_the_cell_gives_by_now_is_given_up_after_one_void_point() -> None:
+def test_a_domain_that_cannot_read_the_current_format_is_discarded_after_one_refusal() -> None:
     bench = Bench()
     fresh = bench.boot()
     bench.feeds[fresh].state_format = 1
@@ -353,8 +353,8 @@ def test_a_domain_that_does_not_read_what_the_cell_gives_by_now_is_given_up_afte
     assert bench.link(NEXT) == [RepairPoint([NEXT], 0, bench.cell.sequence, "", 2)]
 
 
-def test_what_a_recovery_leaves_over_is_given_up_too_if_it_does_not_read_what_the_cell_gives_by_now() -> None:
-    """The cell knows of it, so its end is ordered."""
+def test_a_leftover_domain_that_cannot_read_the_current_format_is_retired() -> None:
+    """The cell knows it, so its retirement is proposed."""
     bench = Bench()
     fresh = begin_recovery(bench)
     bench.feeds[fresh].state_format = 1
@@ -373,7 +373,7 @@ def test_what_a_recovery_leaves_over_is_given_up_too_if_it_does_not_read_what_th
     assert bench.booted() == [NEXT]
 
 
-def test_a_domain_on_an_image_that_is_not_wanted_any_more_is_given_up_when_it_is_there() -> None:
+def test_a_domain_on_an_image_that_is_not_wanted_any_more_is_abandoned_when_it_is_there() -> None:
     """A roll-out has got so far while it booted, or was halted."""
     bench = Bench()
     fresh = bench.boot()

@@ -33,7 +33,7 @@ def joining(former_through: int | None = 1) -> Bench:
 
 
 @pytest.mark.parametrize(("former_through", "is_booted"), [(None, False), (2, False), (1, True), (0, True)])
-def test_a_server_that_is_to_join_boots_when_it_knows_which_names_its_former_lives_have_used(
+def test_a_learner_boots_once_it_knows_the_names_that_its_earlier_runs_have_used(
     former_through: int | None, is_booted: bool
 ) -> None:
     """L9."""
@@ -42,8 +42,7 @@ def test_a_server_that_is_to_join_boots_when_it_knows_which_names_its_former_liv
     assert bool(bench.booted()) is is_booted
 
 
-def test_a_server_whose_former_self_is_live_waits() -> None:
-    """The order has not come here yet in which that one left."""
+def test_a_learner_waits_until_it_has_delivered_its_own_departure() -> None:
     bench = Bench()
     bench.need.is_joining, bench.need.earlier_runs_through = True, 0
     bench.tick()
@@ -113,8 +112,8 @@ def test_a_server_joins_with_two_filled_domains_that_are_nearly_current() -> Non
     assert bench.need.domains_to_join() is None
 
 
-def test_fresh_domains_of_a_former_life_are_given_up_again_and_again() -> None:
-    """A server in no quorum has others order this, and its message may be lost."""
+def test_fresh_domains_of_an_earlier_run_are_abandoned_again_and_again() -> None:
+    """A learner relays this entry through a peer, and the message may be lost."""
     bench = joining()
     bench.order(RepairPoint([FRESH], 0, 1))
     given_up = [Stopped(FRESH, "left over from an earlier attempt to join, or on an outdated image", 2)]
@@ -125,7 +124,7 @@ def test_fresh_domains_of_a_former_life_are_given_up_again_and_again() -> None:
     assert bench.tick(TIMEOUT_MS) == []
 
 
-def test_nobody_joins_with_an_image_that_was_rolled_back_since_it_booted() -> None:
+def test_a_server_does_not_join_with_an_image_that_was_rolled_back() -> None:
     """A roll-out was halted while the server was away: what has misbehaved elsewhere must not come in with it."""
     bench = joining()
     bench.cell.roll_outs.settled[0] = "new"
@@ -140,7 +139,7 @@ def test_nobody_joins_with_an_image_that_was_rolled_back_since_it_booted() -> No
     assert len(bench.booted()) == 1, "another one takes its place"
 
 
-def test_the_point_of_a_former_life_does_not_hold_up_the_one_of_this_life() -> None:
+def test_the_point_of_an_earlier_run_does_not_hold_up_the_one_of_this_run() -> None:
     """It takes that one's place."""
     bench = joining()
     bench.order(RepairPoint([FRESH], 0, 1))
@@ -215,7 +214,7 @@ def test_a_learner_whose_prefix_moves_or_is_complete_goes_on() -> None:
     assert not bench.output.must_rejoin
 
 
-def test_what_was_before_its_first_point_is_not_waited_for_by_a_learner() -> None:
+def test_a_learner_does_not_wait_for_entries_before_its_first_snapshot_position() -> None:
     """It is in the state that the fresh domains get."""
     bench = joining()
     bench.tick()
@@ -226,7 +225,7 @@ def test_what_was_before_its_first_point_is_not_waited_for_by_a_learner() -> Non
     assert bench.buffer.prefix == bench.cell.sequence - 1
 
 
-def test_what_was_before_its_second_point_is_kept_for_the_domain_that_is_filled() -> None:
+def test_entries_before_the_second_snapshot_position_are_kept_for_the_loaded_domain() -> None:
     bench = joining()
     fill_one(bench, P1)
     prefix = bench.buffer.prefix
@@ -238,7 +237,7 @@ def test_what_was_before_its_second_point_is_kept_for_the_domain_that_is_filled(
     assert bench.buffer.prefix == prefix
 
 
-def test_a_learner_that_was_taken_over_a_part_of_the_order_starts_over_if_that_concerns_a_domain() -> None:
+def test_a_learner_that_skips_log_entries_starts_over_if_a_domain_needs_them() -> None:
     bench = joining()
     bench.repair.on_skipped(bench.output)
     assert not bench.output.must_rejoin
@@ -255,7 +254,7 @@ def test_a_learner_that_was_taken_over_a_part_of_the_order_starts_over_if_that_c
     assert bench.output.must_rejoin
 
 
-def test_of_a_learner_the_message_that_a_domain_is_ready_may_be_lost() -> None:
+def test_a_learner_repeats_the_report_that_a_domain_is_ready() -> None:
     bench = joining()
     bench.tick()
     (fresh,) = bench.booted()

@@ -56,7 +56,7 @@ def test_a_server_boots_when_it_is_its_turn() -> None:
     assert bench.booted() == [OTHER_FRESH]
 
 
-def test_a_server_without_a_sleeper_does_not_wait_for_its_turn() -> None:
+def test_a_server_without_a_passive_replica_does_not_wait_for_its_turn() -> None:
     bench = Bench(is_immediate=False, server=1)
     bench.order(Stopped(P1, "killed", 0, 0))
     bench.order(RecoveryBegun(RESILIENT, 1, 0))
@@ -65,7 +65,7 @@ def test_a_server_without_a_sleeper_does_not_wait_for_its_turn() -> None:
 
 
 def recovery_point(bench: Bench) -> int:
-    """Bring a recovery to its point; return it."""
+    """Bring a recovery to its snapshot position, and return that."""
     fresh = begin_recovery(bench)
     (entry,) = bench.link(fresh)
     bench.order(entry)
@@ -75,7 +75,7 @@ def recovery_point(bench: Bench) -> int:
     return bench.cell.sequence
 
 
-def test_after_the_point_of_a_recovery_nobody_boots() -> None:
+def test_no_domain_boots_after_the_snapshot_position_of_a_recovery() -> None:
     bench = Bench(is_immediate=False)
     recovery_point(bench)
     bench.repair.on_gone(FRESH, "killed", bench.now_ms, bench.output)
@@ -85,7 +85,7 @@ def test_after_the_point_of_a_recovery_nobody_boots() -> None:
 
 
 def test_in_a_recovery_parts_go_in_while_the_rest_is_still_voted_on() -> None:
-    """Ends early costs a boot ahead; that a repair does, time."""
+    """A failure then only wastes a boot that was made in advance. In a repair it would cost time."""
     bench = Bench(is_immediate=False)
     recovery_point(bench)
     for donor in (A0, A1, P0, P1):
@@ -98,7 +98,7 @@ def test_in_a_recovery_parts_go_in_while_the_rest_is_still_voted_on() -> None:
     assert bench.told() == ["repair_state_agreed"]
 
 
-def test_the_way_of_a_state_into_a_next_generation_is_told_once() -> None:
+def test_each_step_of_loading_a_next_generation_is_reported_once() -> None:
     bench = Bench(is_immediate=False)
     point = recovery_point(bench)
     for donor in (A0, A1, P0, P1):
@@ -109,7 +109,7 @@ def test_the_way_of_a_state_into_a_next_generation_is_told_once() -> None:
 
 
 def test_a_next_generation_is_not_relied_on_before_all_states_were_compared() -> None:
-    """L10: a domain proven wrong must not become active.  Who is suspected is not waited for."""
+    """L10: a domain with a wrong state must not become active. Suspected donors are not awaited."""
     bench = Bench(is_immediate=False)
     point = recovery_point(bench)
     for donor in (A0, A1, P0):
@@ -123,7 +123,7 @@ def test_a_next_generation_is_not_relied_on_before_all_states_were_compared() ->
 
 
 def test_a_recovery_whose_states_do_not_agree_is_aborted_once() -> None:
-    """The next one, which compares more of them, will find out who is wrong."""
+    """The next one compares more snapshots, and finds the faulty donor."""
     bench = Bench(is_immediate=False)
     recovery_point(bench)
     assert disagree(bench) == [RecoveryAborted(1, "more snapshots differ than the cell tolerates")]
@@ -144,7 +144,7 @@ def second_recovery_point(bench: Bench) -> int:
     return bench.cell.sequence
 
 
-def test_what_an_aborted_recovery_leaves_over_is_filled_in_the_next_one() -> None:
+def test_a_domain_left_over_from_an_aborted_recovery_is_loaded_in_the_next_one() -> None:
     bench = Bench(is_immediate=False)
     point = second_recovery_point(bench)
     bench.fill()
@@ -201,7 +201,7 @@ def test_states_of_a_recovery_that_do_not_come_abort_it() -> None:
     assert bench.cell.open_point == point
 
 
-def test_a_next_generation_that_takes_nothing_in_is_given_up_and_the_recovery_goes_on() -> None:
+def test_a_next_generation_that_takes_nothing_in_is_abandoned_and_the_recovery_goes_on() -> None:
     bench = Bench(is_immediate=False)
     recovery_point(bench)
     for donor in (A0, A1, P0, P1):
@@ -232,7 +232,7 @@ def test_when_the_point_of_a_recovery_ends_an_empty_domain_is_kept_and_one_with_
         assert not bench.feeds[FRESH].is_expecting
 
 
-def test_when_the_point_of_a_recovery_ends_a_domain_that_was_reported_filled_becomes_the_sleeper() -> None:
+def test_when_the_point_of_a_recovery_ends_a_domain_that_was_reported_filled_becomes_the_passive_replica() -> None:
     """The report replaces the former one.  To give up the filled one behind it would leave the server none."""
     bench = Bench(is_immediate=False)
     point = recovery_point(bench)
@@ -251,8 +251,8 @@ def test_when_the_point_of_a_recovery_ends_a_domain_that_was_reported_filled_bec
     assert bench.repair.fresh is None
 
 
-def test_a_domain_that_was_given_up_with_a_part_in_it_is_used_for_nothing_else_and_may_still_answer() -> None:
-    """A part was handed to it; and what gives it up may be lost (seed 70017999)."""
+def test_a_partly_loaded_domain_that_is_being_retired_is_not_reused_and_may_still_answer() -> None:
+    """It has received a part, and its `Stopped` entry may be lost (seed 70017999)."""
     bench = Bench(is_immediate=False)
     recovery_point(bench)
     for donor in (A0, A1, P0, P1):
@@ -266,7 +266,7 @@ def test_a_domain_that_was_given_up_with_a_part_in_it_is_used_for_nothing_else_a
     assert [type(entry) for entry in bench.tick(TIMEOUT_MS)] == [Stopped]
 
 
-def test_the_end_of_another_point_is_nothing_to_this_one() -> None:
+def test_the_end_of_another_snapshot_position_has_no_effect() -> None:
     bench = Bench(is_immediate=False)
     point = recovery_point(bench)
     bench.repair.on_point_ended(point + 1, bench.output)
@@ -277,7 +277,7 @@ def test_the_end_of_another_point_is_nothing_to_this_one() -> None:
     assert repairing.feeds[FRESH].is_expecting, "a repair ends with its domain"
 
 
-def test_what_a_recovery_leaves_over_serves_a_repair() -> None:
+def test_a_domain_left_over_from_a_recovery_serves_a_repair() -> None:
     bench = Bench()
     fresh = begin_recovery(bench)
     bench.link(fresh)
@@ -291,8 +291,8 @@ def test_what_a_recovery_leaves_over_serves_a_repair() -> None:
     assert entry.domains == [fresh]
 
 
-def test_what_a_recovery_leaves_over_is_told_at_once_when_the_next_one_begins() -> None:
-    """Also where the clock of the machine has just begun."""
+def test_a_leftover_domain_is_announced_at_once_when_the_next_recovery_begins() -> None:
+    """This holds even if the monotonic clock has just started."""
     bench = Bench(is_immediate=False)
     bench.now_ms = 10
     fresh = begin_recovery(bench)
@@ -303,7 +303,7 @@ def test_what_a_recovery_leaves_over_is_told_at_once_when_the_next_one_begins() 
     assert bench.tick() == [NextBooted(fresh, 2)]
 
 
-def test_what_a_recovery_leaves_over_waits_for_the_next_one_as_long_as_one_is_due_soon() -> None:
+def test_a_leftover_domain_is_kept_while_the_next_recovery_is_due_soon() -> None:
     bench = Bench()
     fresh = begin_recovery(bench)
     bench.link(fresh)
@@ -353,7 +353,7 @@ def test_a_next_generation_that_ends_before_the_cell_knows_it_was_announced() ->
     assert bench.repair.has_announced(fresh)
 
 
-def test_a_next_generation_that_is_filled_is_told_of_and_forgotten() -> None:
+def test_a_loaded_next_generation_is_reported_and_forgotten() -> None:
     bench = Bench(is_immediate=False)
     recovery_point(bench)
     bench.repair.on_filled(A0, bench.output)

@@ -92,7 +92,7 @@ def test_one_begins_when_the_interval_is_over() -> None:
     assert Bench(settings, server=1).tick(START_MS + 1_000) == []
 
 
-def test_what_was_ordered_is_ordered_again_only_after_a_while() -> None:
+def test_a_proposal_is_repeated_only_after_a_while() -> None:
     """It may have been overtaken, or lost."""
     bench = Bench(RecoverySettings(interval_ms=1_000))
     now_ms = START_MS + 1_000
@@ -119,7 +119,7 @@ def test_none_begins_while_a_roll_out_takes_its_steps() -> None:
     assert len(bench.tick(START_MS + 1_000)) == 1
 
 
-def test_every_so_many_compare_what_was_executed() -> None:
+def test_every_nth_recovery_is_resilient() -> None:
     bench = Bench(RecoverySettings(interval_ms=1_000, resilient_every=3))
     for complete, kind in ((0, LIGHTWEIGHT), (1, LIGHTWEIGHT), (2, RESILIENT), (3, RESILIENT)):
         bench.cell.recoveries.since_resilient = complete
@@ -127,7 +127,7 @@ def test_every_so_many_compare_what_was_executed() -> None:
         assert bench.tick(START_MS + 1_000) == [RecoveryBegun(kind, complete + 1, 0)]
 
 
-def test_unless_told_every_tenth_compares_and_a_new_image_gives_a_hundred_votes() -> None:
+def test_by_default_every_tenth_recovery_is_resilient_and_a_proof_takes_a_hundred_votes() -> None:
     """Design: every `resilient_every`-th recovery (10)."""
     assert RecoverySettings().resilient_every == 10
     assert RecoverySettings().proving_votes == 100
@@ -167,7 +167,7 @@ def test_the_point_is_ordered_when_every_next_generation_is_there() -> None:
 
 
 @pytest.mark.parametrize(("kind", "is_ordered"), [(CHECKPOINT, True), (REPAIR, False)])
-def test_what_serves_an_operator_gives_way_to_a_recovery(kind: str, is_ordered: bool) -> None:
+def test_a_recovery_preempts_a_checkpoint_or_export(kind: str, is_ordered: bool) -> None:
     bench = Bench()
     bench.begin(Renewal(0, FRESH))
     bench.cell.state_point = StatePoint(3, kind, (OLD,))
@@ -181,7 +181,7 @@ def test_only_the_lowest_live_server_orders_for_all() -> None:
     assert bench.tick(START_MS + 1_000) == []
 
 
-def test_when_nothing_moves_it_goes_on_without_whoever_holds_it_up() -> None:
+def test_a_stuck_recovery_continues_without_the_servers_that_delay_it() -> None:
     bench = Bench(RecoverySettings(timeout_ms=5_000))
     current = bench.begin(Renewal(0, FRESH), Renewal(1))
     bench.tick(START_MS + 100)
@@ -193,8 +193,8 @@ def test_when_nothing_moves_it_goes_on_without_whoever_holds_it_up() -> None:
     assert bench.tick(START_MS + 20_000) == [], "something has moved"
 
 
-def test_a_state_may_take_as_long_as_it_is_large() -> None:
-    """Each server sees to its own; how long that takes shows when the first one is through."""
+def test_the_timeout_for_loading_grows_with_the_state() -> None:
+    """Each server monitors its own transfer. The first one to finish shows how long that takes."""
     bench = Bench(RecoverySettings(timeout_ms=5_000), server=1)
     bench.cell.members[0].is_live = False
     current = bench.begin(Renewal(0, FRESH), Renewal(1, "s1.g3"), point=9)
@@ -217,7 +217,7 @@ def test_a_server_whose_next_generation_is_filled_switches() -> None:
     assert bench.tick(START_MS + 2) == [Switch(FRESH, 0)], "the one before was void"
 
 
-def test_nobody_switches_while_anothers_old_domain_is_about_to_go() -> None:
+def test_no_server_switches_while_an_old_domain_of_another_one_is_leaving() -> None:
     """One server at a time."""
     bench = Bench(server=0)
     leaving = Renewal(1, "s1.g3", 1, True, "s1.g1", "s1.g2", 8)
@@ -227,7 +227,7 @@ def test_nobody_switches_while_anothers_old_domain_is_about_to_go() -> None:
     assert bench.tick(START_MS) == [Switch(FRESH, 0)]
 
 
-def test_who_has_switched_does_not_do_it_again() -> None:
+def test_a_server_switches_only_once() -> None:
     bench = Bench(server=0)
     bench.begin(Renewal(0, FRESH, is_filled=True, switched_at=8), point=9)
     assert bench.tick(START_MS) == []
@@ -245,7 +245,7 @@ def test_the_old_domain_goes_when_its_successor_has_done_everything_before() -> 
 
 
 def test_a_successor_that_never_catches_up_goes_and_the_old_domain_stays() -> None:
-    """Else no recovery could ever begin again, nor, where only recoveries repair, a repair."""
+    """Otherwise no recovery could ever begin again, nor, where only recoveries repair, a repair."""
     bench = Bench(RecoverySettings(timeout_ms=1_000))
     bench.begin(Renewal(0, FRESH, 1, True, OLD, SUCCESSOR, 20), point=9)
     bench.feeds[SUCCESSOR].confirmed = 18
@@ -255,7 +255,7 @@ def test_a_successor_that_never_catches_up_goes_and_the_old_domain_stays() -> No
 
 
 @pytest.mark.parametrize("why", ["gone", "unknown", "not leaving"])
-def test_the_old_domain_stays_where_nobody_takes_its_place(why: str) -> None:
+def test_the_old_domain_stays_if_it_has_no_successor(why: str) -> None:
     bench = Bench(server=0)
     renewal = Renewal(0, FRESH, 1, True, OLD, SUCCESSOR, 20)
     bench.begin(renewal, point=9)
@@ -280,7 +280,7 @@ def test_the_interval_is_counted_from_the_end_of_the_last_one() -> None:
     assert len(bench.tick(START_MS + 1_500)) == 1
 
 
-def test_who_asked_for_one_learns_its_number_or_that_another_one_is_under_way() -> None:
+def test_the_operator_learns_the_number_of_the_recovery_or_that_it_was_refused() -> None:
     bench = Bench()
     bench.recovery.asked = {5: None, 6: None}
     bench.recovery.on_began(RecoveryBegan(3, RESILIENT, 5), bench.output)
@@ -292,14 +292,14 @@ def test_who_asked_for_one_learns_its_number_or_that_another_one_is_under_way() 
     assert bench.output.events[0].data == {"number": 3, "recovery": RESILIENT, "token": 5}
 
 
-def test_what_an_operator_asks_for_is_ordered_with_its_token() -> None:
+def test_a_command_is_proposed_with_its_token() -> None:
     bench = Bench()
     bench.cell.recoveries.begun_count = 4
     bench.recovery.order(RESILIENT, 5, bench.output)
     assert [decode_entry(proposal) for proposal in bench.output.proposals] == [RecoveryBegun(RESILIENT, 5, 5)]
 
 
-def test_its_end_is_told_and_kept() -> None:
+def test_the_end_of_a_recovery_is_reported_and_kept() -> None:
     bench = Bench()
     assert bench.recovery.last is None
     bench.recovery.on_ended(RecoveryEnded(1, RESILIENT, 7, (0, 1), ()), START_MS, bench.output)
@@ -311,7 +311,7 @@ def test_its_end_is_told_and_kept() -> None:
     assert bench.recovery.last == part
 
 
-def test_the_begin_of_a_step_of_a_roll_out_is_told_with_its_image() -> None:
+def test_the_start_of_a_step_of_a_roll_out_is_reported_with_its_image() -> None:
     bench = Bench()
     bench.recovery.on_began(RecoveryBegan(3, RESILIENT, 0, "image-2"), bench.output)
     (event,) = bench.output.events
@@ -321,7 +321,7 @@ def test_the_begin_of_a_step_of_a_roll_out_is_told_with_its_image() -> None:
 @pytest.mark.parametrize(
     ("given_up", "kind"), [((), "roll_out_step_complete"), (((1, "late"),), "roll_out_step_failed")]
 )
-def test_the_end_of_a_step_of_a_roll_out_is_told_and_is_no_recovery_of_its_own(
+def test_the_end_of_a_step_of_a_roll_out_is_reported_and_is_no_recovery_of_its_own(
     given_up: tuple[tuple[int, str], ...], kind: str
 ) -> None:
     """The next one is due as if there had been none."""

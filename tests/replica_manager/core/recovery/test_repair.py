@@ -1,6 +1,4 @@
-"""States are voted on and put into fresh domains, step by step: what is asked of whom, and what is tried again.
-
-Whole cells in `tests/scenarios/test_repairs.py` show that it ends well; here are the steps and their times.
+"""The steps and timeouts of voting on a snapshot and loading it.
 
 Source: SPARE §4.5; docs/protocol.md, L10.
 """
@@ -53,7 +51,7 @@ def test_parts_are_asked_for_when_the_whole_state_is_agreed_on_from_this_server_
     assert bench.told() == ["filling_began", "repair_state_agreed"]
 
 
-def test_digests_of_another_point_are_nothing_to_this_one() -> None:
+def test_digests_of_another_snapshot_position_are_ignored() -> None:
     bench = Bench()
     point = bench.begin_point()
     for donor in (A0, P1):
@@ -73,7 +71,7 @@ def test_as_many_equal_states_as_the_threshold_are_needed() -> None:
     assert bench.told() == ["repair_retried"]
 
 
-def test_states_that_differ_are_compared_with_those_of_everybody() -> None:
+def test_differing_snapshots_are_compared_with_those_of_all_domains() -> None:
     bench = Bench()
     point = bench.begin_point()
     bench.give(P1, GOOD)
@@ -108,9 +106,10 @@ def test_another_domain_is_tried_when_three_attempts_have_brought_no_state() -> 
 
 
 def ask_everybody(bench: Bench) -> int:
-    """Let the first attempt bring nothing, with the sleeper suspected instead of gone; return the second one's point.
+    """Let the first attempt bring nothing, with the passive replica suspected instead of gone; return the second one's
+    point.
 
-    So four domains give their state.
+    So four domains send their snapshots.
     """
     bench.order(Suspected(P0, "late", 0))
     bench.tick()
@@ -125,7 +124,7 @@ def ask_everybody(bench: Bench) -> int:
     return bench.cell.open_point
 
 
-def test_l10_nobody_is_convicted_before_all_have_given_the_part_in_question() -> None:
+def test_l10_no_donor_is_proven_faulty_before_all_have_sent_that_part() -> None:
     bench = Bench()
     point = ask_everybody(bench)
     for donor, parts in ((A0, GOOD), (P1, GOOD), (A1, BAD)):
@@ -134,7 +133,7 @@ def test_l10_nobody_is_convicted_before_all_have_given_the_part_in_question() ->
     assert bench.give(P0, GOOD) == [Convicted(A1, point, f"its state at {point} differs", point)]
 
 
-def test_l10_one_that_differs_is_convicted_at_once_where_the_others_cannot_exceed_the_bound_any_more() -> None:
+def test_l10_one_that_differs_is_proven_faulty_at_once_where_the_others_cannot_exceed_the_bound_any_more() -> None:
     """f = 2: one more may differ."""
     bench = Bench(2)
     bench.begin_point()
@@ -152,7 +151,7 @@ def test_l10_one_that_differs_is_convicted_at_once_where_the_others_cannot_excee
     assert "state_vote_exceeded" not in bench.told()
 
 
-def test_l10_more_that_differ_than_the_bound_are_not_convicted_and_the_fresh_domain_is_given_up() -> None:
+def test_l10_more_that_differ_than_the_bound_are_not_blamed_and_the_fresh_domain_is_abandoned() -> None:
     """It is filled already with what the faster ones gave."""
     bench = Bench()
     point = ask_everybody(bench)
@@ -169,7 +168,7 @@ def test_l10_more_that_differ_than_the_bound_are_not_convicted_and_the_fresh_dom
     assert bench.ordered() == [], "once"
 
 
-def test_l10_one_that_was_convicted_counts_among_those_that_differ() -> None:
+def test_l10_one_that_was_proven_faulty_counts_among_those_that_differ() -> None:
     """In a later part another one differs: two are more than one fault."""
     bench = Bench()
     point = ask_everybody(bench)
@@ -185,8 +184,8 @@ def test_l10_one_that_was_convicted_counts_among_those_that_differ() -> None:
     assert data in [event.data for event in bench.output.events if event.kind == "state_vote_exceeded"]
 
 
-def test_l10_a_conviction_is_ordered_once_whatever_becomes_of_others() -> None:
-    """Neither another role nor a suspicion of who gives no state says anything new of the states."""
+def test_l10_a_proof_is_proposed_once_whatever_happens_to_other_domains() -> None:
+    """A role change or the suspicion of a silent donor adds no evidence."""
     bench = Bench()
     point = ask_everybody(bench)
     for donor, parts in ((A0, GOOD), (P1, GOOD), (P0, GOOD)):
@@ -198,7 +197,7 @@ def test_l10_a_conviction_is_ordered_once_whatever_becomes_of_others() -> None:
     assert bench.ordered() == []
 
 
-def test_l10_a_repair_waits_while_somebodys_dissent_is_open_and_suspects_who_is_silent() -> None:
+def test_l10_a_repair_waits_for_an_open_dissent_and_suspects_silent_donors() -> None:
     bench = Bench()
     point = ask_everybody(bench)
     for donor, parts in ((A0, GOOD), (P1, GOOD), (A1, BAD)):
@@ -225,7 +224,7 @@ def test_a_donor_that_is_retired_is_not_waited_for() -> None:
 
 
 def test_a_donor_whose_server_leaves_takes_back_nothing_of_a_state_that_was_agreed_on() -> None:
-    """The own active domain and the one that is filled are all that is left: without it nobody could ever answer."""
+    """Only the local active domain and the loaded one are left. Without the latter, the cell could never answer."""
     bench = Bench()
     point = bench.begin_point()
     bench.agree()
@@ -239,7 +238,7 @@ def test_a_donor_whose_server_leaves_takes_back_nothing_of_a_state_that_was_agre
     assert left == [A0, FRESH]
 
 
-def test_who_is_retired_without_being_a_donor_changes_nothing() -> None:
+def test_the_retirement_of_a_domain_that_is_no_donor_changes_nothing() -> None:
     bench = Bench()
     bench.begin_point()
     bench.order(Stopped(A1, "killed", 0, 0))
@@ -283,8 +282,8 @@ def test_how_far_the_fresh_domain_is_filled_can_be_asked() -> None:
     assert bench.repair.filling.progress == (1, 2)
 
 
-def test_a_filled_domain_on_a_former_image_is_given_up() -> None:
-    """The image was settled while its point was on its way; a sleeper of the former one would stay for ever."""
+def test_a_filled_domain_on_a_former_image_is_abandoned() -> None:
+    """The image was settled while its point was on its way; a passive replica of the former one would stay for ever."""
     bench = Bench()
     bench.begin_point()
     bench.cell.roll_outs.settled[0] = "image-2"
@@ -299,7 +298,7 @@ def test_a_filled_domain_on_a_former_image_is_given_up() -> None:
     assert bench.booted() == [NEXT]
 
 
-def test_it_is_not_told_before_every_earlier_number_is_stable_here() -> None:
+def test_a_domain_is_not_ready_before_every_earlier_request_is_stable() -> None:
     """The fresh domain can vote on none of them."""
     bench = Bench()
     fresh = bench.boot()
@@ -357,7 +356,7 @@ def test_a_further_part_is_asked_for_when_the_fresh_domain_has_taken_one_in() ->
     assert bench.asked() == [(A0, PARTS_IN_FLIGHT)]
 
 
-def test_a_part_of_another_point_or_unasked_is_nothing() -> None:
+def test_an_unrequested_part_is_ignored() -> None:
     bench = Bench()
     point = bench.begin_point()
     bench.repair.on_part(Part(point, A0, 0, GOOD[0]), bench.output)
@@ -369,7 +368,7 @@ def test_a_part_of_another_point_or_unasked_is_nothing() -> None:
     assert bench.output.frames == []
 
 
-def test_what_a_domain_says_unasked_is_misuse() -> None:
+def test_an_unrequested_acknowledgement_is_misuse() -> None:
     bench = Bench()
     with pytest.raises(FeedMisuse, match="sent Pong without being asked"):
         bench.repair.on_frame(A0, Pong(0), bench.output)
@@ -387,7 +386,7 @@ def test_what_a_domain_says_unasked_is_misuse() -> None:
     bench.repair.on_frame(FRESH, Pong(0), bench.output)
 
 
-def test_donors_that_give_nothing_are_suspected_and_everybody_is_asked() -> None:
+def test_donors_that_give_nothing_are_suspected_and_all_are_asked() -> None:
     bench = Bench()
     point = bench.begin_point()
     bench.give(A0, GOOD)
@@ -411,7 +410,7 @@ def test_a_donor_that_is_gone_is_not_suspected() -> None:
     ]
 
 
-def test_each_part_that_is_given_is_a_move() -> None:
+def test_each_part_counts_as_progress() -> None:
     bench = Bench()
     bench.begin_point()
     bench.tick()
@@ -421,8 +420,8 @@ def test_each_part_that_is_given_is_a_move() -> None:
     assert len(bench.tick(1)) == 3
 
 
-def test_while_an_earlier_number_is_open_no_sleeper_can_be_at_the_point() -> None:
-    """It is no fault of those who take part."""
+def test_a_repair_does_not_time_out_while_an_earlier_request_is_open() -> None:
+    """No passive replica can reach the snapshot position yet."""
     bench = Bench()
     fresh = bench.boot()
     bench.order(OpenClient(bytes(16), 0), is_stable=False)
@@ -452,7 +451,7 @@ def test_parts_that_do_not_come_are_asked_of_another_copy() -> None:
     assert bench.asked() == [(A0, 1)]
 
 
-def test_copies_that_never_come_are_given_up_with_the_fresh_domain() -> None:
+def test_copies_that_never_come_are_abandoned_with_the_fresh_domain() -> None:
     bench = Bench()
     bench.begin_point()
     bench.agree()
@@ -467,7 +466,7 @@ def test_copies_that_never_come_are_given_up_with_the_fresh_domain() -> None:
     assert "no copy of the agreed snapshot can be read" in str(ordered[0])
 
 
-def test_a_fresh_domain_that_takes_nothing_in_is_given_up() -> None:
+def test_a_fresh_domain_that_takes_nothing_in_is_abandoned() -> None:
     """A part of a state is in it."""
     bench = Bench()
     bench.begin_point()
@@ -488,8 +487,8 @@ def test_a_fresh_domain_that_takes_nothing_in_is_given_up() -> None:
     assert bench.booted() == [NEXT]
 
 
-def test_a_fresh_domain_that_takes_its_state_in_by_drops_is_given_up() -> None:
-    """A part just within the patience, again and again, would keep every other repair out for days."""
+def test_a_fresh_domain_that_loads_too_slowly_is_retired() -> None:
+    """One part just within each timeout would block every other repair for days."""
     bench = Bench()
     bench.begin_point()
     fresh, state = bench.repair.fresh, [b"%d" % index for index in range(100)]
@@ -511,7 +510,7 @@ def test_a_fresh_domain_that_takes_its_state_in_by_drops_is_given_up() -> None:
     assert taken < 10
 
 
-def test_the_end_of_a_domain_that_was_given_up_is_ordered_again_and_nothing_more_goes_in() -> None:
+def test_the_end_of_a_domain_that_was_abandoned_is_ordered_again_and_nothing_more_goes_in() -> None:
     """The message may be lost, and what was on its way comes all the same."""
     bench = Bench()
     bench.begin_point()
@@ -530,7 +529,7 @@ def test_the_end_of_a_domain_that_was_given_up_is_ordered_again_and_nothing_more
     assert bench.tick(1) == given_up
 
 
-def test_for_a_domain_that_was_given_up_no_further_part_is_asked_for() -> None:
+def test_for_a_domain_that_was_abandoned_no_further_part_is_asked_for() -> None:
     """It still says that it has consumed what it got."""
     bench = Bench()
     bench.begin_point()
@@ -544,7 +543,7 @@ def test_for_a_domain_that_was_given_up_no_further_part_is_asked_for() -> None:
     assert bench.asked() == []
 
 
-def test_what_a_domain_here_was_booted_from_is_forgotten_when_it_ends() -> None:
+def test_the_image_of_a_domain_is_forgotten_when_it_stops() -> None:
     bench = Bench()
     bench.booting.images = {A0: "image-1", P0: "image-1"}
     bench.repair.on_role_changed(P0, Role.ACTIVE, bench.output)

@@ -70,8 +70,8 @@ def test_votes_that_became_stable_are_counted_once_each() -> None:
 
 
 @pytest.mark.parametrize(("stable", "vote"), [(None, None), (None, RIGHT), (RIGHT, None), (RIGHT, WRONG)])
-def test_what_is_not_stable_or_was_not_its_vote_proves_nothing(stable: bytes | None, vote: bytes | None) -> None:
-    """A number that the domain was told, instead of asked, is no vote."""
+def test_only_own_votes_that_became_stable_prove_an_image(stable: bytes | None, vote: bytes | None) -> None:
+    """A request that the domain received as an update is no vote."""
     proof = Proof(A0, 1)
     proof.count(log_of((stable, vote)), 1)
     assert proof.votes == 0
@@ -129,7 +129,7 @@ def test_a_server_whose_domains_all_run_one_image_says_so_until_it_is_settled() 
 
 
 @pytest.mark.parametrize("why", ["different", "unknown", "not there", "says nothing"])
-def test_before_all_have_told_what_they_are_nothing_is_said(why: str) -> None:
+def test_no_image_is_reported_before_all_domains_have_sent_their_format(why: str) -> None:
     bench = Bench()
     if why == "different":
         bench.booted[P0] = "image-2"
@@ -142,7 +142,7 @@ def test_before_all_have_told_what_they_are_nothing_is_said(why: str) -> None:
     assert bench.tick() == []
 
 
-def test_the_oldest_format_is_the_servers_and_who_is_retired_does_not_count() -> None:
+def test_a_server_reports_the_oldest_format_of_its_domains_that_are_not_retired() -> None:
     bench = Bench()
     bench.feeds[P0].state_format = 3
     assert bench.tick() == [SettleImage(0, OLD, 1)]
@@ -228,7 +228,7 @@ def test_votes_of_one_domain_do_not_prove_the_image_of_another() -> None:
     assert (bench.driver.proof.domain, bench.driver.proof.votes) == (P0, 0)
 
 
-def test_who_asked_for_one_learns_its_number_or_the_objection() -> None:
+def test_the_operator_learns_the_number_of_the_roll_out_or_the_objection() -> None:
     bench = Bench()
     bench.driver.asked |= {5: None, 6: None}
     bench.driver.on_effect(RollOutBegan(3, 5, ((0, NEW),)), bench.output)
@@ -251,7 +251,7 @@ def test_who_asked_for_one_learns_its_number_or_the_objection() -> None:
         (StateFormatRaised(2, 1), "state_format_raised", {"state_format": 2, "former": 1}),
     ],
 )
-def test_what_the_order_says_of_images_is_told(effect: RollOutEffect, kind: str, said: dict[str, object]) -> None:
+def test_the_effects_of_image_entries_are_reported(effect: RollOutEffect, kind: str, said: dict[str, object]) -> None:
     bench = Bench()
     bench.cell.sequence = 9
     bench.driver.on_effect(effect, bench.output)
@@ -260,7 +260,7 @@ def test_what_the_order_says_of_images_is_told(effect: RollOutEffect, kind: str,
     assert event.data.items() >= {"sequence": 9, **said}.items()
 
 
-def test_people_are_told_what_a_roll_out_does_now() -> None:
+def test_the_current_step_of_a_roll_out_is_described() -> None:
     bench = Bench()
     current = bench.begin()
     assert bench.driver.describe() == "server 0: its active domain is next"

@@ -1,4 +1,4 @@
-"""What every domain's state was at the last checkpoints, and what is no state at all.
+"""The digests of the last checkpoints, and invalid snapshots.
 
 Source: docs/protocol.md, L11.
 """
@@ -16,7 +16,7 @@ from replica_manager.protocol.state_digest import StateOrderError, StateReader, 
 A, B = DomainId("s0.g1"), DomainId("s1.g1")
 
 
-def test_a_checkpoint_is_complete_when_all_have_given_their_state_once() -> None:
+def test_a_checkpoint_is_complete_when_all_have_sent_their_snapshots_once() -> None:
     board = CheckpointBoard()
     board.open(7, frozenset({A, B}))
     assert board.digests(7) == {}
@@ -29,7 +29,7 @@ def test_a_checkpoint_is_complete_when_all_have_given_their_state_once() -> None
     assert board.digests(8) is None
 
 
-def test_who_is_gone_is_not_waited_for() -> None:
+def test_a_checkpoint_does_not_wait_for_a_stopped_domain() -> None:
     board = CheckpointBoard()
     board.open(7, frozenset({A, B}))
     board.open(8, frozenset({A, B}))
@@ -41,7 +41,7 @@ def test_who_is_gone_is_not_waited_for() -> None:
     assert board.excuse(DomainId("s2.g1")) == []
 
 
-def test_who_is_gone_after_it_has_given_its_state_completes_nothing() -> None:
+def test_a_domain_that_stops_after_its_snapshot_completes_nothing() -> None:
     board = CheckpointBoard()
     board.open(7, frozenset({A, B}))
     board.report(A, 7, b"a")

@@ -1,4 +1,4 @@
-"""How long states may take to be given: as long as they are large, and not for ever."""
+"""A snapshot may take as long as its size requires, but not for ever."""
 
 from itertools import pairwise
 
@@ -23,11 +23,11 @@ def last_move_ms(whole_parts: int) -> int:
     return max(STEP_MS * (index + 2) for index, (former, later) in enumerate(pairwise(seen)) if former != later)
 
 
-def test_while_nobody_is_through_every_part_is_movement() -> None:
+def test_every_part_is_progress_until_a_snapshot_is_complete() -> None:
     """A large state has all the time that it needs."""
     assert last_move_ms(0) == 200 * STEP_MS
 
 
-def test_who_gives_more_than_a_whole_state_has_minutes_and_not_for_ever() -> None:
-    """The whole one may be a lie, and so may what never ends (seed 80002784)."""
+def test_a_donor_that_sends_more_than_a_complete_snapshot_has_a_deadline() -> None:
+    """Either the complete snapshot or the endless one may be a lie (seed 80002784)."""
     assert last_move_ms(1) == SLOWEST_FACTOR * TIMEOUT_MS

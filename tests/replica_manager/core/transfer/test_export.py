@@ -113,7 +113,7 @@ def test_an_export_asks_for_its_point_and_is_under_way() -> None:
 @pytest.mark.parametrize(
     ("token", "attempt", "kind"), [(TOKEN + 1, 0, EXPORT), (TOKEN, 1, EXPORT), (TOKEN, 0, "checkpoint")]
 )
-def test_another_point_is_not_this_one(token: int, attempt: int, kind: str) -> None:
+def test_another_snapshot_position_is_ignored(token: int, attempt: int, kind: str) -> None:
     bench = Bench()
     bench.export.order(TOKEN, bench.output)
     bench.deliver(RecoveryPoint(kind, 0, token, attempt))
@@ -158,7 +158,7 @@ def test_a_further_part_is_asked_for_when_the_file_has_taken_one_in() -> None:
     assert bench.asked() == [PartWanted(point, P0, PARTS_IN_FLIGHT, None)]
 
 
-def test_digests_and_parts_of_another_point_are_nothing_to_this_one() -> None:
+def test_digests_and_parts_of_another_position_are_ignored() -> None:
     bench = Bench()
     point = bench.begin()
     for donor in (P0, P1):
@@ -218,7 +218,7 @@ def test_l10_while_it_is_open_whether_more_differ_the_file_gets_no_further_part(
     assert bench.asked() == [PartWanted(point, A0, 1, None)]
 
 
-def test_l10_a_conviction_is_ordered_once_whatever_role_others_take() -> None:
+def test_l10_a_proof_of_a_fault_is_ordered_once_whatever_role_others_take() -> None:
     bench = Bench()
     point = ask_everybody(bench)
     for donor, parts in ((A0, GOOD), (P1, GOOD), (P0, BAD)):
@@ -229,7 +229,7 @@ def test_l10_a_conviction_is_ordered_once_whatever_role_others_take() -> None:
     assert bench.ordered() == []
 
 
-def test_l10_who_is_suspected_is_not_waited_for() -> None:
+def test_l10_an_export_does_not_wait_for_a_suspected_donor() -> None:
     bench = Bench()
     point = ask_everybody(bench)
     for donor, parts in ((A0, GOOD), (P1, GOOD), (P0, BAD)):
@@ -251,7 +251,7 @@ def test_l10_an_export_whose_donor_stays_silent_while_another_one_differs_fails(
     assert ExportFailed("the donors' snapshots timed out") in bench.written()
 
 
-def test_l10_when_more_differ_than_the_bound_allows_nobody_is_convicted_and_it_is_said() -> None:
+def test_l10_too_many_differing_donors_are_reported_and_none_is_blamed() -> None:
     bench = Bench()
     point = ask_everybody(bench)
     for donor, parts in ((A0, GOOD), (P1, BAD), (P0, BAD)):
@@ -262,7 +262,7 @@ def test_l10_when_more_differ_than_the_bound_allows_nobody_is_convicted_and_it_i
     ]
 
 
-def test_what_becomes_of_domains_is_nothing_to_a_server_that_exports_nothing() -> None:
+def test_role_changes_do_not_affect_a_server_without_an_export() -> None:
     bench = Bench()
     bench.export.on_suspected(A1, bench.output)
     bench.export.on_role_changed(A1, Role.RETIRED, bench.output)
@@ -310,7 +310,7 @@ def test_a_point_that_is_not_ordered_in_time_fails_the_export() -> None:
     assert not bench.export.is_under_way
 
 
-def test_states_that_do_not_come_are_asked_of_everybody() -> None:
+def test_states_that_do_not_come_are_asked_of_all_domains() -> None:
     bench = Bench()
     bench.begin()
     bench.tick()
@@ -320,7 +320,7 @@ def test_states_that_do_not_come_are_asked_of_everybody() -> None:
     assert [type(entry) for entry in bench.tick(1)] == [RecoveryPoint]
 
 
-def test_states_that_end_in_the_middle_are_asked_of_everybody() -> None:
+def test_states_that_end_in_the_middle_are_asked_of_all_domains() -> None:
     """The file has taken in what there was."""
     bench = Bench()
     bench.begin()
@@ -343,7 +343,7 @@ def test_an_export_has_its_own_time_whatever_became_of_the_one_before() -> None:
     assert bench.export.is_under_way
 
 
-def test_while_an_earlier_number_is_open_nobody_can_be_at_the_point() -> None:
+def test_an_export_does_not_time_out_while_an_earlier_request_is_open() -> None:
     bench = Bench()
     bench.deliver(OpenClient(bytes(16), 0), is_stable=False)
     bench.export.order(TOKEN, bench.output)
@@ -394,7 +394,7 @@ def test_a_lost_answer_is_asked_for_elsewhere_and_after_all_were_asked_everybody
 # -- given up ------------------------------------------------------------------------------------------------------
 
 
-def test_an_export_that_nobody_wants_any_more_ends() -> None:
+def test_an_aborted_export_ends() -> None:
     bench = Bench()
     point = bench.begin()
     bench.export.abort(TOKEN + 1, bench.output)
@@ -404,7 +404,7 @@ def test_an_export_that_nobody_wants_any_more_ends() -> None:
     assert bench.ordered() == [PointClosed(point, [])]
 
 
-def test_what_takes_its_place_is_named() -> None:
+def test_a_preempted_export_names_the_cause() -> None:
     bench = Bench()
     bench.begin()
     bench.export.on_refused(TOKEN + 1, 9, bench.output)
@@ -415,7 +415,7 @@ def test_what_takes_its_place_is_named() -> None:
     ]
 
 
-def test_a_point_that_nobody_reads_is_closed_again_and_again_until_that_is_ordered() -> None:
+def test_an_unused_snapshot_position_is_closed_repeatedly_until_that_is_delivered() -> None:
     """An entry may be lost; else no checkpoint could be taken for ever."""
     bench = Bench()
     point = bench.begin()
@@ -428,7 +428,7 @@ def test_a_point_that_nobody_reads_is_closed_again_and_again_until_that_is_order
     assert bench.tick(TIMEOUT_MS) == []
 
 
-def test_a_point_that_comes_when_its_export_was_given_up_is_closed_at_once() -> None:
+def test_a_point_that_comes_when_its_export_was_abandoned_is_closed_at_once() -> None:
     bench = Bench()
     bench.export.order(TOKEN, bench.output)
     (entry,) = bench.ordered()
@@ -437,7 +437,7 @@ def test_a_point_that_comes_when_its_export_was_given_up_is_closed_at_once() -> 
     assert bench.tick() == [PointClosed(1, [])]
 
 
-def test_a_second_point_that_nobody_reads_is_closed_without_waiting() -> None:
+def test_a_second_unused_position_is_closed_without_waiting() -> None:
     bench = Bench()
     bench.begin()
     bench.export.abort(TOKEN, bench.output)

@@ -141,7 +141,7 @@ def test_answers_out_of_turn_are_refused() -> None:
     assert not filling.on_set(POINT)
 
 
-def test_another_giver_is_asked_for_exactly_what_has_not_come() -> None:
+def test_another_donor_is_asked_for_exactly_what_has_not_come() -> None:
     """What is here was checked against the voted digest, whoever gave it."""
     parts = parts_of(8)
     filling = filling_of(parts, NEAR, FAR)
@@ -160,7 +160,7 @@ def test_another_giver_is_asked_for_exactly_what_has_not_come() -> None:
     assert not filling.waits_for_sender, "the domain is to consume them now"
 
 
-def test_givers_are_asked_in_turn_and_there_is_an_end() -> None:
+def test_donors_are_asked_in_turn_and_there_is_an_end() -> None:
     """Each copy more than once, for a message may be lost; then the state cannot be read."""
     filling = filling_of(parts_of(2), NEAR, FAR, FARTHER)
     seen = []
@@ -240,8 +240,8 @@ def test_only_copies_of_what_is_missing_count() -> None:
     assert not filling.has_tried_all
 
 
-def test_every_move_counts_one() -> None:
-    """If the number stands still, something is wrong."""
+def test_each_step_counts_as_progress() -> None:
+    """If the count does not change, the transfer is stuck."""
     parts = parts_of(2)
     filling = filling_of(parts)
     filling.wanted()
@@ -262,7 +262,7 @@ def test_every_move_counts_one() -> None:
     assert moves == [0, 1, 1, 1, 2, 2, 3, 3, 4, 4]
 
 
-def test_each_part_is_asked_of_who_gave_it() -> None:
+def test_each_part_is_fetched_from_a_donor_that_sent_it() -> None:
     """A copy that differs in one part serves for the others."""
     parts = parts_of(3)
     digests = [part_digest(POINT, i, i == 2, data) for i, data in enumerate(parts)]
@@ -271,10 +271,10 @@ def test_each_part_is_asked_of_who_gave_it() -> None:
 
 
 @given(st.integers(1, 12), st.lists(st.tuples(st.sampled_from("pcgx"), st.integers(0, 11)), max_size=60))
-def test_whatever_happens_the_domain_is_handed_a_prefix_of_the_voted_state(
+def test_whatever_happens_the_domain_is_sent_a_prefix_of_the_voted_state(
     count: int, happenings: list[tuple[str, int]]
 ) -> None:
-    """Parts come twice, late, wrong, of several givers; the domain answers in and out of turn."""
+    """Parts come twice, late, wrong, of several donors; the domain answers in and out of turn."""
     parts = parts_of(count)
     filling = filling_of(parts, NEAR, FAR)
     handed: list[int] = []
@@ -320,10 +320,7 @@ def test_a_single_copy_that_is_damaged_is_asked_for_a_few_times_and_not_for_ever
 
 
 def test_a_copy_that_comes_meanwhile_does_not_have_the_one_that_is_read_ignored() -> None:
-    """A nearer domain gives its state after the part was asked for elsewhere: the answer that was asked for counts.
-
-    Found by: roll-outs that stood still until their patience ran out.
-    """
+    """A nearer donor finishes after the part was requested elsewhere. The requested answer must still count."""
     data = b"part"
     holders = [FAR]
     digest = part_digest(POINT, 0, True, data)
@@ -338,7 +335,7 @@ def test_a_copy_that_comes_meanwhile_does_not_have_the_one_that_is_read_ignored(
     assert [type(frame) for frame in filling.frames()] == [SetState, SetPart]
 
 
-def test_a_part_that_its_disk_has_changed_is_told_of_and_the_next_copy_asked() -> None:
+def test_a_part_that_its_disk_has_changed_is_reported_and_the_next_copy_asked() -> None:
     parts = parts_of(1)
     filling = filling_of(parts, NEAR, FAR)
     filling.wanted()

@@ -29,7 +29,7 @@ def judge(vote: StateVote, gone: tuple[DomainId, ...] = (), convicted: tuple[Dom
 
 
 def test_equal_states_of_the_threshold_are_the_state() -> None:
-    """And who gave it is known."""
+    """The donors that sent it are known."""
     vote = vote_of(A0, P1)
     assert give(vote, P1, GOOD)
     assert judge(vote) == Pending()
@@ -56,7 +56,7 @@ def test_parts_are_agreed_on_while_the_rest_still_streams() -> None:
     assert (vote.agreed, vote.is_whole) == (GOOD, True)
 
 
-def test_what_comes_twice_or_after_a_gap_changes_nothing() -> None:
+def test_duplicates_and_reports_after_a_gap_change_nothing() -> None:
     """Reports are said again and again, and one in between may be lost."""
     vote = vote_of(A0, P1)
     assert vote.report(A0, 0, GOOD[:2], is_complete=False)
@@ -82,8 +82,8 @@ def test_a_state_that_differs_is_a_dissenters_from_that_part_on() -> None:
     assert vote.copies(2, near=1) == [A1, P1, A0]
 
 
-def test_who_differs_in_one_part_has_no_vote_on_the_later_ones() -> None:
-    """L10: two who were wrong before would else decide."""
+def test_a_donor_that_differs_in_one_part_has_no_vote_on_later_ones() -> None:
+    """L10: otherwise two faulty donors could decide."""
     vote = vote_of(A0, A1, P1)
     give(vote, A0, GOOD)
     give(vote, A1, BAD)
@@ -91,7 +91,7 @@ def test_who_differs_in_one_part_has_no_vote_on_the_later_ones() -> None:
     assert vote.agreed == GOOD[:1]
 
 
-def test_who_differs_in_one_part_has_no_vote_on_the_end_either() -> None:
+def test_a_donor_that_differs_in_one_part_has_no_vote_on_the_end() -> None:
     vote = vote_of(A0, A1, P1)
     give(vote, A0, GOOD)
     give(vote, A1, BAD)
@@ -109,7 +109,7 @@ def test_a_state_that_ends_earlier_is_another_one() -> None:
     assert not vote.is_whole
 
 
-def test_who_ends_early_or_goes_on_dissents() -> None:
+def test_a_donor_that_ends_early_or_late_dissents() -> None:
     """Even if all that it gave is right."""
     vote = vote_of(A0, A1, P0, P1)
     for domain, parts in ((A0, GOOD), (A1, GOOD), (P0, GOOD[:2]), (P1, [*GOOD, b"j" * 32])):
@@ -119,7 +119,7 @@ def test_who_ends_early_or_goes_on_dissents() -> None:
     assert vote.dissenters() == [P0, P1]
 
 
-def test_who_was_not_asked_and_who_gave_it_already_has_no_further_vote() -> None:
+def test_only_the_first_report_of_a_requested_donor_counts() -> None:
     """One vote per domain, the first."""
     vote = vote_of(A0, P1)
     assert not give(vote, P0, GOOD)
@@ -128,7 +128,7 @@ def test_who_was_not_asked_and_who_gave_it_already_has_no_further_vote() -> None
     assert vote.missing == (P1,)
 
 
-def test_what_a_convicted_domain_gave_does_not_count() -> None:
+def test_the_parts_of_a_faulty_donor_do_not_count() -> None:
     """Like its votes."""
     vote = vote_of(A0, A1, P1)
     for domain in (A0, A1):
@@ -148,7 +148,7 @@ def test_a_donor_that_is_gone_is_not_waited_for_and_what_it_gave_counts() -> Non
 
 
 def test_each_donor_that_is_silent_may_still_make_up_for_one_vote() -> None:
-    """Three are needed: one has given its state and one is silent, so there are too few."""
+    """Three are needed: one has sent its snapshot and one is silent, so there are too few."""
     vote = vote_of(A0, P1)
     give(vote, A0, GOOD)
     assert isinstance(vote.judge(3, 1, lambda _: True, lambda _: True), Exceeded)
@@ -157,13 +157,13 @@ def test_each_donor_that_is_silent_may_still_make_up_for_one_vote() -> None:
     assert more.judge(3, 1, lambda _: True, lambda _: True) == Pending()
 
 
-def test_a_convicted_donor_is_neither_counted_nor_waited_for() -> None:
+def test_a_faulty_donor_is_neither_counted_nor_waited_for() -> None:
     vote = vote_of(A0, A1, P1)
     give(vote, A0, GOOD)
     assert isinstance(judge(vote, convicted=(A1, P1)), Exceeded)
 
 
-def test_what_is_known_already_is_no_news_but_an_end_is() -> None:
+def test_a_repeated_report_is_no_news_but_its_end_is() -> None:
     vote = vote_of(A0, P1)
     assert vote.report(A0, 0, GOOD, is_complete=False)
     assert not vote.report(A0, 1, GOOD[1:], is_complete=False)
@@ -198,7 +198,7 @@ def test_the_first_difference_is_the_part_in_which_it_begins() -> None:
     assert short.first_difference(P0) == 2
 
 
-def test_who_has_not_come_to_a_part_and_differs_in_none_may_still_differ_there() -> None:
+def test_a_donor_that_has_not_reached_a_part_may_still_differ_there() -> None:
     vote = vote_of(A0, A1, P0, P1)
     for domain in (A0, A1):
         give(vote, domain, GOOD)
@@ -209,8 +209,8 @@ def test_who_has_not_come_to_a_part_and_differs_in_none_may_still_differ_there()
     assert vote.givers == [A0, P0, A1, P1]
 
 
-def test_wrong_is_whoever_differs_from_what_is_agreed_and_then_from_the_most() -> None:
-    """L10: counted together, however far each has come, and whatever became of it."""
+def test_donors_that_differ_from_the_agreed_parts_or_the_majority_count_as_wrong() -> None:
+    """L10: they are counted together, whatever their progress and role."""
     vote = vote_of(A0, A1, P0, P1)
     for domain, part in ((A0, b"g"), (P1, b"g"), (A1, b"x")):
         vote.report(domain, 0, [part * 32], is_complete=False)
@@ -228,7 +228,9 @@ states = st.lists(st.sampled_from([b"a" * 32, b"b" * 32]), max_size=4)
 
 
 @given(st.lists(states, min_size=4, max_size=4), st.randoms(use_true_random=False))
-def test_however_parts_come_the_same_is_agreed_on(all_states: list[list[bytes]], order: random.Random) -> None:
+def test_the_agreed_parts_do_not_depend_on_the_order_of_reports(
+    all_states: list[list[bytes]], order: random.Random
+) -> None:
     """Servers hear of them in different orders; what one has agreed on no other contradicts."""
     donors = (A0, A1, P0, P1)
     whole = vote_of(*donors)

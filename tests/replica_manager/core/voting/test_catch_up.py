@@ -1,4 +1,4 @@
-"""What a peer whose link was broken is told again."""
+"""What is sent again to a peer whose link was broken."""
 
 import pytest
 
@@ -30,7 +30,7 @@ def log_of(count: int) -> RequestLog:
 
 
 def helped(peers: CatchUp, now_ms: int, requests: RequestLog) -> list[tuple[int, list[int]]]:
-    """One tick; return who is sent votes on which numbers."""
+    """Run one tick, and return which peer is sent votes on which requests."""
     output = CoreOutput()
     peers.on_timer(now_ms, requests, UpdateBuffer(), FEEDS, output)
     return [(server, message.sequences) for server, message in output.sends if isinstance(message, Votes)]
@@ -83,7 +83,7 @@ def test_one_resending_covers_only_so_many_numbers(monkeypatch: pytest.MonkeyPat
     assert helped(peers, NOW_MS + TIMEOUT_MS, log_of(5)) == [(1, [2, 3])]
 
 
-def test_who_is_no_member_any_more_is_forgotten() -> None:
+def test_a_former_member_is_forgotten() -> None:
     peers, requests = CatchUp(TIMEOUT_MS), log_of(3)
     for server in (1, 2, 7):
         peers.on_position(server, 1, NOW_MS)
@@ -94,7 +94,7 @@ def test_who_is_no_member_any_more_is_forgotten() -> None:
     assert [server for server, _ in helped(peers, NOW_MS + TIMEOUT_MS, requests)] == [1]
 
 
-def test_where_each_believes_its_own_domain_nobody_is_helped() -> None:
+def test_no_peer_is_helped_in_a_mode_without_voting() -> None:
     peers = CatchUp(TIMEOUT_MS, is_helping=False)
     peers.on_position(1, 0, NOW_MS)
     assert helped(peers, NOW_MS + 5 * TIMEOUT_MS, log_of(3)) == []
@@ -112,10 +112,10 @@ def told_again(*, is_skipped: bool) -> list[int]:
     return [sequence for notice in notices for sequence in notice.sequences]
 
 
-def test_what_is_stable_is_told_again() -> None:
+def test_stable_results_are_sent_again() -> None:
     assert told_again(is_skipped=False) == [1]
 
 
-def test_a_skip_is_no_result_to_be_told() -> None:
+def test_a_skip_is_not_sent_as_a_result() -> None:
     """A peer that has not delivered the decision would answer its client with the empty reply."""
     assert told_again(is_skipped=True) == []

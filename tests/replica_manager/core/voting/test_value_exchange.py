@@ -1,4 +1,4 @@
-"""Values between servers: who is asked, who sends unasked, and when.
+"""How values travel between servers: when they are fetched and when pushed.
 
 Source: docs/protocol.md, M10.
 """
@@ -63,7 +63,7 @@ class Bench:
         return record
 
     def stable(self, *voters: DomainId) -> RequestRecord:
-        """A number that is stable by a notice, and for which these have voted."""
+        """Return a request that is stable by a notice, and on which these domains have voted."""
         record = self.deliver()
         record.votes = dict.fromkeys(voters, RIGHT)
         record.stable_digest = RIGHT
@@ -74,7 +74,7 @@ class Bench:
         self.values.on_roles_changed()
 
     def ask(self, record: RequestRecord) -> list[int]:
-        """Ask at once, perhaps; return whom."""
+        """Ask for the value if that is due, and return the servers that are asked."""
         self.values.maybe_ask(record, self.output)
         return self.asked()
 
@@ -97,7 +97,7 @@ class Bench:
 # -- asking ------------------------------------------------------------------------------------------------------
 
 
-def test_a_value_that_no_domain_here_will_give_is_asked_for_at_once_from_who_has_voted_for_it() -> None:
+def test_a_value_that_no_local_domain_will_produce_is_fetched_at_once_from_a_voter() -> None:
     """The own domain has said something else."""
     bench = Bench()
     record = bench.stable(A2)
@@ -157,7 +157,7 @@ def test_of_a_number_known_from_a_notice_alone_any_other_live_server_may_have_th
     assert bench.tick(2 * TIMEOUT_MS) == [2]
 
 
-def test_nobody_is_asked_where_nobody_is_left() -> None:
+def test_no_value_is_fetched_if_no_peer_is_left() -> None:
     bench = Bench()
     bench.feeds[A0].confirmed = 1
     for number, server in enumerate((1, 2), 1):
@@ -166,7 +166,7 @@ def test_nobody_is_asked_where_nobody_is_left() -> None:
     assert bench.ask(record) == []
 
 
-def test_who_has_voted_here_or_has_left_is_not_asked() -> None:
+def test_this_server_and_departed_ones_are_not_asked() -> None:
     bench = Bench()
     bench.feeds[A0].confirmed = 1
     record = bench.stable(A0, A1, A2)
@@ -201,7 +201,7 @@ def test_only_so_many_values_are_asked_for_at_a_time(monkeypatch: pytest.MonkeyP
     assert bench.tick(NOW_MS) == [1, 1]
 
 
-def test_what_came_meanwhile_is_not_asked_for() -> None:
+def test_a_value_that_arrived_meanwhile_is_not_fetched() -> None:
     bench = Bench()
     bench.feeds[A0].confirmed = 1
     record = bench.stable(A1)
@@ -245,7 +245,7 @@ def test_a_peer_that_asks_gets_the_value_of_that_digest() -> None:
 
 
 def test_the_lowest_live_server_that_has_voted_sends_to_those_without_a_domain() -> None:
-    """Else a server without one would ask for every value, one by one."""
+    """Otherwise a server without one would ask for every value, one by one."""
     bench = Bench()
     bench.retire(A2)
     record = bench.stable(A0, A1)
@@ -274,7 +274,7 @@ def test_when_the_lowest_has_left_the_next_one_sends() -> None:
     assert bench.sent() == [(2, Result(1, REPLY, UPDATE))]
 
 
-def test_learners_are_sent_values_too_and_nobody_sends_to_itself() -> None:
+def test_learners_are_sent_values_too_and_no_server_sends_to_itself() -> None:
     """They are in no quorum, and have no domain that votes."""
     bench = Bench()
     bench.learners.update({7, 8})
@@ -291,7 +291,7 @@ def test_learners_are_sent_values_too_and_nobody_sends_to_itself() -> None:
     assert alone.sent() == []
 
 
-def test_nothing_is_sent_where_everybody_has_a_domain_or_nobody_has_voted() -> None:
+def test_nothing_is_pushed_if_every_server_has_a_domain_or_none_has_voted() -> None:
     bench = Bench()
     record = bench.stable(A0)
     record.values = {RIGHT: (REPLY, UPDATE)}

@@ -45,7 +45,7 @@ def votes(*digests: bytes) -> dict[DomainId, bytes]:
 def test_a_count_with_one_tolerated_fault_and_two_votes_needed(
     digests: tuple[bytes, ...], silent_active: int, silent_others: int, expected: VoteOutcome
 ) -> None:
-    """Who could still vote decides between waiting, asking more domains, and giving up."""
+    """The silent domains decide between waiting, activating more domains, and giving up."""
     outcome = count_votes(votes(*digests), 2, 1, silent_active, silent_others)
     assert (type(outcome), outcome) == (type(expected), expected)
 

@@ -17,14 +17,14 @@ from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.roles import Role
 
 ACTIVE_0, ACTIVE_1 = DomainId("s0.g1"), DomainId("s1.g1")
-SLEEPER_0, SLEEPER_1 = DomainId("s0.g2"), DomainId("s1.g2")
+PASSIVE_0, PASSIVE_1 = DomainId("s0.g2"), DomainId("s1.g2")
 STRANGER = DomainId("s1.g9")
 REPLY, UPDATE = b"reply", b"update"
 RIGHT, WRONG, OTHER = vote_digest(REPLY, UPDATE), vote_digest(b"wrong", b""), vote_digest(b"other", b"")
 
 
 class Bench:
-    """A voter of a cell with two servers, its records, and what it told."""
+    """A voter of a cell with two servers, with its records and what it has reported."""
 
     def __init__(self, f: int = 1) -> None:
         self.cell = CellState(f, 100)
@@ -47,7 +47,7 @@ class Bench:
         )
 
     def deliver(self, *, is_request: bool = True) -> RequestRecord:
-        """Have the next number delivered; return its record, if it is a request's."""
+        """Have the next request delivered; return its record, if it is a request's."""
         sequence = self.requests.last + 1
         record = RequestRecord(sequence, ClientId(bytes(24)), 1, 1, bytes(32), b"p")
         self.requests.append(sequence, record if is_request else "Progress")
@@ -60,7 +60,7 @@ class Bench:
             self.voter.record_vote(DomainId(name.replace("_", ".")), sequence, digest)
 
 
-def test_the_first_threshold_votes_that_agree_make_a_number_stable() -> None:
+def test_the_first_threshold_votes_that_agree_make_a_request_stable() -> None:
     """And complete as soon as its value is here, once."""
     bench = Bench()
     record = bench.deliver()
@@ -80,8 +80,8 @@ def test_the_first_threshold_votes_that_agree_make_a_number_stable() -> None:
     assert bench.findings == []
 
 
-def test_what_is_complete_counts_as_kept_once() -> None:
-    """By that a server notices that another one lags behind, and when it has to take no more requests."""
+def test_a_complete_request_counts_as_kept_once() -> None:
+    """That count shows when a peer lags, and when this server must refuse requests."""
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT, s1_g1=RIGHT)
@@ -111,7 +111,7 @@ def test_the_same_vote_again_is_one_vote() -> None:
     assert not record.is_contested
 
 
-def test_a_second_different_vote_convicts_and_the_first_one_stands() -> None:
+def test_a_second_different_vote_proves_a_fault_and_the_first_one_stands() -> None:
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT)
@@ -123,18 +123,18 @@ def test_a_second_different_vote_convicts_and_the_first_one_stands() -> None:
     assert record.stable_digest == RIGHT
 
 
-def test_a_vote_that_comes_late_and_differs_convicts() -> None:
+def test_a_late_vote_that_differs_proves_a_fault() -> None:
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT, s1_g1=RIGHT, s0_g2=RIGHT)
     assert bench.findings == []
     assert not record.is_contested
     bench.vote(1, s1_g2=WRONG)
-    assert bench.findings == [Contradiction(SLEEPER_1, 1, "differs")]
+    assert bench.findings == [Contradiction(PASSIVE_1, 1, "differs")]
     assert record.is_contested
 
 
-def test_who_differs_when_a_number_becomes_stable_is_convicted() -> None:
+def test_a_dissenter_is_proven_faulty_when_the_request_becomes_stable() -> None:
     """The third vote decides; the full count finds the dissenter."""
     bench = Bench()
     record = bench.deliver()
@@ -148,22 +148,22 @@ def test_who_differs_when_a_number_becomes_stable_is_convicted() -> None:
 
 
 def test_votes_that_do_not_count_make_nothing_stable() -> None:
-    """Of a domain that the cell does not know, or that is convicted."""
+    """Of a domain that the cell does not know, or that is proven faulty."""
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s1_g9=RIGHT, s0_g1=RIGHT)
     assert record.stable_digest is None
     assert bench.voter.counted_votes(record) == {ACTIVE_0: RIGHT}
     table = bench.cell.table
-    table.mark_proven_faulty(bench.cell.domains[SLEEPER_1], "differs", 1)
+    table.mark_proven_faulty(bench.cell.domains[PASSIVE_1], "differs", 1)
     bench.vote(1, s1_g2=RIGHT)
     assert record.stable_digest is None
     bench.vote(1, s1_g1=RIGHT)
     assert record.stable_digest == RIGHT
 
 
-def test_equal_votes_that_are_too_few_diverge_from_nobody() -> None:
-    """Nobody is contradicted, but more voters are needed: an active domain is retired, its vote is not to be had."""
+def test_too_few_equal_votes_are_short_and_not_diverged() -> None:
+    """No vote is contradicted, but a retired domain must be replaced as a voter."""
     bench = Bench()
     bench.cell.table.mark_proven_faulty(bench.cell.domains[ACTIVE_1], "differs", 1)
     record = bench.deliver()
@@ -186,10 +186,10 @@ def test_more_contradictions_than_may_be_faulty_answer_nothing() -> None:
     assert record.is_contested
 
 
-def test_equal_votes_with_nobody_left_to_vote_are_too_many_faults() -> None:
-    """Nobody is contradicted, and yet nothing may be answered: it is said like any other such number."""
+def test_too_few_equal_votes_without_further_voters_exceed_the_fault_bound() -> None:
+    """No vote is contradicted, but the request cannot be answered, and that is reported."""
     bench = Bench()
-    for domain in (ACTIVE_1, SLEEPER_0, SLEEPER_1):
+    for domain in (ACTIVE_1, PASSIVE_0, PASSIVE_1):
         bench.cell.table.mark_proven_faulty(bench.cell.domains[domain], "differs", 1)
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT)
@@ -229,7 +229,7 @@ def test_votes_that_come_before_their_number_wait_for_it() -> None:
 
 
 def test_votes_on_commands_are_forgotten() -> None:
-    """Nobody executes them: a vote on one is a mistake, and must not be kept for ever."""
+    """No domain executes a command, so such a vote is a mistake and must not be kept."""
     bench = Bench()
     bench.deliver(is_request=False)
     bench.vote(1, s0_g1=RIGHT)
@@ -309,12 +309,12 @@ def test_a_batch_of_votes_is_one_digest_per_number() -> None:
 
 
 def test_the_lag_is_counted_from_the_first_vote_for_domains_that_were_active_all_along() -> None:
-    """Whoever was activated for a number is late by the stall itself."""
+    """A domain that was activated for a request is late because of the stall."""
     bench = Bench()
     for _ in range(5):
         bench.deliver()
-    bench.cell.table.change(bench.cell.domains[SLEEPER_0], Role.ACTIVE, "offered", 5)
-    bench.cell.table.change(bench.cell.domains[SLEEPER_1], Role.ACTIVE, "offered", 4)
+    bench.cell.table.change(bench.cell.domains[PASSIVE_0], Role.ACTIVE, "offered", 5)
+    bench.cell.table.change(bench.cell.domains[PASSIVE_1], Role.ACTIVE, "offered", 4)
     bench.voter.now_ms = 1000
     bench.vote(5, s0_g1=RIGHT)
     assert bench.lags == []
@@ -326,10 +326,10 @@ def test_the_lag_is_counted_from_the_first_vote_for_domains_that_were_active_all
     bench.vote(5, s1_g9=RIGHT)
     assert bench.lags == [(ACTIVE_1, 30)]
     bench.vote(5, s1_g2=RIGHT)
-    assert bench.lags == [(ACTIVE_1, 30), (SLEEPER_1, 70)]
+    assert bench.lags == [(ACTIVE_1, 30), (PASSIVE_1, 70)]
 
 
-def test_a_sleeper_that_votes_on_an_old_number_says_nothing_about_the_pace() -> None:
+def test_a_passive_replica_that_votes_on_an_old_number_says_nothing_about_the_pace() -> None:
     bench = Bench()
     bench.deliver()
     bench.vote(1, s0_g1=RIGHT, s0_g2=RIGHT)
@@ -339,7 +339,7 @@ def test_a_sleeper_that_votes_on_an_old_number_says_nothing_about_the_pace() -> 
 # -- settled, frozen, skipped ------------------------------------------------------------------------------------
 
 
-def test_what_was_stable_before_a_restart_is_not_voted_on_but_votes_are_kept() -> None:
+def test_a_settled_request_is_not_decided_again_but_its_votes_are_kept() -> None:
     bench = Bench()
     record = bench.deliver()
     record.is_settled = True
@@ -352,8 +352,8 @@ def test_what_was_stable_before_a_restart_is_not_voted_on_but_votes_are_kept() -
     assert bench.findings == []
 
 
-def test_no_vote_and_no_notice_ends_what_this_server_has_consented_to_skip() -> None:
-    """The others are asked meanwhile; whoever believed a vote now would answer what they skip."""
+def test_neither_votes_nor_notices_decide_a_frozen_request() -> None:
+    """Otherwise this server could answer a request that the others skip."""
     bench = Bench()
     record = bench.deliver()
     record.is_frozen = True
@@ -366,8 +366,8 @@ def test_no_vote_and_no_notice_ends_what_this_server_has_consented_to_skip() -> 
     assert record.stable_digest == RIGHT
 
 
-def test_a_skipped_number_has_no_reply_and_no_update_and_convicts_nobody() -> None:
-    """Who executed it did nothing wrong."""
+def test_a_skipped_request_has_no_reply_and_no_update_and_proves_no_fault() -> None:
+    """The domains that executed it did nothing wrong."""
     bench = Bench()
     record = bench.deliver()
     record.is_frozen = record.is_held = True
@@ -388,7 +388,7 @@ def test_a_skipped_number_has_no_reply_and_no_update_and_convicts_nobody() -> No
 # -- what peers say is stable ------------------------------------------------------------------------------------
 
 
-def test_a_notice_makes_a_number_stable_and_shows_who_was_wrong() -> None:
+def test_a_notice_makes_a_request_stable_and_reveals_dissenters() -> None:
     """Managers are trusted; a vote for another digest is a proof."""
     bench = Bench()
     record = bench.deliver()
@@ -401,7 +401,7 @@ def test_a_notice_makes_a_number_stable_and_shows_who_was_wrong() -> None:
     assert len(bench.findings) == 1
 
 
-def test_a_notice_that_nobody_contradicts_accuses_nobody() -> None:
+def test_a_notice_without_contradiction_proves_no_fault() -> None:
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT)
@@ -411,8 +411,8 @@ def test_a_notice_that_nobody_contradicts_accuses_nobody() -> None:
     assert not record.is_contested
 
 
-def test_two_servers_that_believed_different_domains_are_told_of() -> None:
-    """More than f faults.  Nothing can be taken back, but it is said."""
+def test_different_stable_results_on_two_servers_are_reported() -> None:
+    """This takes more than f faults. Nothing can be taken back."""
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT, s1_g1=RIGHT)
@@ -424,7 +424,7 @@ def test_two_servers_that_believed_different_domains_are_told_of() -> None:
 # -- counting again, and the prefix ------------------------------------------------------------------------------
 
 
-def test_a_departure_counts_open_numbers_again() -> None:
+def test_a_departure_counts_open_requests_again() -> None:
     """`f'` and `T` are smaller then: one vote is enough where the server that left was fenced."""
     bench = Bench()
     records = [bench.deliver() for _ in range(4)]
@@ -439,8 +439,8 @@ def test_a_departure_counts_open_numbers_again() -> None:
     assert [record.stable_digest for record in records] == [RIGHT, None, None, RIGHT]
 
 
-def test_what_is_stable_is_not_counted_again() -> None:
-    """Of what was answered nothing is taken back, whatever counts by now."""
+def test_a_stable_request_is_not_counted_again() -> None:
+    """A reply is never taken back, whichever votes count now."""
     bench = Bench()
     record = bench.deliver()
     bench.vote(1, s0_g1=RIGHT, s1_g1=RIGHT)
@@ -482,7 +482,7 @@ def test_values_that_are_missing_are_asked_for_oldest_first_and_only_so_many() -
     assert [record.sequence for record in bench.voter.wanting_value(10)] == [2, 5]
 
 
-def test_what_the_state_covers_that_a_server_begins_with_is_neither_judged_nor_asked_for() -> None:
+def test_requests_covered_by_the_initial_state_are_neither_decided_nor_fetched() -> None:
     """The prefix jumps over numbers that are open here, or whose values are missing."""
     bench = Bench()
     records = [bench.deliver() for _ in range(2)]

@@ -1,4 +1,4 @@
-"""What entries about faults do, and which of them are void.
+"""The effects of entries about faults, and which entries are ignored.
 
 Source: docs/protocol.md, L2, L5, L13.
 """
@@ -50,8 +50,8 @@ class Cell(OrderedCell):
 # -- ends and proofs -------------------------------------------------------------------------------------------------
 
 
-def test_a_domain_that_stopped_is_retired_once_and_its_votes_count_on() -> None:
-    """It is not convicted of anything."""
+def test_a_stopped_domain_is_retired_once_and_its_votes_still_count() -> None:
+    """It is not proven faulty."""
     cell = Cell()
     effects = cell.order(Stopped(A1, "killed", 0, 0))
     assert effects[0] == RoleChanged(A1, Role.RETIRED, "killed")
@@ -60,7 +60,7 @@ def test_a_domain_that_stopped_is_retired_once_and_its_votes_count_on() -> None:
     assert cell.order(Stopped(UNKNOWN, "killed", 0, 0)) == ()
 
 
-def test_a_convicted_domain_counts_no_more_also_if_it_was_retired_before() -> None:
+def test_votes_of_a_faulty_domain_stop_counting_even_if_it_was_already_retired() -> None:
     cell = Cell()
     cell.order(Stopped(A1, "killed", 0, 0))
     assert cell.order(Convicted(A1, 1, "its vote differs", 0))[0] == RoleChanged(
@@ -71,7 +71,7 @@ def test_a_convicted_domain_counts_no_more_also_if_it_was_retired_before() -> No
     assert cell.order(Convicted(UNKNOWN, 1, "its vote differs", 0)) == ()
 
 
-def test_ends_at_one_number_are_counted_until_it_is_held() -> None:
+def test_crashes_at_one_request_are_counted_until_it_is_held() -> None:
     """More than `f'`: a poison request."""
     cell = Cell()
     cell.advance(1)
@@ -94,7 +94,7 @@ def test_a_suspicion_is_noted_once() -> None:
 # -- stalls ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_late_vote_opens_a_round_and_who_is_silent_is_suspected() -> None:
+def test_a_late_vote_opens_a_round_and_silent_domains_are_suspected() -> None:
     cell = Cell()
     cell.advance(1)
     effects = cell.stall(1, 1, (A0,))
@@ -103,13 +103,13 @@ def test_a_late_vote_opens_a_round_and_who_is_silent_is_suspected() -> None:
     assert (cell.state.round.sequence, cell.state.round.count, cell.state.round.opened_at) == (1, 1, 2)
 
 
-def test_votes_that_diverge_accuse_nobody() -> None:
+def test_diverging_votes_cause_no_suspicion() -> None:
     cell = Cell()
     cell.advance(1)
     assert cell.stall(1, 1, (A0,), is_late=False) == (RoundOpened(1, 1, 1, (A0,)),)
 
 
-def test_who_became_active_after_what_the_proposer_had_seen_is_not_late() -> None:
+def test_a_domain_activated_after_the_stall_was_proposed_is_not_late() -> None:
     cell = Cell()
     cell.advance(1)
     cell.order(Promote(P1, 1))
@@ -117,14 +117,14 @@ def test_who_became_active_after_what_the_proposer_had_seen_is_not_late() -> Non
     assert DomainSuspected(P1, "no vote on 1 in time") in cell.stall(1, 1, (A0, A1), seen=4)
 
 
-def test_who_was_active_at_the_last_position_that_the_proposer_had_seen_is_late() -> None:
+def test_a_domain_that_was_active_when_the_stall_was_proposed_is_late() -> None:
     cell = Cell()
     cell.advance(1)
     cell.order(Promote(P1, 1))
     assert DomainSuspected(P1, "no vote on 1 in time") in cell.stall(1, 1, (A0, A1), seen=2)
 
 
-def test_who_is_suspected_already_is_not_suspected_again() -> None:
+def test_a_suspected_domain_is_not_suspected_again() -> None:
     cell = Cell()
     cell.advance(1)
     cell.order(Suspected(A1, "late", 0))
@@ -134,7 +134,7 @@ def test_who_is_suspected_already_is_not_suspected_again() -> None:
 @pytest.mark.parametrize(
     ("sequence", "count", "is_obsolete"), [(3, 1, False), (2, 1, True), (3, 0, True), (3, 2, False)]
 )
-def test_a_stall_of_what_all_have_stable_or_that_asks_for_nobody_is_void(
+def test_a_stall_of_a_stable_request_or_for_zero_domains_is_ignored(
     sequence: int, count: int, is_obsolete: bool
 ) -> None:
     cell = Cell()
@@ -144,7 +144,7 @@ def test_a_stall_of_what_all_have_stable_or_that_asks_for_nobody_is_void(
     assert (cell.stall(sequence, count) == ()) is is_obsolete
 
 
-def test_a_stall_of_who_has_not_seen_a_round_for_it_is_void() -> None:
+def test_a_stall_whose_proposer_had_not_seen_the_round_is_ignored() -> None:
     """L2."""
     cell = Cell()
     cell.advance(1)
@@ -156,7 +156,7 @@ def test_a_stall_of_who_has_not_seen_a_round_for_it_is_void() -> None:
 # -- offers ----------------------------------------------------------------------------------------------------------
 
 
-def test_offers_are_accepted_of_passive_domains_as_many_as_asked_for() -> None:
+def test_only_the_requested_number_of_passive_domains_is_accepted() -> None:
     cell = Cell()
     cell.advance(1)
     cell.stall(1, 1, (A0,), is_late=False)
@@ -171,7 +171,7 @@ def test_offers_are_accepted_of_passive_domains_as_many_as_asked_for() -> None:
 # -- the planner's wishes --------------------------------------------------------------------------------------------
 
 
-def test_a_sleeper_is_promoted_unless_roles_have_changed_since() -> None:
+def test_a_passive_replica_is_promoted_unless_roles_have_changed_since() -> None:
     """L5."""
     cell = Cell()
     assert cell.order(Promote(A0, 0)) == ()
@@ -195,7 +195,7 @@ def test_an_active_domain_is_demoted_as_long_as_enough_stay() -> None:
 # -- operators -------------------------------------------------------------------------------------------------------
 
 
-def test_an_operator_decides_about_open_numbers_only() -> None:
+def test_an_operator_can_resolve_only_open_requests() -> None:
     cell = Cell()
     cell.advance(3)
     for server in (0, 1):
@@ -206,7 +206,7 @@ def test_an_operator_decides_about_open_numbers_only() -> None:
     assert cell.order(Resolve(2, "skip", 7)) == (ConsentWanted(2),)
 
 
-def test_a_retry_lets_domains_be_fed_the_number_again() -> None:
+def test_a_retry_releases_a_held_request() -> None:
     cell = Cell()
     cell.advance(1)
     cell.order(Stopped(A1, "killed", 0, 1))
@@ -216,7 +216,7 @@ def test_a_retry_lets_domains_be_fed_the_number_again() -> None:
     assert not cell.state.poison.is_held(1)
 
 
-def test_a_number_is_skipped_when_every_live_server_consents() -> None:
+def test_a_request_is_skipped_when_every_live_server_consents() -> None:
     cell = Cell()
     cell.advance(2)
     cell.order(Resolve(1, "skip", 7))
@@ -226,7 +226,7 @@ def test_a_number_is_skipped_when_every_live_server_consents() -> None:
     assert cell.state.poison.skipped == {1}
 
 
-def test_a_server_that_has_it_stable_objects() -> None:
+def test_a_server_with_a_stable_result_refuses_a_skip() -> None:
     cell = Cell()
     cell.advance(2)
     cell.order(Resolve(1, "skip", 7))
@@ -241,7 +241,7 @@ def test_a_server_that_has_it_stable_objects() -> None:
 # -- rounds that open themselves -------------------------------------------------------------------------------------
 
 
-def test_an_end_that_leaves_too_few_active_domains_opens_a_round() -> None:
+def test_a_crash_that_leaves_too_few_active_domains_opens_a_round() -> None:
     cell = Cell()
     effects = cell.order(Stopped(A1, "killed", 0, 0))
     assert effects[-1] == RoundOpened(1, 1, 0, ()), "for every number"
@@ -249,7 +249,7 @@ def test_an_end_that_leaves_too_few_active_domains_opens_a_round() -> None:
     assert RoundOpened(2, 2) in cell.order(Stopped(A0, "killed", 0, 0)), "the open one asks for too few"
 
 
-def test_a_round_that_still_looks_for_enough_is_not_followed_by_another() -> None:
+def test_no_round_is_opened_while_the_current_one_asks_for_enough() -> None:
     cell = Cell()
     cell.advance(1)
     cell.stall(1, 2, (A0,), is_late=False)
@@ -259,7 +259,7 @@ def test_a_round_that_still_looks_for_enough_is_not_followed_by_another() -> Non
     assert cell.state.round.number == 1
 
 
-def test_without_a_sleeper_nobody_is_looked_for() -> None:
+def test_no_round_is_opened_without_a_passive_replica() -> None:
     cell = Cell()
     for domain in (P0, P1):
         cell.order(Stopped(domain, "killed", 0, 0))

@@ -1,4 +1,4 @@
-"""What entries of a proactive recovery do, and which of them are void.
+"""The effects of entries about a recovery, and which are ignored.
 
 Source: SPARE §4.5; docs/protocol.md, L6, L10.
 """
@@ -82,7 +82,7 @@ def filled(kind: str = LIGHTWEIGHT) -> Cell:
 # -- begin ---------------------------------------------------------------------------------------------------------
 
 
-def test_one_recovery_is_under_way_at_a_time_and_an_entry_that_was_ordered_twice_is_nothing() -> None:
+def test_one_recovery_runs_at_a_time_and_a_duplicate_entry_is_ignored() -> None:
     cell = Cell()
     assert cell.order(RecoveryBegun(LIGHTWEIGHT, 1, 5)) == (RecoveryBegan(1, LIGHTWEIGHT, 5),)
     assert cell.order(RecoveryBegun(LIGHTWEIGHT, 2, 6)) == (RecoveryRefused(6),)
@@ -93,7 +93,7 @@ def test_one_recovery_is_under_way_at_a_time_and_an_entry_that_was_ordered_twice
     assert cell.order(RecoveryBegun(LIGHTWEIGHT, 2, 8)) == (RecoveryBegan(2, LIGHTWEIGHT, 8),)
 
 
-def test_none_begins_while_the_cell_restarts() -> None:
+def test_no_recovery_begins_while_the_cell_restarts() -> None:
     cell = Cell()
     cell.order(RestartBegun(9))
     assert cell.order(RecoveryBegun(LIGHTWEIGHT, 1, 5)) == (RecoveryRefused(5),)
@@ -102,7 +102,7 @@ def test_none_begins_while_the_cell_restarts() -> None:
 # -- boots ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_next_generation_is_taken_in_once_per_server() -> None:
+def test_one_next_generation_is_accepted_per_server() -> None:
     cell = Cell()
     current = cell.begin()
     reason = "next generation, recovery 1"
@@ -120,14 +120,14 @@ def test_a_next_generation_is_taken_in_once_per_server() -> None:
         (NextBooted(P0, 1), "a name that is taken"),
     ],
 )
-def test_a_boot_that_is_not_of_this_recovery_is_nothing(entry: CellEntry, why: str) -> None:
+def test_a_boot_for_another_recovery_is_ignored(entry: CellEntry, why: str) -> None:
     cell = Cell()
     current = cell.begin()
     assert cell.order(entry) == (), why
     assert [one.fresh for one in current.renewals] == ["", ""]
 
 
-def test_after_the_point_nobody_boots_and_without_a_recovery_neither() -> None:
+def test_a_boot_after_the_snapshot_position_or_without_a_recovery_is_ignored() -> None:
     cell = Cell()
     assert cell.order(NextBooted(FRESH_0, 0)) == ()
     current = cell.begin()
@@ -138,7 +138,7 @@ def test_after_the_point_nobody_boots_and_without_a_recovery_neither() -> None:
 # -- the point -----------------------------------------------------------------------------------------------------
 
 
-def test_the_point_comes_when_all_are_booted_and_sleepers_suffice_in_a_lightweight_one() -> None:
+def test_a_lightweight_recovery_asks_the_passive_replicas_once_all_have_booted() -> None:
     cell = Cell()
     current = cell.begin()
     assert cell.point() == ()
@@ -154,7 +154,7 @@ def test_the_point_comes_when_all_are_booted_and_sleepers_suffice_in_a_lightweig
     assert cell.point() == (), "once"
 
 
-def test_a_point_that_was_ordered_twice_is_the_first_one_also_when_all_are_filled() -> None:
+def test_a_duplicate_snapshot_position_is_ignored_even_when_all_have_loaded() -> None:
     cell = filled()
     current = cell.state.recoveries.current
     assert current is not None
@@ -164,7 +164,7 @@ def test_a_point_that_was_ordered_twice_is_the_first_one_also_when_all_are_fille
     assert Cell().point() == (), "there is no recovery"
 
 
-def test_active_domains_give_theirs_too_in_a_resilient_one() -> None:
+def test_a_resilient_recovery_asks_the_active_domains_too() -> None:
     cell = Cell()
     cell.begin(RESILIENT)
     cell.boot()
@@ -174,8 +174,8 @@ def test_active_domains_give_theirs_too_in_a_resilient_one() -> None:
 
 
 @pytest.mark.parametrize("why", ["suspected", "was active", "missing", "elsewhere", "too few"])
-def test_a_lightweight_one_becomes_resilient_where_sleepers_are_not_enough(why: str) -> None:
-    """Only sleepers that were never active or suspected, of every live server, and `T` of them."""
+def test_a_lightweight_one_becomes_resilient_where_passive_replicas_are_not_enough(why: str) -> None:
+    """Only passive replicas that were never active or suspected, of every live server, and `T` of them."""
     cell = Cell()
     current = cell.begin()
     cell.boot()
@@ -195,7 +195,7 @@ def test_a_lightweight_one_becomes_resilient_where_sleepers_are_not_enough(why: 
     assert current.kind == RESILIENT
 
 
-def test_what_serves_an_operator_gives_way_and_another_repair_does_not() -> None:
+def test_a_recovery_preempts_a_checkpoint_but_not_a_repair() -> None:
     cell = Cell()
     cell.begin()
     cell.boot()
@@ -225,8 +225,8 @@ def test_a_next_generation_that_is_filled_waits_for_its_turn() -> None:
 # -- the switch ----------------------------------------------------------------------------------------------------
 
 
-def test_at_the_switch_the_sleeper_becomes_active_and_the_next_generation_sleeps() -> None:
-    """The old one goes on until its successor can do without it."""
+def test_a_switch_activates_the_passive_replica_and_makes_the_next_generation_passive() -> None:
+    """The old domain runs on until its successor has caught up."""
     cell = filled()
     effects = cell.switch(FRESH_0)
     assert RoleChanged(FRESH_0, Role.PASSIVE, "recovery 1") in effects
@@ -251,7 +251,7 @@ def test_one_server_switches_at_a_time_and_the_end_of_the_last_old_domain_is_the
     assert RecoveryEnded(1, LIGHTWEIGHT, 5, (0, 1), ()) in effects
 
 
-def test_a_switch_is_void_if_roles_changed_since_or_its_domain_is_not_filled() -> None:
+def test_a_switch_is_ignored_if_roles_changed_since_or_its_domain_is_not_filled() -> None:
     """L5."""
     cell = filled()
     seen = cell.state.sequence
@@ -267,7 +267,7 @@ def test_a_switch_is_void_if_roles_changed_since_or_its_domain_is_not_filled() -
     assert Cell().switch(FRESH_0) == ()
 
 
-def test_where_there_is_no_clean_sleeper_the_next_generation_takes_its_place_and_who_is_active_stays() -> None:
+def test_without_a_clean_passive_replica_the_next_generation_only_fills_that_gap() -> None:
     cell = filled()
     cell.order(Suspected(P0, "late", 0))
     cell.switch(FRESH_0)
@@ -277,7 +277,7 @@ def test_where_there_is_no_clean_sleeper_the_next_generation_takes_its_place_and
     assert (current.renewed, current.leaving) == ([0], ())
 
 
-def test_where_a_fault_has_activated_the_sleeper_already_the_older_active_one_goes() -> None:
+def test_if_a_fault_has_activated_the_passive_replica_the_older_active_domain_goes() -> None:
     cell = filled()
     cell.order(Promote(P0, cell.state.sequence))
     cell.switch(FRESH_0)
@@ -300,7 +300,7 @@ def test_a_suspected_active_one_goes_before_an_older_one() -> None:
     assert (renewal.old, renewal.successor) == (P0, A0)
 
 
-def test_a_sleeper_without_an_active_domain_beside_it_stays_a_sleeper() -> None:
+def test_a_passive_replica_on_a_server_without_an_active_domain_stays_passive() -> None:
     cell = filled()
     cell.order(Stopped(A0, "killed", 0, 0))
     cell.switch(FRESH_0)
@@ -313,7 +313,7 @@ def test_a_sleeper_without_an_active_domain_beside_it_stays_a_sleeper() -> None:
 # -- ends ----------------------------------------------------------------------------------------------------------
 
 
-def test_an_abort_ends_the_point_and_goes_on_without_those_that_are_not_filled() -> None:
+def test_an_abort_closes_the_snapshot_position_and_leaves_out_unloaded_domains() -> None:
     cell = Cell()
     cell.begin()
     cell.boot()
@@ -329,7 +329,7 @@ def test_an_abort_ends_the_point_and_goes_on_without_those_that_are_not_filled()
     assert cell.order(RecoveryAborted(1, "late")) == (), "those who are left are filled"
 
 
-def test_an_abort_leaves_a_point_that_is_not_the_recoverys() -> None:
+def test_an_abort_leaves_an_unrelated_snapshot_position_open() -> None:
     cell = Cell()
     cell.begin()
     cell.order(RecoveryPoint("checkpoint", 0, 9))
@@ -351,7 +351,7 @@ def test_a_server_that_leaves_takes_no_part_any_more() -> None:
     assert RecoveryEnded(1, LIGHTWEIGHT, 5, (0,), ()) in effects
 
 
-def test_an_entry_that_changes_nothing_overtakes_nobody() -> None:
+def test_an_entry_without_effect_makes_no_other_entry_stale() -> None:
     cell = Cell()
     cell.order(OpenClient(bytes(16), 0))
     assert cell.state.roles_changed_at == 0

@@ -1,4 +1,4 @@
-"""What a restart of the cell does to everything that was under way, and how it ends.
+"""How a cell restart affects the work in progress, and how it ends.
 
 Source: docs/protocol.md, L4.
 """
@@ -59,7 +59,7 @@ class Cell(OrderedCell):
         return effects
 
 
-def test_a_restart_that_was_ordered_twice_or_is_older_begins_once() -> None:
+def test_a_duplicate_or_older_restart_is_ignored() -> None:
     cell = Cell()
     assert cell.begin() == (RestartWanted(TOKEN),)
     cell.back(A0)
@@ -71,8 +71,8 @@ def test_a_restart_that_was_ordered_twice_or_is_older_begins_once() -> None:
     assert cell.state.restarting.cursors == ()
 
 
-def test_a_restart_ends_searches_and_states_and_gives_up_what_was_not_filled() -> None:
-    """Nobody remembers what was under way."""
+def test_a_restart_ends_rounds_and_snapshots_and_retires_starting_domains() -> None:
+    """The new processes do not know what was in progress."""
     cell = Cell()
     cell.order(OpenClient(bytes(16), 0))
     cell.order(Stalled(1, 1, [], 1, True))
@@ -87,8 +87,8 @@ def test_a_restart_ends_searches_and_states_and_gives_up_what_was_not_filled() -
     assert cell.role_of(P0) is Role.PASSIVE
 
 
-def test_a_recovery_goes_on_after_a_restart_without_servers_that_had_nothing_yet() -> None:
-    """Whatever was booted for it is gone: those that were as far boot once more."""
+def test_after_a_restart_a_recovery_continues_without_servers_that_had_not_booted() -> None:
+    """The domains that were booted for it are gone, so their servers boot again."""
     cell = Cell()
     cell.order(RecoveryBegun("resilient", 1, 5))
     cell.order(NextBooted(FRESH, 1))
@@ -106,8 +106,8 @@ def test_a_recovery_for_which_nothing_was_booted_ends_with_a_restart() -> None:
     assert cell.state.recoveries.current is None
 
 
-def test_a_restart_ends_the_asking_for_consent() -> None:
-    """Votes that are lost decide nothing about it any more."""
+def test_a_restart_cancels_a_pending_skip() -> None:
+    """The consents depended on votes that are lost."""
     cell = Cell()
     cell.order(OpenClient(bytes(16), 0))
     cell.order(OpenClient(bytes(16), 0))
@@ -118,7 +118,7 @@ def test_a_restart_ends_the_asking_for_consent() -> None:
 
 
 def test_when_all_are_back_all_are_active_and_go_on_from_their_own_cursors() -> None:
-    """All execute what is left of the log, until the planner sends some to sleep."""
+    """All execute what is left of the log, until the planner demotes some."""
     cell = Cell(served=10)
     cell.begin()
     for domain, cursor in ((A0, 9), (P0, 4), (A1, 8)):
@@ -135,7 +135,7 @@ def test_when_all_are_back_all_are_active_and_go_on_from_their_own_cursors() -> 
     assert {member.stable for member in cell.state.members.values()} == {7}
 
 
-def test_what_is_on_every_disk_or_was_stable_everywhere_is_not_voted_on_again() -> None:
+def test_requests_on_every_disk_or_stable_everywhere_are_not_voted_on_again() -> None:
     for stable, durable in ((6, 2), (2, 6)):
         cell = Cell()
         for _ in range(6):
@@ -148,7 +148,7 @@ def test_what_is_on_every_disk_or_was_stable_everywhere_is_not_voted_on_again() 
 
 
 @pytest.mark.parametrize("why", ["token", "unknown", "retired", "fresh", "none"])
-def test_who_is_not_waited_for_is_not_back(why: str) -> None:
+def test_a_report_of_an_unexpected_domain_is_ignored(why: str) -> None:
     cell = Cell()
     if why == "retired":
         cell.order(Stopped(P1, "killed", 0, 0))
@@ -168,7 +168,7 @@ def test_who_is_not_waited_for_is_not_back(why: str) -> None:
         assert cell.state.restarting.cursors == ()
 
 
-def test_a_later_process_of_a_server_says_anew_who_is_back() -> None:
+def test_a_later_process_of_a_server_reports_its_domains_again() -> None:
     cell = Cell(served=10)
     cell.begin()
     cell.back(A0, 5, run_id=1)
@@ -178,8 +178,8 @@ def test_a_later_process_of_a_server_says_anew_who_is_back() -> None:
 
 
 @pytest.mark.parametrize("entry", [Stopped(P1, "no disk", 0, 0), Convicted(P1, 0, "differs", 0)])
-def test_who_does_not_come_back_is_not_waited_for(entry: CellEntry) -> None:
-    """Also if it had been back already: what it claimed counts no more."""
+def test_a_restart_does_not_wait_for_a_stopped_domain(entry: CellEntry) -> None:
+    """If the domain had already come back, its cursor no longer counts."""
     cell = Cell(served=10)
     cell.begin()
     cell.back(P1, 11)
@@ -194,7 +194,7 @@ def test_who_does_not_come_back_is_not_waited_for(entry: CellEntry) -> None:
 
 
 @pytest.mark.parametrize("entry", [Stopped(P1, "no disk", 0, 0), Convicted(P1, 0, "differs", 0)])
-def test_the_last_one_that_does_not_come_back_ends_the_waiting(entry: CellEntry) -> None:
+def test_the_retirement_of_the_last_awaited_domain_completes_the_restart(entry: CellEntry) -> None:
     cell = Cell(served=10)
     cell.begin()
     for domain in (A0, P0, A1):
@@ -214,15 +214,15 @@ def test_a_server_that_leaves_meanwhile_ends_the_waiting_for_its_domains() -> No
 
 
 def test_no_round_is_opened_while_the_cell_restarts() -> None:
-    """Who is missing may still come back."""
+    """The missing domains may still come back."""
     cell = Cell()
     cell.begin()
     assert cell.order(Stopped(A1, "no disk", 0, 0))
     assert cell.state.round is None
 
 
-def test_a_report_from_before_the_restart_says_nothing() -> None:
-    """Chosen only now; what servers had stable before is not in their memory any more."""
+def test_a_progress_report_from_before_the_restart_is_ignored() -> None:
+    """The servers no longer know what was stable then."""
     cell = Cell()
     for _ in range(6):
         cell.order(OpenClient(bytes(16), 0))
@@ -237,8 +237,8 @@ def test_a_report_from_before_the_restart_says_nothing() -> None:
     assert cell.state.stable_all == 6
 
 
-def test_a_skip_is_told_to_have_been_given_up_when_a_server_leaves() -> None:
-    """Who left may have told its client what the others would skip."""
+def test_a_departure_reports_a_pending_skip_as_cancelled() -> None:
+    """The departed server may have answered the request."""
     cell = Cell()
     cell.order(OpenClient(bytes(16), 0))
     cell.order(OpenClient(bytes(16), 0))
@@ -256,10 +256,8 @@ def test_a_checkpoint_ends_with_the_restart() -> None:
 
 
 @pytest.mark.parametrize(("version", "begins"), [(1, True), (2, False)])
-def test_a_restart_that_was_ordered_while_another_one_went_on_is_void_when_that_is_complete(
-    version: int, begins: bool
-) -> None:
-    """Nobody would answer it.  Cells of version 1 begin it, as their older programs do (decision 0026)."""
+def test_a_restart_proposed_during_another_one_is_ignored_once_that_is_complete(version: int, begins: bool) -> None:
+    """No server would answer it. A cell at version 1 begins it, as its older releases do (decision 0026)."""
     cell = Cell(served=5)
     cell.state.version = version
     cell.begin(cell.state.sequence + 1)

@@ -1,4 +1,4 @@
-"""What entries about images do, and which of them are void.  Whole cells: `tests/scenarios/test_roll_outs.py`.
+"""The effects of entries about images, and which are ignored.
 
 Source: SPARE §4.5.4; docs/protocol.md, M5.
 """
@@ -101,7 +101,7 @@ class Cell(OrderedCell):
         self.order(Switch(fresh, self.state.sequence))
 
 
-def test_a_servers_image_is_settled_by_what_it_says_first() -> None:
+def test_the_first_report_settles_the_image_of_a_server() -> None:
     cell = Cell(is_settled=False)
     assert cell.order(SettleImage(0, OLD, 1)) == (ImageSettled(0, OLD),)
     assert cell.order(SettleImage(0, NEW, 1)) == ()
@@ -110,8 +110,8 @@ def test_a_servers_image_is_settled_by_what_it_says_first() -> None:
     assert [cell.state.domains[domain].image for domain in (A0, P0, A1)] == [OLD, OLD, ""]
 
 
-def test_states_are_given_in_the_newest_format_that_all_images_read() -> None:
-    """While a server is away nobody knows what it reads when it comes back."""
+def test_snapshots_use_the_newest_format_that_all_images_read() -> None:
+    """While a server is away, its format is unknown."""
     cell, other, plain = (Cell(is_settled=False) for _ in range(3))
     for each, state_format in ((cell, 3), (other, 3), (plain, 1)):
         each.order(SettleImage(1, OLD, state_format))
@@ -140,7 +140,7 @@ def test_a_roll_out_begins_with_the_servers_that_change() -> None:
         ("second", "roll-out 1 is under way"),
     ],
 )
-def test_what_cannot_be_rolled_out_is_refused_with_a_reason(why: str, objection: str) -> None:
+def test_an_impossible_roll_out_is_refused_with_a_reason(why: str, objection: str) -> None:
     cell = Cell(is_settled=why != "unknown")
     if why == "away":
         cell.order(ServerLeft(1, True))
@@ -162,7 +162,7 @@ def test_an_image_that_was_proven_is_settled_there() -> None:
 
 
 @pytest.mark.parametrize("entry", [ProveImage(A1, 1, 30), ProveImage(A0, 2, 30), ProveImage("", 1, 30)])
-def test_a_proof_of_another_domain_or_roll_out_is_none(entry: ProveImage) -> None:
+def test_a_proof_for_another_domain_or_roll_out_is_ignored(entry: ProveImage) -> None:
     cell = Cell()
     current = cell.prove(A0)
     assert cell.order(entry) == ()
@@ -193,17 +193,15 @@ def test_an_operator_halts_it_once() -> None:
         (Convicted(A0, 1, "its vote differs", 0), f"{A0} became retired: convicted: its vote differs"),
     ],
 )
-def test_what_speaks_against_a_domain_that_has_to_prove_itself_halts_the_roll_out(
-    entry: CellEntry, reason: str
-) -> None:
+def test_a_fault_of_the_proving_domain_halts_the_roll_out(entry: CellEntry, reason: str) -> None:
     cell = Cell()
     cell.prove(A0)
     assert RollOutHalted(1, reason) in cell.order(entry)
 
 
 @pytest.mark.parametrize(("image", "is_halted"), [(NEW, True), (OLD, False)])
-def test_a_conviction_speaks_against_the_image_that_the_convicted_ran(image: str, is_halted: bool) -> None:
-    """Also when it has been proven; a suspicion of such a domain does not."""
+def test_a_proven_fault_counts_against_the_image_of_that_domain(image: str, is_halted: bool) -> None:
+    """This holds for a proven image too, but a mere suspicion does not count then."""
     cell = Cell()
     current = cell.roll(0, 1)
     cell.state.table.records[P1] = cell.state.domains[P1]._replace(image=image)
@@ -213,7 +211,7 @@ def test_a_conviction_speaks_against_the_image_that_the_convicted_ran(image: str
     assert bool(current.halted) is is_halted
 
 
-def test_where_no_fault_is_tolerated_an_image_that_has_proven_nothing_goes_at_once() -> None:
+def test_an_unproven_image_is_retired_at_once_if_no_fault_is_tolerated() -> None:
     """It would decide alone."""
     cell = Cell()
     current = cell.prove(A0)
@@ -224,8 +222,8 @@ def test_where_no_fault_is_tolerated_an_image_that_has_proven_nothing_goes_at_on
     assert current.halted
 
 
-def test_a_restart_does_not_wait_for_a_domain_that_goes_because_its_image_has_proven_nothing() -> None:
-    """Nobody would boot it: the cell would stand still for ever."""
+def test_a_restart_does_not_wait_for_a_domain_retired_for_its_unproven_image() -> None:
+    """No server would boot it, so the cell would wait for ever."""
     cell = Cell()
     cell.state.version = 2
     cell.prove(A0)
@@ -238,10 +236,10 @@ def test_a_restart_does_not_wait_for_a_domain_that_goes_because_its_image_has_pr
 
 
 @pytest.mark.parametrize(("version", "is_taken_out"), [(1, True), (2, False)])
-def test_who_only_waits_for_the_new_image_to_take_over_does_not_make_up_for_it(
+def test_a_domain_that_awaits_its_retirement_does_not_make_up_for_an_unproven_image(
     version: int, is_taken_out: bool
 ) -> None:
-    """Its end may be ordered already.  Cells of version 1 count it, as their older programs do (decision 0026)."""
+    """Its retirement may be proposed already. A cell at version 1 counts it (decision 0026)."""
     cell = Cell()
     cell.state.version = version
     cell.roll(0, 1)
@@ -252,8 +250,8 @@ def test_who_only_waits_for_the_new_image_to_take_over_does_not_make_up_for_it(
     assert cell.state.is_present(FRESH) is not is_taken_out
 
 
-def test_a_departure_does_not_speak_against_an_image_that_has_proven_itself() -> None:
-    """Its server's sleeper is replaced too, whoever else is there."""
+def test_a_departure_does_not_count_against_a_proven_image() -> None:
+    """The passive replica of its server is still replaced."""
     cell = Cell()
     current = cell.roll(0, 1)
     cell.replace(FRESH)
@@ -275,7 +273,7 @@ def test_an_ordinary_recovery_brings_no_image_that_a_departure_could_make_doubtf
     assert current.halted == ""
 
 
-def test_a_halt_gives_up_what_is_being_filled_with_its_point() -> None:
+def test_a_halt_retires_the_loading_domain_and_closes_its_snapshot_position() -> None:
     cell = Cell()
     cell.roll(0, 1)
     step = cell.step()
@@ -287,8 +285,8 @@ def test_a_halt_gives_up_what_is_being_filled_with_its_point() -> None:
     assert cell.state.state_point is None
 
 
-def test_a_halt_gives_up_a_step_for_which_nothing_was_booted_yet() -> None:
-    """Else its server would go on to boot the new image."""
+def test_a_halt_ends_a_step_that_has_not_booted_a_domain_yet() -> None:
+    """Otherwise its server would go on to boot the new image."""
     cell = Cell()
     cell.roll(0, 1)
     cell.step()
@@ -304,7 +302,7 @@ def test_a_second_halt_changes_nothing_while_it_goes_back() -> None:
     assert current.halted == "enough"
 
 
-def test_on_the_way_back_nothing_has_to_be_proven() -> None:
+def test_a_rollback_needs_no_proof() -> None:
     """The former image would else be taken for the new one."""
     cell = Cell()
     current = cell.prove(A0)
@@ -326,7 +324,7 @@ def test_a_roll_out_does_not_end_before_its_last_step() -> None:
 
 
 def test_a_roll_out_does_not_end_while_the_cell_restarts() -> None:
-    """Who is there is known when all are back, or given up."""
+    """Only the end of the restart shows which domains exist."""
     cell = Cell()
     cell.prove(A0)
     cell.order(HaltRollOut(1, "enough"))
@@ -377,8 +375,8 @@ def test_the_format_is_not_raised_while_a_server_has_no_domain() -> None:
     assert _maybe_raise_format(cell.state) == ()
 
 
-def test_when_all_run_the_new_image_states_get_its_format_and_are_compared_next_time() -> None:
-    """Whatever the new image executes otherwise shows only there."""
+def test_a_complete_roll_out_raises_the_format_and_makes_the_next_recovery_resilient() -> None:
+    """Only a comparison of active domains shows what the new image executes differently."""
     cell = Cell()
     current = cell.roll(0, 1)
     current.proved += [0, 1]
@@ -389,7 +387,7 @@ def test_when_all_run_the_new_image_states_get_its_format_and_are_compared_next_
     assert cell.order(RecoveryBegun(LIGHTWEIGHT, 1, 5)) == (RecoveryBegan(1, RESILIENT, 5),)
 
 
-def test_the_way_back_goes_on_without_a_server_on_which_three_steps_have_failed() -> None:
+def test_a_rollback_leaves_out_a_server_after_three_failed_steps() -> None:
     cell = Cell()
     current = cell.prove(A0)
     cell.order(HaltRollOut(1, "enough"))
@@ -429,8 +427,8 @@ def test_a_server_that_leaves_is_left_out_and_the_image_is_not_to_blame() -> Non
     assert (current.halted, current.proving) == ("", "")
 
 
-def test_the_eight_newest_that_have_ended_are_kept_and_all_travels() -> None:
-    """As many as in every program: what members have kept is compared."""
+def test_the_eight_newest_roll_outs_are_kept_and_survive_a_snapshot() -> None:
+    """All releases keep the same number, because their states are compared."""
     roll_outs = RollOuts()
     roll_outs.settled = {0: OLD}
     for number in range(10):
@@ -453,13 +451,13 @@ def test_the_eight_newest_that_have_ended_are_kept_and_all_travels() -> None:
         ("enough", {0: "left"}, "incomplete"),
     ],
 )
-def test_what_came_of_it(halted: str, left_out: dict[int, str], outcome: str) -> None:
+def test_the_outcome_of_a_roll_out(halted: str, left_out: dict[int, str], outcome: str) -> None:
     roll_out = RollOut(1, 5, 3, {0: NEW, 1: NEW}, {0: OLD, 1: OLD}, halted=halted, left_out=left_out)
     assert roll_out.outcome == outcome
 
 
-def test_the_way_back_is_for_those_that_were_left_out_too() -> None:
-    """A server that has been away may have come again with its new image; who takes no part is not left out."""
+def test_a_rollback_includes_the_servers_that_were_left_out() -> None:
+    """Such a server may have rejoined with the new image."""
     roll_out = RollOut(1, 5, 3, {0: NEW, 1: NEW}, {0: OLD, 1: OLD}, proving=A0)
     roll_out.leave_out(1, "it left the cell")
     roll_out.leave_out(9, "it left the cell")

@@ -1,4 +1,4 @@
-"""What entries about states of domains do: checkpoints, exports, repairs, and the domains that are filled by them.
+"""The effects of entries about checkpoints, exports and repairs.
 
 Source: docs/protocol.md, M12.
 """
@@ -52,7 +52,7 @@ class Cell(OrderedCell):
 # -- checkpoints -----------------------------------------------------------------------------------------------------
 
 
-def test_at_a_checkpoint_every_active_and_passive_domain_gives_its_state() -> None:
+def test_at_a_checkpoint_every_active_and_passive_domain_sends_its_snapshot() -> None:
     cell = Cell()
     cell.order(Stopped(P1, "killed", 0, 0))
     (wanted,) = cell.checkpoint()
@@ -62,7 +62,7 @@ def test_at_a_checkpoint_every_active_and_passive_domain_gives_its_state() -> No
     assert cell.checkpoint(6) == (StateRefused(6, 2),)
 
 
-def test_a_checkpoint_ends_with_what_the_states_were() -> None:
+def test_a_checkpoint_ends_with_the_digests_of_its_snapshots() -> None:
     cell = Cell()
     cell.checkpoint()
     digests = [(str(A0), bytes(32)), (str(P0), b"x" * 32)]
@@ -90,7 +90,7 @@ def test_an_export_has_the_donors_of_a_repair_on_its_server() -> None:
     assert (point.kind, point.donors, point.token, point.domains, point.host) == (EXPORT, (P0, P1), 5, (), 0)
 
 
-def test_a_further_attempt_takes_the_place_of_the_one_before_and_asks_everybody() -> None:
+def test_a_further_attempt_replaces_the_earlier_one_and_asks_all_domains() -> None:
     cell = Cell()
     cell.export()
     ended, wanted = cell.export(attempt=1)
@@ -127,7 +127,7 @@ def test_only_its_own_server_ends_an_export() -> None:
 # -- repairs ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_repair_takes_in_its_fresh_domains_and_asks_as_few_as_can_be_enough() -> None:
+def test_a_repair_registers_its_fresh_domains_and_asks_as_few_donors_as_possible() -> None:
     cell = Cell()
     cell.order(Stopped(P0, "killed", 0, 0))
     changed, wanted = cell.repair(FRESH)
@@ -149,7 +149,7 @@ def test_another_servers_repair_is_refused_while_one_is_open_and_the_own_one_is_
     assert cell.state.domains[FRESH].since == 3
 
 
-def test_a_point_that_was_ordered_twice_is_void() -> None:
+def test_a_point_that_was_ordered_twice_is_ignored() -> None:
     """Its domain is filled from the first one."""
     cell = Cell()
     cell.repair(FRESH, seen=0)
@@ -158,8 +158,8 @@ def test_a_point_that_was_ordered_twice_is_void() -> None:
 
 
 @pytest.mark.parametrize("domains", [(P0,), (FRESH, OTHER), (FRESH, FRESH), ()])
-def test_what_cannot_be_filled_is_refused(domains: tuple[DomainId, ...]) -> None:
-    """A name that is taken, domains of two servers, one twice, none."""
+def test_a_repair_with_invalid_domains_is_refused(domains: tuple[DomainId, ...]) -> None:
+    """A name that is taken, domains of two servers, a duplicate, or none."""
     assert Cell().repair(*domains) == (RepairRefused(domains),)
 
 
@@ -167,10 +167,10 @@ def test_what_cannot_be_filled_is_refused(domains: tuple[DomainId, ...]) -> None
     ("version", "state_format", "is_refused"),
     [(2, 1, True), (2, 2, False), (2, 3, False), (2, 0, False), (1, 1, False)],
 )
-def test_who_does_not_read_the_states_of_this_cell_cannot_be_filled(
+def test_a_domain_that_cannot_read_the_snapshot_format_is_refused(
     version: int, state_format: int, is_refused: bool
 ) -> None:
-    """When it booted they had another format.  Some do not say what they read; programs of version 1 do not ask."""
+    """The format was raised after its boot. Some domains report no format, and version 1 does not check."""
     cell = Cell()
     cell.state.version, cell.state.roll_outs.state_format = version, 2
     effects = cell.order(RepairPoint([FRESH], 0, 0, "image-1", state_format))
@@ -179,8 +179,8 @@ def test_who_does_not_read_the_states_of_this_cell_cannot_be_filled(
 
 
 @pytest.mark.parametrize("kind", [CHECKPOINT, EXPORT])
-def test_what_serves_an_operator_gives_way_and_is_told(kind: str) -> None:
-    """One domain that does not give its state would else keep every repair out, also its own."""
+def test_a_repair_preempts_a_checkpoint_and_reports_that(kind: str) -> None:
+    """Otherwise a domain that never sends its snapshot could block its own replacement."""
     cell = Cell()
     cell.order(RecoveryPoint(kind, 0, 5), server=1)
     assert cell.repair(FRESH)[:2] == (StateEnded(1), StateRefused(5, 2))
@@ -229,7 +229,7 @@ def test_a_donor_that_ends_ends_no_point() -> None:
     assert cell.state.open_point == 1
 
 
-def test_a_suspected_domain_gives_its_state_only_where_others_are_too_few() -> None:
+def test_a_suspected_domain_sends_its_snapshot_only_where_others_are_too_few() -> None:
     cell = Cell()
     cell.order(Promote(P1, 0))
     cell.order(Suspected(P0, "late", 0))
