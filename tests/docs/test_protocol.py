@@ -1,5 +1,6 @@
-"""The rules and decisions that the code cites exist, and so do the files that their pages name."""
+"""The rules and decisions that the code cites exist, and so do the files and functions that their pages name."""
 
+import ast
 import re
 from functools import cache
 from pathlib import Path
@@ -43,7 +44,7 @@ def cited_rules(text: str) -> set[str]:
 
 
 def test_every_id_of_a_citation_is_found() -> None:
-    text = "See docs/protocol.md, L2: rounds; L5: stale role changes. S0 is a variable, but `M1` is a rule."
+    text = "See docs/protocol.md, L2; L5: stale role changes are ignored. S0 is a variable, but `M1` is a rule."
     assert cited_rules(text) == {"L2", "L5", "M1"}
 
 
@@ -63,6 +64,61 @@ def test_every_rule_names_a_file_with_tests() -> None:
         assert files, f"{rule} names no test"
         for file in files:
             assert "def test_" in sources().get(file, ""), f"{rule} names {file}"
+
+
+def test_a_citation_gives_a_rule_the_name_that_it_has_in_the_page() -> None:
+    names = dict(re.findall(rf"^### ({RULE_ID}): (.*)$", page("protocol.md"), re.MULTILINE))
+    cited = [
+        (path, rule, rest)
+        for path, text in sources().items()
+        for citation in re.findall(r"docs/protocol\.md`?,([^.]*)", text)
+        for rule, rest in re.findall(rf"\b({RULE_ID}): (?=(.*))", citation)
+    ]
+    assert cited
+    assert [(path, rule) for path, rule, rest in cited if not rest.startswith(names[rule])] == []
+
+
+def functions_of(path: str) -> set[str]:
+    """Return the functions that a file defines, with its methods in the form `Class.method`."""
+    found = set()
+    for node in ast.parse((PROJECT / path).read_text()).body:
+        prefix, members = (f"{node.name}.", node.body) if isinstance(node, ast.ClassDef) else ("", [node])
+        found |= {prefix + one.name for one in members if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)}
+    return found
+
+
+def test_every_rule_names_functions_and_tests_that_exist() -> None:
+    """Each rule ends with lines such as "- Code: `Class.method`, `function` in `path.py`", and the same for tests."""
+    missing = []
+    for rule, text in rules().items():
+        references = re.findall(r"^- (Code|Test): (`.+`) in `(\S+\.py)`$", text, re.MULTILINE)
+        assert len(references) == len(re.findall(r"^- (Code|Test):", text, re.MULTILINE)), f"{rule} has a bad line"
+        assert {kind for kind, _, _ in references} == {"Code", "Test"}, f"{rule} lacks its code or its test"
+        for _, names, path in references:
+            missing += [(rule, path, name) for name in set(re.findall(r"`(.+?)`", names)) - functions_of(path)]
+    assert missing == []
+
+
+def test_every_rule_names_the_models_that_cover_it() -> None:
+    known = sections("protocol.md", f"### ({RULE_ID})")
+    named = {(rule, model) for rule, text in known.items() for model in re.findall(r"`tests/models/(\w+)\.pml`", text)}
+    covered = {
+        (rule, model.stem)
+        for model in (PROJECT / "tests" / "models").glob("*.pml")
+        for covers in re.findall(r"Covers: (.+)", model.read_text())
+        for rule in covers.split(", ")
+        if rule in known
+    }
+    assert covered
+    assert named == covered
+
+
+def test_every_link_to_a_rule_leads_to_that_rule() -> None:
+    text = page("protocol.md")
+    anchors = re.findall(rf'<a id="(\w+)"></a>\n\n### ({RULE_ID}):', text)
+    assert [rule for _, rule in anchors] == list(sections("protocol.md", f"### ({RULE_ID})"))
+    links = re.findall(rf"\[({RULE_ID})\]\(#(\w+)\)", text)
+    assert [pair for pair in anchors + links if pair[0].lower() != pair[1].lower()] == []
 
 
 def test_every_cited_decision_is_in_the_page() -> None:
