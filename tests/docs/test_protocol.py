@@ -5,6 +5,8 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
 RULE_ID = r"[ABDKLMPRSVX]\d{1,2}"
@@ -100,7 +102,7 @@ def test_every_rule_names_functions_and_tests_that_exist() -> None:
 
 
 def test_every_rule_names_the_models_that_cover_it() -> None:
-    known = sections("protocol.md", f"### ({RULE_ID})")
+    known = rules()
     named = {(rule, model) for rule, text in known.items() for model in re.findall(r"`tests/models/(\w+)\.pml`", text)}
     covered = {
         (rule, model.stem)
@@ -113,10 +115,11 @@ def test_every_rule_names_the_models_that_cover_it() -> None:
     assert named == covered
 
 
-def test_every_link_to_a_rule_leads_to_that_rule() -> None:
-    text = page("protocol.md")
+@pytest.mark.parametrize("name", RULE_PAGES)
+def test_every_link_to_a_rule_leads_to_that_rule(name: str) -> None:
+    text = page(name)
     anchors = re.findall(rf'<a id="(\w+)"></a>\n\n### ({RULE_ID}):', text)
-    assert [rule for _, rule in anchors] == list(sections("protocol.md", f"### ({RULE_ID})"))
+    assert [rule for _, rule in anchors] == list(sections(name, f"### ({RULE_ID})"))
     links = re.findall(rf"\[({RULE_ID})\]\(#(\w+)\)", text)
     assert [pair for pair in anchors + links if pair[0].lower() != pair[1].lower()] == []
 
