@@ -51,7 +51,7 @@ format: setup  ## Format the code and sort imports
 
 docs: setup  ## Regenerate the reference pages and build the manual into var/site
 	$(PYTHON_BIN)/python -m docs.generate
-	$(PYTHON_BIN)/mkdocs build
+	NO_MKDOCS_2_WARNING=1 $(PYTHON_BIN)/mkdocs build
 
 SEEDS ?= 2000
 sim: setup  ## Simulate whole cells under random faults: make sim SEEDS=2000

@@ -40,7 +40,7 @@ def public_names() -> dict[str, Parameters | None]:
 def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
     """Return a line for each recorded name that is gone or no longer accepts the recorded calls.
 
-    The constructor of an internal class may change. Its name and its methods must stay.
+    The constructor of an internal class may change. Its name and its methods must stay. All of `agreement` is public.
     """
     broken = []
     for name, before in recorded.items():
@@ -49,7 +49,8 @@ def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
         except (ImportError, AttributeError):
             broken.append(f"{name} is gone")
             continue
-        if before is None or (inspect.isclass(value) and value not in public_classes()):
+        is_internal = not name.startswith("agreement") and inspect.isclass(value) and value not in public_classes()
+        if before is None or is_internal:
             continue
         if reason := incompatibility(before, parameters_of(value)):
             broken.append(f"{name}: {reason}")

@@ -78,8 +78,9 @@ def test_a_missing_module_or_member_is_named() -> None:
 def test_only_the_constructor_of_an_internal_class_may_change() -> None:
     public = "replica_manager.client.failover_client:FailoverClient"
     internal = "replica_manager.core.manager:ManagerCore"
-    recorded = dict.fromkeys((public, internal, f"{internal}.submit"), parameters_of(lambda former: None))
-    assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in (public, f"{internal}.submit")]
+    frozen = (public, f"{internal}.submit", "agreement.paxos.acceptor:Acceptor")
+    recorded = dict.fromkeys((internal, *frozen), parameters_of(lambda former: None))
+    assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in frozen]
 
 
 def test_key_paths_ignore_list_positions_and_the_names_of_domains() -> None:
