@@ -28,15 +28,17 @@ CONFIGURATION = """\
 
 One TOML file, in UTF-8 or UTF-16, describes a whole cell; [Installation](../install.md) has examples. Relative paths \
 are relative to the file, `~/` is the home directory, and variables are not expanded. Each key is shown with its \
-default. Unless a range is given, {ranges}.
+default. Unless a key's entry gives another range, {ranges}.
 
 `spare cell check` reports all errors at once, including violations of these rules:
 
 - A request, a snapshot part and a refresh must each fit into `frame_bytes_max`, with 4096 bytes to spare.
 - `request_bytes_max` must not exceed `spool_bytes_max`.
-- The update buffer must hold a refresh, a frame and `open_requests_max` updates, or it would block the service.
-- Addresses must differ, and `0.0.0.0` must not share a port with another address.
-- `fencing = "local"` and `fault_injection` work only on one machine, and `[approval]` not with child processes."""
+- The update buffer must be large enough for the updates of one refresh, for one result of `frame_bytes_max`, and for \
+`open_requests_max` updates. A smaller buffer would block the service.
+- No two listening addresses may be equal, and `0.0.0.0` must not share a port with another address.
+- `fencing = "local"` and `fault_injection` work only in a one-machine cell.
+- `[approval]` does not work with domains that are child processes."""
 USUAL_RANGES: Mapping[str, tuple[str, Any]] = {
     "_ms$": ("`_ms` keys", schema.Milliseconds),
     "_bytes_max$": ("`_bytes_max` keys", schema.Bytes),
@@ -50,16 +52,17 @@ COMMANDS = """\
 `spare COMMAND --help` has the details. Data goes to standard output and messages to standard error; `NO_COLOR` \
 disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 
-- `-c FILE` or `SPARE_CONFIG` names the configuration; the default is `spare.toml`.
+- `-c FILE` or `SPARE_CONFIG` names the cell file; the default is `spare.toml`.
 - `--debug` shows the traceback of an error.
 - A command that has written nothing for 12 seconds prints `still working` on standard error, unless it is waiting \
 for an answer, serving or streaming.
-- Commands with `[-o]` take `-o wide`, which adds minor columns, and `-o json`, which prints one document, or one per \
-line when following. Its `schema` number (absent with `events -f`) changes \
-when a key is removed or changes its meaning.
-- Commands with `[-y]` show a plan and ask. `-y` confirms it, and most have `--dry-run`, which only shows it.
-- `-d DIR` names the image catalog. Other shared options are described where they first appear. `[DEPLOY OPTIONS]` are \
-those of `spare deploy` from `--package` on."""
+- Commands with `[-o]` take `-o wide`, which adds minor columns, and `-o json`, which prints one JSON document. A \
+command that keeps printing, such as `spare events -f`, prints one document per line. A document's `schema` number \
+changes when a key is removed or changes its meaning. The documents of `spare events -f` have no such number.
+- Commands with `[-y]` show a plan and ask for confirmation, unless you pass `-y`. Most of them also have \
+`--dry-run`, which shows the plan and changes nothing.
+- `-d DIR` names the image catalog. Other shared options are described where they first appear. `[DEPLOY OPTIONS]` \
+stands for `--package` and the options that follow it in the entry for `spare deploy`."""
 COMMON_OPTIONS = {"-c": "", "-o": "[-o]", "-y": "[-y]", "--dry-run": "", "-d": "[-d DIR]"}
 """Options that the introduction explains, as a usage line shows them."""
 DEPLOY_OPTIONS = "[--package] [--images] [--ssh-user] [--ssh-config] [--ask-sudo-password] [--wait]"
@@ -67,18 +70,20 @@ DEPLOY_OPTIONS = "[--package] [--images] [--ssh-user] [--ssh-config] [--ask-sudo
 EVENTS = """\
 # Events
 
-`spare events` shows what happened to the cell, one line per change; `--all` shows each member's events. Alarms have \
-the severity `warning` or `error`, and the steps of a change `debug`. \
-An event has an ascending `id`, the time `at_us`, `server`, `kind`, `text` and `data`, whose notable fields are in \
-parentheses below. Each kind is limited to 20 per second after a burst of 100. A restarted server may repeat recent \
-changes of roles and members. Some events raise [alarms](../runbook.md)."""
+`spare events` shows what happened to the cell, one line per change, even if several members have reported it. `--all` \
+shows each member's own events instead. Some events raise [alarms](../runbook.md), and these have the severity \
+`warning` or `error`. The intermediate steps of a change have the severity `debug`.
+
+An event has the fields `id`, which ascends, `at_us`, which is its time, `server`, `kind`, `text` and `data`. The list \
+below gives the notable fields of `data` in parentheses. After a burst of 100 events of one kind, a member logs at \
+most 20 of that kind per second. A restarted server may log recent changes of roles and members a second time."""
 
 METRICS = """\
 # Metrics
 
-`admin_address` serves these at `/metrics`. Names that end in `_total` are counters, \
-including one for each counter in `spare status -o json`. \
-Witnesses have the first seven. Prometheus can [alert on them](../tasks/set-up-monitoring.md)."""
+Each member serves its metrics at `/metrics` on its `admin_address`. A witness has only the first seven in this list. \
+Names that end in `_total` are counters. Each counter in the output of `spare status -o json` is exported as such a \
+metric too. Prometheus can [alert on the metrics](../tasks/set-up-monitoring.md)."""
 
 
 def configuration() -> Iterator[str]:
