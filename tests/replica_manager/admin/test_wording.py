@@ -12,6 +12,7 @@ import replica_manager
 from replica_manager.admin.trusted import recovery_text
 from replica_manager.admin.wording import SENTENCES, counted, event_text, without_error_codes
 from replica_manager.core.voting.disputes import CASES
+from replica_manager.protocol.reasons import OFFERED, display_reason
 from replica_manager.records.events.catalog import EVENT_KINDS
 
 RAW = re.compile(r"[][{}]|\b(None|True|False|Errno)\b|(?<!\w)'|[a-z]_[a-z]|\b1 \w+s\b|  |[:;,] ?$")
@@ -114,3 +115,8 @@ def test_counts_agree_with_their_nouns() -> None:
 def test_errors_lose_their_codes() -> None:
     assert without_error_codes("x: [Errno 28] No space left on device") == "x: No space left on device"
     assert without_error_codes("[SSL: BAD_RECORD] bad record (_ssl.c:992)") == "bad record"
+
+
+def test_the_reason_for_an_activation_also_fits_votes_that_differ() -> None:
+    """The cell records the same reason after a lie as after a timeout."""
+    assert display_reason(OFFERED.format(number=1)) == "activated in round 1 because a request lacked equal votes"
