@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from replica_manager.admin.audit.changes import Joins
 from replica_manager.admin.event_reader import TEXT_LENGTH_MAX, EventQuery, newest_of, read_events
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.hostile_text import safe_text
@@ -127,6 +128,7 @@ class Timeline:
         self._entries: dict[str, Entry] = {}
         """The newest entry for each agreed change and each condition."""
         self._started_us: dict[str, int] = {}
+        self._joins = Joins()
         self._dispute: Entry | None = None
         self._convicted_at = 0
         """The position of the latest conviction. It settles the disputes on all earlier requests."""
@@ -141,6 +143,7 @@ class Timeline:
         if kind in ("manager_started", "witness_started"):
             self._started_us[member] = event["at_us"]
         identity = _identity(kind, data)
+        data = self._joins.complete(member, data.get("sequence"), kind, data)
         earlier = self._dispute if kind in _DISPUTES else self._entries.get(identity)
         if earlier is not None and self._covers(earlier, event, data):
             earlier.members = sorted({*earlier.members, member})

@@ -265,7 +265,8 @@ def _template(kind: str, data: Mapping[str, Any]) -> str:
         case "passive_set_changed", {"passive": []}:
             return "all servers execute from slot {slot} on"
         case "membership_changed", {"left_server": None}:
-            return "a server joined; live servers: {live_servers}; votes needed: {threshold}"
+            who = "server {joined_server}" if "joined_server" in data else "a server"
+            return who + " joined; live servers: {live_servers}; votes needed: {threshold}"
         case "leader_changed", {"leader": "none"}:
             return "there is no leader"
         case "member_ended", _ if "restart_in_s" not in data:

@@ -14,6 +14,7 @@ from typing import Any
 
 import click
 
+from replica_manager.admin.audit.changes import Joins
 from replica_manager.admin.event_reader import EventQuery, follow_events, newest_of, read_events
 from replica_manager.admin.timeline import (
     EVENTS_READ_MAX,
@@ -69,6 +70,7 @@ class EventListing:
     is_condensed: bool
     """Whether to show the timeline instead of each member's events."""
     _timeline: Timeline | ConfirmedTimeline = field(init=False)
+    _joins: Joins = field(init=False, default_factory=Joins)
 
     def __post_init__(self) -> None:
         self._timeline = timeline_of(self.config)
@@ -128,7 +130,9 @@ class EventListing:
                 click.echo(json.dumps(row))
             else:
                 details = f"{time_text(row['at_us'])}  {member_of(row):<2}  {inert(row['kind']):<24}"
-                text = event_text(row["kind"], row.get("data") or {}, row["text"])
+                data = row.get("data") or {}
+                data = self._joins.complete(member_of(row), data.get("sequence"), row["kind"], data)
+                text = event_text(row["kind"], data, row["text"])
                 _print_line(details, row["severity"], inert(text), is_wrapped=False)
         elif self.output == "wide":
             details = f"{time_text(row.at_us)}  {','.join(row.members):<5}  {inert(row.kind):<24}"

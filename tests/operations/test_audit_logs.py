@@ -45,7 +45,7 @@ def test_logs_stay_whole_and_agree_through_repair_crash_rejoining_and_restart(
     for expected in (
         ("s0.g2", "retired"),
         ("cell", "server 1 left"),
-        ("cell", "a server joined"),
+        ("cell", "server 1 joined"),
         ("cell", "restarted"),
     ):
         assert expected in changes

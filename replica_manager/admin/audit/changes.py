@@ -8,10 +8,13 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from agreement.identifiers import MemberId
 from replica_manager.admin.audit.comparison import runs_of
 from replica_manager.protocol.control_roles import rule_of
 from replica_manager.protocol.identifiers import DomainId, generation_of, server_of
+from replica_manager.protocol.reasons import SERVER_JOINED
 from replica_manager.records.audit.chain import Chain
 from replica_manager.records.audit.record import (
     CHANGES_DROPPED,
@@ -26,6 +29,7 @@ from replica_manager.records.audit.record import (
 )
 
 _DOMAIN = re.compile(r"s\d+\.g\d+", re.ASCII)
+_JOINED = re.compile(SERVER_JOINED.format(server=r"(\d+)"))
 _LOG_FAULT_KINDS = frozenset((RECORDS_LOST, CHANGES_DROPPED, LINE_TORN))
 
 
@@ -60,18 +64,39 @@ class Generation(NamedTuple):
     """When the domain first appeared in an audit log."""
 
 
+class Joins:
+    """Finds out which server has joined, from the role changes that precede `membership_changed` at its position.
+
+    That record cannot name the server itself: servers of different releases must write equal audit records.
+    """
+
+    def __init__(self) -> None:
+        self._latest: dict[object, tuple[object, str]] = {}
+        """By member: the position of the latest join that it has recorded, and the server that joined."""
+
+    def complete(self, member: object, position: object, kind: str, data: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return `data`, with `joined_server` added if it reports a join. Pass each member's records in order."""
+        if kind == "role_changed" and (found := _JOINED.fullmatch(str(data.get("reason")))):
+            self._latest[member] = position, found[1]
+        elif kind == "membership_changed" and member in self._latest and self._latest[member][0] == position:
+            return {**data, "joined_server": self._latest[member][1]}
+        return data
+
+
 def changes_of(chains: Mapping[int, Chain], needed: int = 1) -> Sequence[Change]:
     """Return all changes in the logs, oldest first. Fewer than `needed` servers cannot backdate one."""
     found: dict[tuple[object, ...], dict[int, AuditRecord]] = {}
     for server, chain in chains.items():
         # Servers that may lie record no positions, so each of their runs would look empty.
         for run_index, records in enumerate(run.records for run in runs_of(chain, is_all=needed > 1)):
+            joins = Joins()
             for record in records:
                 if record.kind not in NOTED_KINDS | _LOG_FAULT_KINDS:
                     continue
                 own = server if record.kind in _LOG_FAULT_KINDS else None
                 copies = found.setdefault((run_index, record.position, record.content, own), {})
-                copies[server] = min(copies.get(server, record), record, key=_time_of)
+                named = replace(record, data=joins.complete(server, record.position, record.kind, record.data))
+                copies[server] = min(copies.get(server, named), named, key=_time_of)
     return sorted(
         _change(sorted(copies.values(), key=_time_of)[:needed][-1])._replace(servers=tuple(sorted(copies)))
         for copies in found.values()
@@ -126,8 +151,9 @@ def _change(record: AuditRecord) -> Change:
         case "vote_contradicts":
             what, evidence = "contradicts", f"{evidence} at {data.get('sequence')}".strip()
         case "membership_changed":
-            left = data.get("left_server")
-            subject, what = "cell", "a server joined" if left is None else f"server {left} left"
+            left, joined = data.get("left_server"), data.get("joined_server")
+            who = "a server" if joined is None else f"server {joined}"
+            subject, what = "cell", f"{who} joined" if left is None else f"server {left} left"
             servers = data.get("live_servers")
             live = ", ".join(map(str, servers)) if isinstance(servers, list | tuple) else str(servers)
             evidence = f"live servers {live}; votes needed {data.get('threshold')}"

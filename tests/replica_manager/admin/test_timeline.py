@@ -92,3 +92,15 @@ def test_a_roll_out_and_an_untrusted_proxy_read_as_sentences() -> None:
     step, end, proxy = (one.text for one in condense(events))
     assert (step, end) == ("roll-out: a domain on kv-1 is now active", "roll-out 1 is complete")
     assert "192.0.2.1 is not in trusted_proxies" in proxy
+
+
+def test_a_join_names_the_server_whose_domains_got_their_roles_at_that_position() -> None:
+    role = {"domain": "s1.g3", "role": "active", "reason": "server 1 joined", "sequence": 20}
+    join = {"live_servers": [0, 1], "threshold": 2, "left_server": None, "sequence": 20}
+    found = _entries(
+        (1, 0, "role_changed", role),
+        (1, 0, "membership_changed", join),
+        (1, 1, "membership_changed", join),
+        (2, 0, "membership_changed", join | {"sequence": 30}),
+    )
+    assert found[1:] == [("server 1 joined; live servers", ["s0", "s1"]), ("a server joined; live servers", ["s0"])]

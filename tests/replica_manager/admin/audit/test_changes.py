@@ -80,3 +80,11 @@ def test_generations_are_those_of_the_present_cell(logs: list[ServerLog]) -> Non
     log.skip_to(cell)
     log.close()
     assert [one.domain for one in generations_of({0: logs[0].chain})[0]] == ["s0.g1", "s0.g2", "s0.g7"]
+
+
+def test_a_join_names_the_server(logs: list[ServerLog]) -> None:
+    role = {"domain": "s1.g3", "role": "active", "reason": "server 1 joined", "sequence": 20}
+    join = {"live_servers": (0, 1), "f_prime": 1, "threshold": 2, "left_server": None, "sequence": 20}
+    for log in logs:
+        log.run(("role_changed", role), ("membership_changed", join))
+    assert ("cell", "server 1 joined", (0, 1)) in shown(logs)
