@@ -253,7 +253,9 @@ def _check_storage(config: Config, report: Report) -> None:
     for index, server in enumerate(config.server):
         for directory in server.storage:
             path = ("server", index, "storage")
-            if (other := seen.setdefault(directory, path)) != path:
+            other = seen.setdefault(directory, path)
+            # Default directories are named after the id. A missing or repeated id has its own error.
+            if other != path and (report.is_given(path) or server.id != _id_at(config, other)):
                 report.error(path, f"{directory} is already used by server[{other[1]}]", uses=(other, KIND))
 
 

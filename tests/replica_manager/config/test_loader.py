@@ -451,3 +451,12 @@ def test_framed_addresses_are_set_on_all_servers_or_on_none(tmp_path: Path) -> N
         ("warning", "server[0].framed_address"),
         ("warning", "server[1].framed_address"),
     ]
+
+
+@pytest.mark.parametrize("network", ["loopback", "namespaces"])
+@pytest.mark.parametrize(("line", "wrong"), [("", [0, 1]), ('id = "x"', [0, 1]), ("id = -1", [0, 1]), ("id = 0", [1])])
+def test_a_wrong_id_causes_no_error_about_the_defaults_that_derive_from_it(
+    tmp_path: Path, network: str, line: str, wrong: list[int]
+) -> None:
+    text = SMALLEST.replace("[service]", f'network = "{network}"\n[service]') + f"[[server]]\n{line}\n" * 2
+    assert [path for _, path in errors_of(tmp_path, text)] == [f"server[{index}].id" for index in wrong]
