@@ -61,8 +61,7 @@ class CellView:
     silent: Mapping[int, ControlError]
     """The error for each server that did not respond, by server id."""
     witnesses: Mapping[int, str] = field(default_factory=dict)
-    """By witness id: `running`, `ended`, `not live` or `unknown`; `elsewhere` if a one-machine cell has not started
-    it."""
+    """By witness id: `running`, `ended`, `no answer`, `not live` or `unknown`."""
     elsewhere: Sequence[int] = ()
     """Servers on other hosts that did not respond. Only the other servers can tell whether they are live."""
     keeper: str = "none"
@@ -131,6 +130,7 @@ class CellView:
         """Return the members on other hosts that did not respond, such as `s1`, each with its error."""
         servers = [(f"s{one}", self.silent[one]) for one in self.elsewhere if one in self.silent]
         remote = [one for one in self.witness_errors if self.witnesses.get(one) in (UNKNOWN, NOT_LIVE)]
+        remote = [one for one in remote if not is_local(self.config, MemberId.witness(one))]
         return servers + [(f"w{one}", self.witness_errors[one]) for one in remote]
 
     def unreachable_lines(self) -> list[str]:
@@ -320,8 +320,8 @@ def _witness_state(config: Config, witness: MemberId, answers: Mapping[MemberId,
     for record in ProcessRecords(CellPaths.of(config).processes).read():
         if (record.kind, record.member) == ("witness", witness.number):
             return "running" if record.is_alive else "ended"
-    if config.cell.kind == "one-machine":
-        return "elsewhere"
+    if not answers and is_local(config, witness):
+        return "no answer"
     return _reported_state(witness, (answer for member, answer in answers.items() if member.is_server))
 
 

@@ -125,3 +125,13 @@ def test_events_name_the_members_that_cannot_be_read(cell: FakeCell) -> None:
     assert read_events(config, [0], EventQuery(10, None, found[-1]["at_us"] + 1)) == []
     with pytest.raises(ControlUnavailable, match="no operator certificate"):
         read_events(config, [1], query)
+
+
+def test_the_witness_of_a_stopped_cell_is_shown_like_its_servers(cell: FakeCell) -> None:
+    view = view_of(load(cell.file), {})
+    assert (view.state, view.state_of(0), view.witnesses) == ("not_serving", "no answer", {0: "no answer"})
+
+
+def test_the_servers_judge_a_silent_witness_that_no_supervisor_started(cell: FakeCell) -> None:
+    view = look(load(cell.file))
+    assert (view.state, view.witnesses, view.unreachable()) == ("serving", {0: "unknown"}, [])
