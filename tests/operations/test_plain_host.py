@@ -35,7 +35,7 @@ os.posix_spawnp = without_setsid
 
 
 def test_an_ordinary_user_with_a_portable_python_runs_a_cell(make_cell: Callable[..., LiveCell]) -> None:
-    """The background weight cannot work for that user; `cell check`, `status` and an event say so."""
+    """The background weight cannot work for that user; `status` and an event say so once it is needed."""
     cell = make_cell()
     cell.file.write_text(cell.file.read_text().replace("cpu_weight_background = 1.0", ""))
     (cell.directory / "sitecustomize.py").write_text(PORTABLE_PYTHON)
@@ -44,7 +44,7 @@ def test_an_ordinary_user_with_a_portable_python_runs_a_cell(make_cell: Callable
         shutil.chown(cell.directory, NOBODY, NOBODY)
         cell.launcher += AS_NOBODY
     no_effect = "cpu_weight_background has no effect"
-    assert no_effect in "".join(cell.spare("cell", "check")[1:])
+    assert no_effect not in "".join(cell.spare("cell", "check")[1:]), "the file does not set it"
     cell.ok("cell", "up")
     assert cell.put_and_get(value=b"stored").endswith(b"stored")
     member = cell.record("server 0").identity.pid

@@ -43,13 +43,13 @@ def check_environment(config: Config, report: Report, image_problem: ImageProble
     _check_commands(config, report)
     _check_disks(config, report)
     _check_privileges(config, report)
-    check_host(config, [server for server in config.server if _is_here(config, server.host)], report)
+    check_host(config, [server for server in config.server if is_here(config, server.host)], report)
 
 
 def _check_images(config: Config, report: Report, image_problem: ImageProblem) -> None:
     reported: set[tuple[str, str]] = set()
     for index, server in enumerate(config.server):
-        if not server.image or not _is_here(config, server.host):
+        if not server.image or not is_here(config, server.host):
             continue
         problem = image_problem(config, server)
         if problem is not None and problem not in reported:
@@ -93,7 +93,7 @@ def _check_disks(config: Config, report: Report) -> None:
     """Warn if a server's two storage directories share a disk. Default directories are not checked."""
     for index, server in enumerate(config.server):
         path: KeyPath = ("server", index, "storage")
-        if len(server.storage) != 2 or not report.is_given(path) or not _is_here(config, server.host):
+        if len(server.storage) != 2 or not report.is_given(path) or not is_here(config, server.host):
             continue
         first, second = (disk_of(Path(directory)) for directory in server.storage)
         if first == second:
@@ -109,7 +109,7 @@ def _check_privileges(config: Config, report: Report) -> None:
             "network namespaces need root",
             'run as root, or set network = "loopback" in [cell]',
         )
-    if config.hypervisor.driver == "lxc" and any(_is_here(config, server.host) for server in config.server):
+    if config.hypervisor.driver == "lxc" and any(is_here(config, server.host) for server in config.server):
         _check_containers(report)
     is_sandboxed = config.hypervisor.driver == "subprocess" and config.service.image and not config.service.command
     if is_sandboxed and os.geteuid() != 0:
@@ -131,7 +131,7 @@ def _check_containers(report: Report) -> None:
         )
 
 
-def _is_here(config: Config, host: str) -> bool:
+def is_here(config: Config, host: str) -> bool:
     """Return whether `host` is this machine. Only names are compared; nothing is resolved."""
     return config.cell.kind == "one-machine" or host in ("localhost", "127.0.0.1", "::1", socket.gethostname())
 
@@ -187,8 +187,11 @@ def check_host(config: Config, servers: Sequence[ServerSection], report: Report)
         message = "only root can connect to the domain channels that a system libvirtd creates"
         report.error(_URI, message, "run as root, or remove `uri`")
     uses_nice = is_embedded or (bool(servers) and hypervisor.driver == "subprocess")
-    if uses_nice and hypervisor.cpu_weight_background < 1 and not can_raise_priority():
-        report.warning(("hypervisor", "cpu_weight_background"), PRIORITY_IS_FINAL, "run as root, or set it to 1.0")
+    for key in ("cpu_weight_background", "cpu_weight_recovery"):
+        is_lowered = report.is_given(("hypervisor", key)) and getattr(hypervisor, key) < 1
+        if uses_nice and is_lowered and not can_raise_priority():
+            message = PRIORITY_IS_FINAL.replace("cpu_weight_background", key)
+            report.warning(("hypervisor", key), message, "run as root, or set it to 1.0")
 
 
 def _check_user(qemu_user: str, report: Report) -> None:

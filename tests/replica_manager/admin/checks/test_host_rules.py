@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.admin.checks import preflight
 from replica_manager.hypervisor.qemu.confinement import Privileges
 from tests.replica_manager.config.test_loader import SMALLEST, findings_of
 from tests.replica_manager.hypervisor.qemu.test_confinement import ROOT
@@ -34,3 +35,20 @@ def test_only_an_unconfined_qemu_gets_a_finding(
     findings = findings_of(tmp_path, f"{SMALLEST}[hypervisor]\ncpu_weight_background = 1.0\n{lines}\n")
     found = [f"{one.severity}: {one.message}" for one in findings if one.path.startswith("hypervisor.")]
     assert [line[: len(wanted)] for line in found] == ([wanted] if wanted else [])
+
+
+@pytest.mark.parametrize(
+    ("lines", "keys"),
+    [
+        ("", []),
+        ("cpu_weight_background = 1.0", []),
+        ("cpu_weight_background = 0.1", ["cpu_weight_background"]),
+        ("cpu_weight_background = 1.0\ncpu_weight_recovery = 0.5", ["cpu_weight_recovery"]),
+    ],
+)
+def test_only_a_weight_that_the_file_sets_is_reported_as_having_no_effect(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: str, keys: list[str]
+) -> None:
+    monkeypatch.setattr(preflight, "can_raise_priority", lambda: False)
+    findings = findings_of(tmp_path, f"{SMALLEST}[hypervisor]\n{lines}\n")
+    assert [one.message.split()[0] for one in findings if "cpu_weight" in one.path] == keys
