@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from agreement.pbft.voting import OPEN_SLOTS_MAX
-from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones, Scenario
+from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones, Scenario, sentence_of
 from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
 from benchmarks.harness.report import Report
@@ -89,7 +89,7 @@ def _await(condition: Callable[[], object], what: str) -> None:
 
 def unplanned_faults(cell: LocalCell) -> dict[str, list[str]]:
     """Return the events that show a disagreement. These modes convict no domain."""
-    return {"convictions": [], "disputed_requests": [event["text"] for event in cell.events(*UNPLANNED)]}
+    return {"convictions": [], "disputed_requests": [sentence_of(event) for event in cell.events(*UNPLANNED)]}
 
 
 def role_checks(document: Mapping[str, Any]) -> dict[str, bool]:

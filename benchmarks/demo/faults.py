@@ -1,7 +1,7 @@
 """The demo of mode `spare`: its cell, a replica that lies, a proactive recovery, and the search for other faults."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -13,6 +13,7 @@ from benchmarks.sites import demo_site
 from replica_manager.admin.disputes import Dispute, list_disputes, read_dispute
 from replica_manager.admin.drills import plan_drill, run_drill, summary_lines
 from replica_manager.admin.operations import recover_and_wait
+from replica_manager.admin.wording import event_text
 from replica_manager.lab.cell import LocalCell, wait_for
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.events.alarms import alarm_of
@@ -185,6 +186,11 @@ def _boot_s(cell: LocalCell) -> float:
     return cell.config.timeouts.boot_ms / 1000
 
 
+def sentence_of(event: Mapping[str, Any]) -> str:
+    """Return an event in the words of `spare events`."""
+    return event_text(event["kind"], event["data"], event["text"])
+
+
 def unplanned_faults(cell: LocalCell, drill: str | None) -> dict[str, list[str]]:
     """Return the domains that were proven faulty and the disputed requests, except for the lie of `drill`.
 
@@ -195,12 +201,12 @@ def unplanned_faults(cell: LocalCell, drill: str | None) -> dict[str, list[str]]
     changes, disputes = cell.events("role_changed"), cell.events("request_disputed")
     convicted = {event["data"]["domain"] for event in changes if alarm_of(event["kind"], event["data"])}
     disputed = {
-        event["data"]["sequence"]: event["text"]
+        event["data"]["sequence"]: sentence_of(event)
         for event in disputes
         if event["data"]["dissenters"] != [lies.get(event["data"]["sequence"])]
     }
     # A drill's lie is always ordered, so no disputed read is planned.
-    texts = [*disputed.values(), *(event["text"] for event in cell.events("read_disputed"))]
+    texts = [*disputed.values(), *map(sentence_of, cell.events("read_disputed"))]
     return {"convictions": sorted(convicted - set(lies.values())), "disputed_requests": texts}
 
 

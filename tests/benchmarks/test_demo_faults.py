@@ -22,7 +22,7 @@ class RecordedCell:
 def _lie(drill: str, domain: str, sequence: int) -> list[tuple[str, dict[str, Any]]]:
     return [
         ("drill_injected", {"drill": drill, "fault": "lie", "domain": domain, "sequence": sequence}),
-        ("request_disputed", {"sequence": sequence, "dissenters": [domain]}),
+        ("request_disputed", {"sequence": sequence, "dissenters": [domain], "case": "reply_dissent"}),
         ("role_changed", {"domain": domain, "reason": "convicted: its vote differs"}),
     ]
 
@@ -30,16 +30,19 @@ def _lie(drill: str, domain: str, sequence: int) -> list[tuple[str, dict[str, An
 def test_only_the_planned_lie_is_excepted_unless_a_visitor_may_start_drills() -> None:
     real = _lie("", "s0.g1", 30)[1:]
     cell = cast(LocalCell, RecordedCell(*_lie("planned", "s1.g1", 10), *_lie("visitor", "s1.g2", 20), *real))
+    texts = [f"results differ for request {n}: a replica's reply was outvoted (spare explain {n})" for n in (20, 30)]
     assert unplanned_faults(cell, "planned") == {
         "convictions": ["s0.g1", "s1.g2"],
-        "disputed_requests": ["request_disputed 20", "request_disputed 30"],
+        "disputed_requests": texts,
     }
-    assert unplanned_faults(cell, None) == {"convictions": ["s0.g1"], "disputed_requests": ["request_disputed 30"]}
+    assert unplanned_faults(cell, None) == {"convictions": ["s0.g1"], "disputed_requests": texts[1:]}
 
 
 def test_a_disputed_read_is_never_planned() -> None:
     cell = cast(LocalCell, RecordedCell(("read_disputed", {"sequence": 7, "domains": ["s0.g1", "s1.g1"]})))
-    assert unplanned_faults(cell, None)["disputed_requests"] == ["read_disputed 7"]
+    assert unplanned_faults(cell, None)["disputed_requests"] == [
+        "the replies of s0.g1, s1.g1 to a read differed, but not to its repetition as request 7"
+    ]
 
 
 GOOD = {
