@@ -1,6 +1,5 @@
 """`spare keys init|issue|renew|show` and `spare keys operator add|list|revoke`."""
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,15 +31,9 @@ keys.add_command(refresh)
 
 
 def _directory(config: "Config") -> Path:
-    """Return the key directory. On a workstation it is next to the cell file, even before it exists."""
-    from replica_manager.admin.checks.preflight import is_here
     from replica_manager.admin.connections import key_directory
-    from replica_manager.hosts.facts import CELL_FILE
 
-    hosts = [one.host for one in config.server] + [one.host for one in config.witness]
-    has_cell_files = config.path == Path(CELL_FILE) or os.path.exists(config.cell.state_dir)
-    is_host = has_cell_files or any(is_here(config, host) for host in hosts)
-    return key_directory(config) if is_host else config.path.parent / "keys"
+    return key_directory(config)
 
 
 @keys.command()
