@@ -28,14 +28,15 @@ CONFIGURATION = """\
 
 One TOML file, in UTF-8 or UTF-16, describes a whole cell; [Installation](../install.md) has examples. Relative paths \
 are relative to the file, `~/` is the home directory, and variables are not expanded. Each key is shown with its \
-default. Unless a key's entry gives another range, {ranges}.
+default. Unless a key's entry gives another range of values, {ranges}.
 
 `spare cell check` reports all errors at once, including violations of these rules:
 
-- A request, a snapshot part and a refresh must each fit into `frame_bytes_max`, with 4096 bytes to spare.
+- `request_bytes_max`, `state_part_bytes_max` and `refresh_bytes_max` must each be at least 4096 bytes below \
+`frame_bytes_max`, which limits a message between a server and its domain.
 - `request_bytes_max` must not exceed `spool_bytes_max`.
-- The update buffer must be large enough for the updates of one refresh, for one result of `frame_bytes_max`, and for \
-`open_requests_max` updates. A smaller buffer would block the service.
+- `buffer_entries_max` must be at least `refresh_updates_max` and at least `open_requests_max`. `buffer_bytes_max` \
+must be at least `refresh_bytes_max` and at least `frame_bytes_max`. A smaller update buffer would block the service.
 - No two listening addresses may be equal, and `0.0.0.0` must not share a port with another address.
 - `fencing = "local"` and `fault_injection` work only in a one-machine cell.
 - `[approval]` does not work with domains that are child processes."""
@@ -57,12 +58,14 @@ disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 - A command that has written nothing for 12 seconds prints `still working` on standard error, unless it is waiting \
 for an answer, serving or streaming.
 - Commands with `[-o]` take `-o wide`, which adds minor columns, and `-o json`, which prints one JSON document. A \
-command that keeps printing, such as `spare events -f`, prints one document per line. A document's `schema` number \
-changes when a key is removed or changes its meaning. The documents of `spare events -f` have no such number.
+command that keeps printing, such as `spare events -f`, prints one document per line. Each document has a version \
+number in its key `schema`, which changes when a key is removed or changes its meaning. The documents of \
+`spare events -f` have no such number.
 - Commands with `[-y]` show a plan and ask for confirmation, unless you pass `-y`. Most of them also have \
 `--dry-run`, which shows the plan and changes nothing.
-- `-d DIR` names the image catalog. Other shared options are described where they first appear. `[DEPLOY OPTIONS]` \
-stands for `--package` and the options that follow it in the entry for `spare deploy`."""
+- `-d DIR` names the image catalog.
+- An option that a usage line shows only in brackets, such as `[--timeout]`, is described under an earlier command.
+- `[DEPLOY OPTIONS]` stands for `--package` and the options that follow it in the entry for `spare deploy`."""
 COMMON_OPTIONS = {"-c": "", "-o": "[-o]", "-y": "[-y]", "--dry-run": "", "-d": "[-d DIR]"}
 """Options that the introduction explains, as a usage line shows them."""
 DEPLOY_OPTIONS = "[--package] [--images] [--ssh-user] [--ssh-config] [--ask-sudo-password] [--wait]"
@@ -74,16 +77,22 @@ EVENTS = """\
 shows each member's own events instead. Some events raise [alarms](../runbook.md), and these have the severity \
 `warning` or `error`. The intermediate steps of a change have the severity `debug`.
 
-An event has the fields `id`, which ascends, `at_us`, which is its time, `server`, `kind`, `text` and `data`. The list \
-below gives the notable fields of `data` in parentheses. After a burst of 100 events of one kind, a member logs at \
-most 20 of that kind per second. A restarted server may log recent changes of roles and members a second time."""
+Each event has an `id`, which counts up on each member, and its time `at_us`, in microseconds since 1970. It also \
+has the `server` that logged it, its `kind`, a readable `text`, and details in `data`. The list below gives the \
+notable fields of `data` in parentheses. Where one line lists several kinds, it describes them in the same order.
+
+The events are not an exact count of what happened. After a burst of 100 events of one kind, a member logs at most 20 \
+of that kind per second. And a restarted server may log recent changes of roles and members a second time."""
 
 METRICS = """\
 # Metrics
 
-Each member serves its metrics at `/metrics` on its `admin_address`. A witness has only the first seven in this list. \
-Names that end in `_total` are counters. Each counter in the output of `spare status -o json` is exported as such a \
-metric too. Prometheus can [alert on the metrics](../tasks/set-up-monitoring.md)."""
+Each member serves its metrics at `/metrics` on its `admin_address`. Prometheus can scrape them there, and \
+[alert on them](../tasks/set-up-monitoring.md). A witness has only the first seven metrics in the list below.
+
+Names that end in `_total` are counters, except for the deprecated `spare_log_write_ms_p50_total`. Besides the \
+metrics in the list, a server exports each entry `NAME` of its `counters` in `spare status -o json` as \
+`spare_NAME_total`."""
 
 
 def configuration() -> Iterator[str]:
@@ -213,7 +222,7 @@ def metrics() -> Iterator[str]:
     rows = []
     disk = {"use": "", "free_bytes": 0, "size_bytes": 0}
     status = {"domains": [domain], "links": [{"member": "", "up": 0}], "disks": [disk], **Tally(bool).report()}
-    status["alarm_ages_s"] = {"": 0}
+    status["alarm_ages_s"] = status["reads"] = {"": 0}
     for family in new_registry(lambda: status).collect():  # only samples reveal the labels
         name = family.name + ("_total" if family.type == "counter" else "")
         names = family.samples[0].labels if family.samples and family.type != "histogram" else ()

@@ -75,15 +75,15 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Name of the cell, used in paths, certificates and network namespaces. Cells on one machine need different
     names."""
     f: Faults = 1
-    """Number of simultaneous faults to tolerate. The cell has `f + 1` servers. It has `2f + 1` with `mode = "appbft"`,
-    and by default `3f + 1` with `pbft` and `rebft`."""
+    """Number of simultaneous faults to tolerate. The cell has `f + 1` servers, but `2f + 1` with `mode = "appbft"`, and
+    by default `3f + 1` with `pbft` and `rebft`."""
     mode: ModeName = "spare"
     """Replication mode. `pbft` and `rebft` also tolerate servers that lie; `crash` and `appbft` are baselines for
     measurements. Except in `pbft` and `rebft`, neither `mode` nor `f` can change once the cell has served."""
     witnesses: int | None = None
     """Number of witnesses: by default one fewer than servers (`f`, or `2f` with `mode = "appbft"`), which keeps
-    agreement safe under any network fault. The only other value is 0, which treats a silent server as crashed and
-    relies on `fencing`."""
+    agreement safe under any network fault. The only other value is 0. The cell then treats a silent server as crashed,
+    and relies on `fencing` to make sure that it is."""
     kind: Literal["one-machine", "hosts"] = "one-machine"
     """`one-machine`: `spare cell up` starts the whole cell on this machine. `hosts`: each server has its own host and
     is started there with `spare server run --id N`."""
@@ -106,20 +106,21 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """For one-machine cells: whether a supervisor restarts members that exit, with a delay that grows from 1 s to 30 s.
     On hosts, use `Restart=` in the systemd unit."""
     max_clock_skew_ms: Milliseconds = 1000
-    """A request timestamp that is more than this ahead of the leader's clock is lowered. Clocks that differ by
-    more raise the alarm `clock_wrong`."""
+    """How far the servers' clocks may differ. If a server gives a request a time that is further ahead of the leader's
+    clock, the time is lowered. Clocks that differ by more also raise the alarm `clock_wrong`."""
     speak_at_most: ProtocolVersion = NEWEST_VERSION
-    """Highest protocol version to use: the cell upgrades once all members support a version and then cannot return to
-    an older release, so a lower value keeps a downgrade possible. Write it as `max_protocol_version`, or as
-    `speak_at_most` if release 0.1.0 must read the file."""
+    """Highest protocol version to use. The cell switches to a version once all members support it, and older releases
+    then cannot run it. To keep a downgrade possible, set the older release's version. Release 0.1.0 knows this key only
+    as `speak_at_most`, which still works."""
     passive_mode: Literal["suspended", "running"] = "suspended"
     """`suspended`: passive replicas get no CPU between refreshes. `running`: they keep running, which uses CPU but
     handles faults faster."""
     extra_active: ExtraActive = 0
-    """Active domains beyond the threshold, so that the cell need not wait for a replica that is sometimes slow. Each
-    adds one domain, and its memory, to a server."""
+    """Number of active domains in addition to those whose votes a request needs, so that the cell need not wait for a
+    replica that is sometimes slow. Each adds one domain, and its memory, to a server."""
     repair: Literal["immediate", "next-recovery"] = "immediate"
-    """When a server that has lost its clean passive replica gets a new one with agreed state."""
+    """When a server gets a new passive replica after its own was activated or has failed: at once, or only in the next
+    proactive recovery."""
     state_disk_mib: DiskMib = 0
     """For disk failure tests, with `fault_injection` and root: mounts an ext4 image of this size (at least 16; 0
     disables it) on each member's `state_dir/sN` or `wN`, which by default also holds the domain disks.
@@ -141,9 +142,9 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     """`[service]`: what runs in the domains."""
 
     image: str = ""
-    """Image that a new cell boots and `spare image roll` deploys: `NAME` (its newest image) or `NAME-DIGEST`. Required
-    except with `driver = "subprocess"`, which runs it in private namespaces (needs root) or, with `command`, takes a
-    program from `spare image add`."""
+    """Image that a new cell boots and `spare image roll` deploys: `NAME` (its newest image) or `NAME-DIGEST`. Optional
+    only with `driver = "subprocess"`. That driver runs the image in private namespaces, which needs root. If `command`
+    is set too, this key instead names a program that was added with `spare image add`."""
     command: list[str] = []
     """Wrapper command for `driver = "subprocess"`, required unless `image` is set; `python3 -m exec_wrapper` works with
     any `python3` in `PATH`. Placeholders: `{channel}` (socket to listen on), `{disk}` (the domain's directory),
@@ -168,7 +169,8 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     reads; see `lanes`."""
     lanes: Lanes = 0
     """Read-only requests that a replica executes at the same time, if its adapter supports that; 0 uses `vcpus`. Use
-    more for requests that wait. A lane may cost a worker's memory. Servers may use different values."""
+    more lanes than processors if requests spend time waiting. Each lane may need the memory of one more worker process.
+    Servers may use different values."""
     unordered_reads: bool = True
     """Answer read-only requests without a log entry, if the adapter supports it."""
     request_timeout_s: RequestSeconds = 0
@@ -202,7 +204,8 @@ class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     idle_timeout_ms: Milliseconds = 300_000
     """A connection is closed when the client has neither sent nor read for this long."""
     body_bytes_per_s_min: Span = 0
-    """A request body that falls `client_timeout_ms` behind this rate gets status 408. 0 allows any rate."""
+    """Lowest rate at which a client must send a request body. A client that falls behind this rate by
+    `client_timeout_ms` gets status 408. 0 allows any rate."""
 
 
 class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -216,8 +219,8 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     without a daemon; `qemu:///system` uses the host's libvirtd and needs root."""
     acceleration: Literal["auto", "kvm", "tcg"] = "auto"
     """`auto` uses KVM if a probe (up to 20 s) succeeds, and otherwise emulation, with a health warning. A failed probe
-    is repeated before later boots (at once, then after at least 1, 10 and every 60 minutes); running domains are
-    unaffected."""
+    is repeated when later domains boot: the first time without delay, and then after pauses of at least 1, 10 and from
+    then on 60 minutes. Running domains stay emulated."""
     isolation: Literal["vm", "none"] = "vm"
     """Must be `none` with `driver = "subprocess"`, so that a cell never lacks isolation by accident. Omit it for
     `lxc`."""
@@ -226,16 +229,17 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     instead."""
     cpu_weight_background: Share = 0.1
     """CPU share, relative to a serving domain, of domains that boot in a running cell or transfer a snapshot while no
-    request waits for them; needs root or `CAP_SYS_NICE`. A domain gets a full share once its boot has used half of
-    `boot_ms`, or after 10 s with less than 5 % of a CPU."""
+    request waits for them; needs root or `CAP_SYS_NICE`. So that it does not starve, a domain gets a full share once
+    its boot has used half of `boot_ms`, or after 10 s with less than 5 % of a CPU."""
     image_dir: str = "var/images"
-    """Directory of the image catalog. If the default does not exist, an image in the data directory is used."""
+    """Directory of the image catalog. If the default does not exist, SPARE looks for the image in its data directory;
+    see docs/install.md."""
     qemu_user: str = "auto"
     """User that QEMU runs as with the embedded driver; `root` disables the confinement. `auto` gives each machine its
     own unprivileged user id, or uses the server's user, with a warning, if the host does not allow that."""
     cpu_weight_recovery: Share = 0.02
-    """Replaces `cpu_weight_background` in a proactive recovery or roll-out while no replica is missing. If only that
-    key is set, it is the default."""
+    """Replaces `cpu_weight_background` in a proactive recovery or roll-out while no replica is missing. If the file
+    sets `cpu_weight_background` but not this key, that value applies to both."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -253,8 +257,8 @@ class AlarmSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Command to run for each alarm, with kind, server and message as extra arguments and the event as JSON on standard
     input. By default, alarms are only logged as events."""
     interval_ms: Milliseconds = 60_000
-    """Minimum time between notifications for the same alarm and server. When it has passed, the newest suppressed alarm
-    is sent, with the number suppressed."""
+    """Minimum time between notifications for the same alarm and server. Alarms within this time are suppressed. At its
+    end, the newest of them is sent, with a count of those suppressed."""
     limit_ms: Milliseconds = 30_000
     """Time limit of the command. A slower command is killed, and the failure is logged as an event."""
 
@@ -265,22 +269,24 @@ class DrillsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     enabled: bool = False
     """Allows drills. Until a drill ends, the cell tolerates one fault fewer."""
     probe_path: ProbePath = "/"
-    """With `listen = "http"`, a drill on an idle cell requests this path with `GET`. Empty: it waits for clients."""
+    """With `listen = "http"`, a drill on an idle cell requests this path with `GET`. If the path is empty, the drill
+    waits for a client's request instead."""
 
 
 class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[backup]`: defaults of `spare backup`."""
 
     directory: str = ""
-    """Where backups are written, on the machine that runs the command. If set, the timer of each server's host does."""
+    """Where backups are written, on the machine that runs the command. If it is set, a systemd timer on each server's
+    host also writes scheduled backups there."""
     interval_s: Count = 86_400
     """Time between scheduled backups. The packaged timer checks once an hour."""
     keep_last: Count = 3
     """Keep this many newest backups."""
     keep_daily: Span = 7
-    """Also keep the last backup of this many days (UTC). Days without a backup do not count."""
+    """Also keep the last backup of each day (UTC), for this many days. Days without a backup do not count."""
     keep_weekly: Span = 4
-    """The same for weeks."""
+    """Also keep the last backup of each week, for this many weeks."""
 
 
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
@@ -306,8 +312,9 @@ class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omi
     """`address:port` for `/metrics` and `/healthz`, inside the server's namespace if it has one. By default there is
     none, except port 7300 + id on loopback."""
     storage: list[str] = []
-    """Two directories for domain disks, one per role and ideally on different disks; the default is `sN/a` and `sN/b`
-    below `state_dir`. Do not share them between cells: servers delete disks that they do not recognize."""
+    """Two directories for the disks of the server's domains, ideally on different devices, so that one failure does not
+    destroy both domains. The default is `sN/a` and `sN/b` below `state_dir`. Do not share them between cells: servers
+    delete disks that they do not recognize."""
     image: str = ""
     """Overrides `[service] image` for this server, for example with another operating system or database."""
     uri: str = ""
@@ -346,18 +353,19 @@ class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[updates]`: how passive replicas are kept nearly up to date."""
 
     refresh_updates_max: Count = 100
-    """A passive replica is refreshed when this many non-empty updates are buffered (`U_max` in the thesis)."""
+    """A passive replica is refreshed when this many non-empty updates are buffered (`U_max`)."""
     refresh_bytes_max: Bytes = 4 * 1024 * 1024
     """A passive replica is also refreshed when this many bytes are buffered."""
     buffer_entries_max: Count = 100_000
-    """Capacity of the update buffer, in updates in memory. When it is full, the server answers `unavailable`."""
+    """Number of updates that the update buffer can hold in memory. When it is full, the server answers
+    `unavailable`."""
     buffer_bytes_max: Bytes = 256 * 1024 * 1024
     """Capacity of the update buffer, in bytes of memory. The default grows to at least 4 times `frame_bytes_max`."""
     applied_timeout_ms: Milliseconds = 30_000
     """A passive replica that does not confirm a batch of updates within this time is suspected."""
     buffer_disk_bytes_max: Bytes = 4 * 1024 * 1024 * 1024
-    """Space in `state_dir` for updates that wait during a snapshot transfer. Beyond it, or on a full disk, they stay in
-    memory."""
+    """Space in `state_dir` for updates that wait during a snapshot transfer. Once this space or the disk is full,
+    further updates stay in memory."""
 
 
 class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -368,9 +376,11 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     updates: Span = 0
     """Start a recovery this many stable updates after the last one (`U_recovery`). 0 disables this trigger."""
     resilient_every: Count = 10
-    """Every Nth recovery also compares the state of active replicas."""
+    """One in this many recoveries is resilient: it compares the snapshots of the active replicas too, and not only
+    those of the passive ones."""
     proving_votes: Count = 100
-    """Stable votes that a domain on a new image must produce before the roll-out accepts the image on its server."""
+    """Number of votes that a domain on a new image must cast for stable results before the roll-out accepts the image
+    on its server."""
     dissent_interval_s: Count = 600
     """With `determinism = "best-effort"`: minimum seconds between two replacements of a domain whose results differ
     from the agreed ones."""
@@ -379,27 +389,30 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[limits]`: size and queue limits.
 
-    At some of them clients get `unavailable` (503) and no event is logged; see the DELIVERED, STABLE and BUFFERED
-    columns of `spare status`.
+    When a queue is full, clients may get `unavailable` (503) without any event being logged. The DELIVERED, STABLE and
+    BUFFERED columns of `spare status` then show where the backlog is.
     """
 
     request_bytes_max: Bytes = 1024 * 1024
-    """Largest client request including its head, at most 268435456. Above 1022976 it needs protocol version 3."""
+    """Largest client request, including its HTTP headers; at most 268435456. A value above 1022976 needs protocol
+    version 3 or later."""
     frame_bytes_max: FrameBytes = 16 * 1024 * 1024
-    """Largest combined size of one request's reply and update, with a header. The default grows to at least twice
-    `request_bytes_max` plus 1 MiB."""
+    """Largest message between a server and its domain. A request's reply and update must fit into one message. The
+    default grows to at least twice `request_bytes_max` plus 1 MiB."""
     state_part_bytes_max: Bytes = 256 * 1024
     """Largest part of a snapshot."""
     log_entries_max: Count = 20_000
     """Entries between two durable checkpoints of the cell state. The agreement log is truncated at a checkpoint once
-    every domain's disk covers it, so it holds at most about twice as many."""
+    every domain's disk covers it, so the log holds at most about twice this many entries."""
     log_bytes_max: Bytes = 256 * 1024 * 1024
-    """The same limit in bytes. A restarting server briefly needs twice the size of its log in memory."""
+    """Like `log_entries_max`, but in bytes. A restarting server briefly needs twice the size of its log in memory."""
     lag_requests_max: Count = 20_000
-    """Answered requests kept for a lagging server; at twice this number, clients get `unavailable`. A server that
-    exceeds it and is `lag_ms` behind is evicted, and rejoins with agreed state."""
+    """Number of answered requests that the cell keeps for a server that lags. A server that is further behind, and also
+    `lag_ms` behind in time, is evicted and rejoins from a snapshot. If twice this number pile up, clients get
+    `unavailable`."""
     lag_bytes_max: Bytes = 512 * 1024 * 1024
-    """The same limit in bytes of requests and results. The default grows to at least 8 times `frame_bytes_max`."""
+    """Like `lag_requests_max`, but in bytes of requests and results. The default grows to at least 8 times
+    `frame_bytes_max`."""
     client_table_entries_max: Count = 50_000
     """Clients that the cell remembers, so that a retried request is answered without being executed again. The client
     that has been idle longest is dropped first."""
@@ -426,8 +439,9 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     heartbeat_ms: Milliseconds = 100
     """Interval of the leader's heartbeats. It must be at most half of `election_ms`, and should be at most a third."""
     election_ms: Milliseconds = 1000
-    """A server starts an election after a random silence of one to two times this; it must be below `crash_ms`. After
-    half of it, witnesses vote in place of a silent server."""
+    """A server starts an election when it has not heard from the leader for a random time between this value and twice
+    this value. Witnesses vote in place of a server that has been silent for half this value. It must be below
+    `crash_ms`."""
     crash_ms: CrashMilliseconds = 4000
     """A server that is silent for this long is declared crashed, and the cell continues without it."""
     lag_ms: CrashMilliseconds = 10_000
@@ -435,40 +449,44 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     fence_ms: Milliseconds = 30_000
     """Time limit of the fencing command. A slower command is killed, counts as failed and is retried."""
     fence_delay_ms: Milliseconds = 5_000
-    """With `witnesses = 0`, the server with the lowest id fences a silent peer at once. Each other server waits this
-    long per live server with a lower id."""
+    """With `witnesses = 0`, the server with the lowest id fences a silent peer at once. Each other server first waits
+    this long for every live server with a lower id, so that two servers do not fence each other."""
     stall_start_ms: Milliseconds = 250
-    """Initial estimate of how long to wait for a domain's vote once another domain has voted. The estimate adapts."""
+    """Shortest time to wait for a domain's vote after another domain has voted, before the request stalls. The wait
+    grows to twice the longest recent delay of a vote."""
     stall_max_ms: Milliseconds = 30_000
-    """Upper bound of the estimate that starts at `stall_start_ms`."""
+    """Longest time to which the wait for a vote, which starts at `stall_start_ms`, can grow."""
     execution_limit_ms: Milliseconds = 120_000
     """A domain that needs longer for one attempt at a request is stopped."""
     state_ms: Milliseconds = 120_000
-    """A snapshot transfer that makes no progress for this long is retried another way. A donor that sent nothing is
+    """A snapshot transfer that makes no progress for this long is given up and retried. A donor that sent nothing is
     suspected."""
     progress_ms: Milliseconds = 1000
     """Longest interval between a server's progress reports to the others."""
     boot_ms: Milliseconds = 300_000
     """Time limit for a domain to boot and respond. It is extended on an overloaded host."""
     unanswered_ms: Milliseconds = 5_000
-    """A server reports `not_serving` when requests wait this long and none is answered, until the next reply. Set it
-    above the service's slowest normal request."""
+    """A server reports `not_serving` when requests have waited this long and none was answered. The next reply ends
+    that state. Set it above the service's slowest normal request."""
 
 
 class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[byzantine]`: settings of `mode = "pbft"` and `mode = "rebft"`."""
 
     weights: list[Weight] = []
-    """Voting weight of each server, in the order of their ids; by default 1. A server with weight 0 only follows."""
+    """Voting weight of each server, in the order of their ids; by default 1. A server with weight 0 follows the log,
+    but adds nothing to a quorum."""
     checkpoint_slots: CheckpointSlots = 100
-    """Slots between two checkpoints. Agreement runs at most twice as far ahead of the last stable one."""
+    """Slots between two checkpoints. The servers work on at most twice this many slots beyond the last agreed
+    checkpoint."""
     calm_slots: Count = 1000
     """With `rebft`: slots without a stall after which servers become passive again."""
     clients: list[str] = msgspec.field(default_factory=lambda: ["proxy"])
     """Names of the processes that may submit requests, at most 64. Each has its own key."""
     proxy_address: str = ""
-    """For one-machine cells: the `address:port` of the proxy that `spare cell up` starts as the first client. The
-    default is the first `publish` address, or else 10.77.0.200:7700 with namespaces and 127.0.0.1:7500 on loopback."""
+    """For one-machine cells: the `address:port` of the proxy that `spare cell up` starts under the first name in
+    `clients`. The default is the first `publish` address, or else 10.77.0.200:7700 with namespaces and 127.0.0.1:7500
+    on loopback."""
 
 
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -26,7 +26,9 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("member_started member_start_failed", "The supervisor restarted a member, or could not."),
         Entry("state_changed", "The health state changed.", "state conditions"),
         Entry("degraded", "The cell tolerates fewer faults than configured."),
-        Entry("below_threshold not_serving", "No request is answered, for lack of voters or for another reason."),
+        Entry(
+            "below_threshold not_serving", "No request is answered: too few domains can vote, or for another reason."
+        ),
         Entry("internal_error", "An invariant is broken; the process exits."),
         Entry("member_replaced", "This member's key is revoked; the process exits.", "hint"),
         Entry("program_too_old", "This release is too old; the process exits."),
@@ -51,11 +53,13 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("peer_up peer_down", "A link to a member opened, or closed.", "member"),
         Entry("peer_refused peer_unreachable", "A link was refused, or could not be opened."),
         Entry("peer_moved", "A member announced a new address.", "member address"),
-        Entry("link_unproven", "A server or client has no key of this epoch, and is not heard.", "name address"),
+        Entry("link_unproven", "A server or client has no key of this epoch, so it is ignored.", "name address"),
         Entry("link_shut_out", "A server or client broke the protocol, and is refused for a while.", "name pause_s"),
         Entry("signing_key_created signing_key_erased", "A server made a key, or erased a replaced one.", "key"),
         Entry("signing_key_left", "A replaced key could not be erased.", "key reason"),
-        Entry("settings_differ", "The file differs from the cell's membership, which applies.", "settings"),
+        Entry(
+            "settings_differ", "The cell file differs from the agreed membership, which takes precedence.", "settings"
+        ),
         Entry("queue_overflowed resync_needed", "Messages to a slow member were dropped, or are sent again."),
         Entry("certificate_expires", "A certificate expires within three weeks."),
         Entry("key_revoked", "An operator's or member's key was revoked."),
@@ -85,7 +89,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("request_resolved request_skipped", "A skip or retry was decided, or the cell skipped by itself."),
         Entry("request_disputed", "Results differ under best-effort determinism.", "case"),
         Entry("read_skipped", "An unordered read was outstanding when the domains of all servers stopped."),
-        Entry("read_disputed", "Replies to a read differed, but not to its repetition; all voters are replaced."),
+        Entry("read_disputed", "Replies to a read differed, but not when it was repeated; its voters are replaced."),
         Entry("domain_rewound", "A domain undid tentative requests."),
     ),
     "Snapshots, repairs and recoveries": (
@@ -109,10 +113,10 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
     ),
     "Execution with pbft and rebft": (
         Entry("view_began epoch_began", "Another server leads, or another membership applies."),
-        Entry("passive_set_changed", "Batches name other passive servers, or none.", "passive"),
+        Entry("passive_set_changed", "Other servers are passive from now on, or none is.", "passive"),
         Entry("server_misbehaved", "A server sent what no correct server sends.", "server reason"),
         Entry("server_equivocated", "A server signed two conflicting votes.", "server votes"),
-        Entry("results_contradicted results_diverged", "`f+1` servers agree on other results, or on none.", "slot"),
+        Entry("results_contradicted results_diverged", "`f+1` servers contradict this one, or no `f+1` agree.", "slot"),
         Entry("slots_skipped", "No server supplies the slots that this one lacks; it needs a state transfer."),
         Entry(
             "replacement_began replacement_retried replacement_failed domain_replaced",

@@ -59,7 +59,7 @@ _SERVER_MEASURES = (
     _Measure("spare_clients", "Entries in the client table.", ("clients",)),
     _Measure("spare_update_buffer_updates", "Stable updates buffered for the passive replica.", ("buffer", "updates")),
     _Measure("spare_update_buffer_bytes", "Bytes of updates buffered for the passive replica.", ("buffer", "bytes")),
-    _Measure("spare_update_buffer_disk_bytes", "The part of those bytes that is on disk.", ("buffer", "disk_bytes")),
+    _Measure("spare_update_buffer_disk_bytes", "Bytes of buffered updates that are on disk.", ("buffer", "disk_bytes")),
     _Measure("spare_refreshes", "Times the passive replica was resumed and brought up to date.", ("refreshes",), True),
     _Measure("spare_last_refresh_updates", "Updates applied by the last refresh.", ("last_refresh", "updates")),
     _Measure(
@@ -85,7 +85,7 @@ _SERVER_MEASURES = (
     _Measure("spare_manager_cpu_seconds", "CPU time of the replica manager.", ("cpu_seconds",), True),
     _Measure("spare_manager_resident_bytes", "Resident memory of the replica manager.", ("rss_bytes",)),
     _Measure("spare_convictions", "Domains proven faulty, drills included.", ("incidents", "convictions"), True),
-    _Measure("spare_suspicions", "Domains agreed to be late or gone.", ("incidents", "suspicions"), True),
+    _Measure("spare_suspicions", "Domains that the cell suspected as late or gone.", ("incidents", "suspicions"), True),
     _Measure("spare_stalls", "Requests that lacked equal votes in time.", ("incidents", "stalls"), True),
     _Measure("spare_disputed_requests", "Requests on which votes differed.", ("incidents", "disputes"), True),
     _Measure("spare_repairs", "Repairs finished on this server.", ("incidents", "repairs"), True),
@@ -117,7 +117,7 @@ _SERVER_MEASURES = (
 _LINK_UP = _Measure("spare_link_up", "Whether the link to another member is open.", ("up",))
 _DISK_MEASURES = (
     _Measure("spare_disk_free_bytes", "Free space for `state_dir` or a `storage` directory.", ("free_bytes",)),
-    _Measure("spare_disk_size_bytes", "Size of that file system.", ("size_bytes",)),
+    _Measure("spare_disk_size_bytes", "File system size of `state_dir` or a `storage` directory.", ("size_bytes",)),
 )
 _DOMAIN_MEASURES = (
     _Measure("spare_domain_cpu_seconds", "CPU time of the domain's process.", ("cpu_seconds",), True),
@@ -192,7 +192,7 @@ def _of_every_member(status: Mapping[str, Any]) -> Iterator[Metric]:
         expiry.add_metric((), expires.timestamp())
     yield expiry
     yield _histogram("spare_log_write_duration_seconds", "Time of a log write.", status.get("log_write_latency"))
-    text = "Time since each alarm that this member has raised, also before its last start; drills excluded."
+    text = "Time since this member last raised each alarm, even if it has restarted since; drills excluded."
     ages = GaugeMetricFamily("spare_last_alarm_age_seconds", text, labels=("alarm",))
     for alarm, age_s in status.get("alarm_ages_s", {}).items():
         ages.add_metric((alarm,), age_s)
@@ -205,10 +205,10 @@ def _tallies(status: Mapping[str, Any]) -> Iterator[Metric]:
     text = "Requests to this server: answered, refused before ordering, or failed."
     yield _counts("spare_client_requests", text, "outcome", status.get("requests", {}))
     reads = {key: n for key, n in status.get("reads", {}).items() if key != "executing"}
-    yield _counts("spare_reads", "Requests tried as unordered reads: answered so, or ordered.", "outcome", reads)
+    yield _counts("spare_reads", "Attempted unordered reads, by whether they had to be ordered.", "outcome", reads)
     ended = {key: n for key, n in status.get("recoveries_ended", {}).items() if key in ("complete", "incomplete")}
     yield _counts("spare_recoveries_ended", "Proactive recoveries, complete or incomplete.", "outcome", ended)
-    text = "Causes of each alarm while this server serves, drills excluded."
+    text = "Events that raised each alarm while this server was serving, drills excluded."
     yield _counts("spare_alarms", text, "alarm", status.get("alarms", {}))
 
 
