@@ -33,7 +33,8 @@ _timeout_option = click.option(
 def reconfigure(settings: Settings, timeout_s: float, output: str, yes: bool, dry_run: bool) -> int:
     """Apply the cell file's servers, f, weights, clients and mode (pbft, rebft).
 
-    The cell keeps serving. A step is refused unless a quorum of its membership holds the state. A server that has lost
+    It also applies checkpoint_slots, request_bytes_max and max_clock_skew_ms. The cell keeps serving.
+    A step is refused unless a quorum of its membership holds the state. A server that has lost
     its log gets a new key. Needs the operator's signing key. After a failure, run the command again.
     """
     from replica_manager.admin.byzantine import reconfiguration

@@ -75,13 +75,9 @@ def test_s2_planted_the_threshold_of_the_thesis_gives_a_wrong_answer() -> None:
 def test_s2_the_correct_domains_that_remain_suffice() -> None:
     """The f'+1 live servers host 2f'+2 domains, at most f' of them faulty: T = f'+2 is reached without the liar."""
     cell = LockstepCell(2)
-    cell.is_lost = lambda sender, receiver, _message: 0 in (sender, receiver)
-    cell.order_change(ServerLeft(0, False))
+    sink = reply_after_a_false_departure(cell)
     assert cell.cores[1].cell.threshold == 3
-    sink = RecordingSink()
-    client = cell.open_client(1, sink)
-    cell.submit(1, sink, client, 1, b"get a")
-    assert [outcome for _, _, outcome, _ in sink.replies] == [Outcome.ANSWERED]
+    assert [(outcome, reply == LIE) for _, _, outcome, reply in sink.replies] == [(Outcome.ANSWERED, False)]
 
 
 class FirstCountedWins(Voter):

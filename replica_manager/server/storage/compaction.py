@@ -51,7 +51,7 @@ class LogCompactor:
         """Return the step that is due, if any: a new checkpoint, or compaction up to the last one.
 
         The log is compacted only when every domain's disk covers the checkpoint. A domain that boots from its disk can
-        therefore always replay the rest of the log (docs/protocol.md, A4: store before sending).
+        therefore always replay the rest of the log (docs/protocol.md, L4).
 
         Args:
             cell: the current cell state.
