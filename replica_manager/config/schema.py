@@ -382,8 +382,8 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Number of votes that a domain on a new image must cast for stable results before the roll-out accepts the image
     on its server."""
     dissent_interval_s: Count = 600
-    """With `determinism = "best-effort"`: minimum seconds between two replacements of a domain whose results differ
-    from the agreed ones."""
+    """With `determinism = "best-effort"`, `pbft` or `rebft`: minimum seconds between two replacements of a domain
+    whose results differ from the agreed ones."""
 
 
 class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
