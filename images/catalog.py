@@ -25,6 +25,7 @@ from images.manifest import (
     file_digest,
     read_manifest,
 )
+from images.programs import Program
 
 DIGEST_PREFIX_CHARACTERS_MIN: Final = 6
 CONTAINERS_DIRECTORY: Final = ".containers"
@@ -155,7 +156,7 @@ class Catalog:
         """
         _verify_files(image, (ROOTFS_FILE,))
 
-    def remove(self, image: Image) -> None:
+    def remove(self, image: Image | Program) -> None:
         """Delete an image. Domains that are running from it keep its disk open, but cannot be restarted."""
         removed = self.directory / f".removed-{image.directory.name}"
         image.directory.rename(removed)

@@ -9,13 +9,14 @@ import os
 import re
 import shutil
 import stat
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
 from images.image_names import stored_image_name
-from images.manifest import DIGEST_CHARACTERS, file_digest
+from images.manifest import DIGEST_CHARACTERS, KERNEL_FILE, file_digest, read_manifest
 
 NAME_PATTERN = re.compile(r"[a-z][a-z0-9+-]{0,63}")
 FILES_MAX = 10_000
@@ -75,18 +76,38 @@ def resolve_program(catalog: Path, wanted: str) -> Program:
         ImageUnknown: no image matches.
     """
     # Both sides are normalized: an operator chooses the names of program images, and may have used either spelling.
-    stored, found = stored_image_name(wanted), []
-    for directory in catalog.iterdir() if catalog.is_dir() else ():
-        name, _, digits = directory.name.rpartition("-")
-        is_image = NAME_PATTERN.fullmatch(name) and re.fullmatch(f"[0-9a-f]{{{DIGEST_CHARACTERS}}}", digits)
-        if is_image and stored in map(stored_image_name, (name, directory.name)) and directory.is_dir():
-            found.append((directory.stat().st_mtime_ns, directory))
+    stored = stored_image_name(wanted)
+    found = [one for one in _entries(catalog) if stored in map(stored_image_name, (one.name, one.image_id))]
     if not found:
         hint = f"Add it: spare image add {wanted} DIRECTORY"
         raise ImageUnknown(f"The catalog {catalog} has no program image {wanted!r}.", hint)
-    _, newest = max(found)
-    name, _, digits = newest.name.rpartition("-")
-    return Program(name, digits, newest)
+    return found[0]
+
+
+def list_programs(catalog: Path) -> list[Program]:
+    """Return the program images, sorted by name and then newest first."""
+    return sorted((one for one in _entries(catalog) if not _is_built(one.directory)), key=lambda one: one.name)
+
+
+def _is_built(directory: Path) -> bool:
+    """Return whether this is a built image, even a damaged one. A program may have a `manifest.json` of its own."""
+    try:
+        read_manifest(directory)
+    except (ImageCorrupt, FileNotFoundError):
+        return (directory / KERNEL_FILE).exists()
+    return True
+
+
+def _entries(catalog: Path) -> list[Program]:
+    """Return the directories that are named `NAME-DIGEST`, newest first."""
+    found = []
+    for directory in catalog.iterdir() if catalog.is_dir() else ():
+        name, _, digits = directory.name.rpartition("-")
+        if NAME_PATTERN.fullmatch(name) and re.fullmatch(f"[0-9a-f]{{{DIGEST_CHARACTERS}}}", digits):
+            with suppress(FileNotFoundError):  # Another process has just removed it.
+                if stat.S_ISDIR((status := directory.stat()).st_mode):
+                    found.append((status.st_mtime_ns, directory, Program(name, digits, directory)))
+    return [program for _, _, program in sorted(found, reverse=True)]
 
 
 def verify_program(program: Program) -> None:

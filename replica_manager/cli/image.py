@@ -18,6 +18,7 @@ from replica_manager.system.directories import LOCAL, data_directory
 
 if TYPE_CHECKING:
     from images.catalog import Catalog, Image
+    from images.programs import Program
     from images.progress import BuildProgress
     from replica_manager.config.schema import Config
 
@@ -95,12 +96,21 @@ def list_images(settings: Settings, directory: Path | None, output: str) -> int:
 
     Images with the same name are listed newest first.
     """
-    documents = [_document(one) for one in _catalog(settings, directory).list()]
+    from images.programs import list_programs
+
+    catalog = _catalog(settings, directory)
+    documents = [*map(_document, catalog.list()), *map(_program_document, list_programs(catalog.directory))]
     if output == "json":
         print_json({"images": documents})
         return ExitCode.OK
     rows = [
-        [one["image"], one["release"], f"{one['memory_mib']} MiB", bytes_text(one["bytes"]), one["note"]]
+        [
+            one["image"],
+            one["release"] or None,
+            f"{one['memory_mib']} MiB" if one["memory_mib"] else None,
+            bytes_text(one["bytes"]),
+            one["note"],
+        ]
         for one in documents
     ]
     columns = ("IMAGE", "RELEASE", "MEMORY", "SIZE", "")
@@ -119,13 +129,20 @@ def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) 
     Verifies IMAGES, or all images if none is given. The exit code is 1 if an image is damaged.
     """
     from images.errors import ImageError
+    from images.programs import Program, list_programs, verify_program
 
     catalog = _catalog(settings, directory)
-    wanted = [catalog.resolve(name, is_fault_injection_allowed=True) for name in images] or list(catalog.list())
+    programs = list_programs(catalog.directory)
+    named = {name: one for one in reversed(programs) for name in (one.name, one.image_id)}
+    wanted = [named.get(name) or catalog.resolve(name, is_fault_injection_allowed=True) for name in images]
+    wanted = wanted or [*catalog.list(), *programs]
     failed = 0
     for one in wanted:
         try:
-            catalog.verify(one)
+            if isinstance(one, Program):
+                verify_program(one)
+            else:
+                catalog.verify(one)
             click.echo(f"{one.image_id}: intact")
         except ImageError as error:
             failed += 1
@@ -210,6 +227,20 @@ def _document(one: "Image") -> dict[str, Any]:
     }
 
 
+def _program_document(one: "Program") -> dict[str, Any]:
+    """Return the keys of `_document`. A program has no release and no memory size, and its digest is abbreviated."""
+    return {
+        "image": one.image_id,
+        "name": one.name,
+        "digest": one.digest,
+        "release": "",
+        "memory_mib": 0,
+        "bytes": sum(file.stat().st_size for file in one.directory.rglob("*") if file.is_file()),
+        "directory": str(one.directory),
+        "note": "program",
+    }
+
+
 @image.command()
 @click.option(
     "--keep", type=click.IntRange(1), default=2, show_default=True, help="Number of newest images to keep per name."
@@ -223,10 +254,10 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     An image is kept if the configuration names it or a disk of this cell is based on it. Other cells are not checked,
     so do not prune a catalog that is shared with them.
     """
-    from replica_manager.hypervisor.boot_image import open_catalog
+    from replica_manager.hypervisor.boot_image import open_catalog, runs_command
 
     config = settings.load()
-    unused = unused_images(config, keep)
+    unused = _unused_programs(config, keep) if runs_command(config) else unused_images(config, keep)
     if not unused:
         click.echo("nothing to delete")
         click.echo(f"images in use and the newest {keep} of each name are kept; see --keep", err=True)
@@ -253,6 +284,39 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
         for directory in filter(Path.exists, map(Path, server.storage)):
             needed.update(map(_image_of, directory.iterdir()))
     return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]
+
+
+def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
+    """Like `unused_images`, for program images. No disk names its program, so only the servers know which are in use.
+
+    Raises:
+        ControlUnavailable: there is something to delete, but a server does not answer.
+    """
+    from images.errors import ImageError
+    from images.programs import list_programs, resolve_program
+    from replica_manager.admin.cell_view import look_at_servers
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.up import has_served
+    from replica_manager.protocol.control_errors import ControlUnavailable
+
+    catalog = Path(config.hypervisor.image_dir)
+    programs = list_programs(catalog)
+    older = [one for newer, one in zip(programs, programs[kept_count:], strict=False) if newer.name == one.name]
+    if not older:
+        return []
+    view = look_at_servers(config)
+    is_new = config.cell.kind == "one-machine" and not view.answers and not has_served(CellPaths.of(config))
+    if view.silent and not is_new:
+        raise ControlUnavailable(
+            f"server {min(view.silent)} does not answer, so it is unknown which programs the cell needs",
+            "run this command while all servers are running",
+        )
+    needed = {image for answer in view.answers.values() for image in answer.get("images", {}).values()}
+    needed.update(row.get("image", "") for row in view.domains())
+    for server in config.server:
+        with contextlib.suppress(ImageError):
+            needed.add(resolve_program(catalog, server.image).image_id)
+    return [one for one in older if one.image_id not in needed]
 
 
 def _images_on_hosts(config: "Config") -> set[str]:

@@ -1,6 +1,7 @@
 """`spare image roll`, `spare image add`, and what `spare image history` and `spare status` say of a roll-out."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -123,3 +124,46 @@ def test_adding_a_program_prints_its_name_and_adding_it_twice_the_same(cell: Fak
     first, second = (cell.run("image", "add", "shop", str(source)) for _ in range(2))
     assert (first.exit_code, second.exit_code) == (0, 0)
     assert first.stdout == second.stdout != f"{cell.image}\n"
+
+
+def add_versions(cell: FakeCell, count: int) -> list[str]:
+    """Add `count` versions of the program, and return all its images, oldest first."""
+    source, images = cell.file.parent / "program", [cell.image]
+    for number in range(count):
+        (source / "x").write_text(f"version {number}")
+        images.append(cell.run("image", "add", "shop", str(source)).stdout.strip())
+    for age, image in enumerate(images):
+        os.utime(cell.file.parent / "var" / "images" / image, (age, age))
+    return images
+
+
+def listed(cell: FakeCell) -> list[str]:
+    return [one["image"] for one in json.loads(cell.run("image", "list", "-o", "json").stdout)["images"]]
+
+
+def test_programs_are_listed_newest_first_and_verified(cell: FakeCell, tmp_path: Path) -> None:
+    old, new = add_versions(cell, 1)
+    assert listed(cell) == [new, old]
+    assert old in cell.run("image", "list").stdout
+    (tmp_path / "var" / "images" / old / "x").write_text("changed")
+    assert cell.run("image", "verify", "shop").stdout == f"{new}: intact\n"
+    result = cell.run("image", "verify")
+    assert result.exit_code == 1
+    assert f"{old}: DAMAGED" in result.stdout
+
+
+def test_pruning_keeps_the_newest_programs_and_those_in_use(cell: FakeCell) -> None:
+    configured, running, unused, *newest = add_versions(cell, 4)
+    cell.file.write_text(WITH_IMAGE.replace('image = "shop"', f'image = "{configured}"'))
+    cell.servers[1].more_status = {"images": {"1": running}}
+    assert cell.run("image", "prune", "-y").stdout == f"deleted {unused}\n"
+    assert set(listed(cell)) == {configured, running, *newest}
+
+
+def test_no_program_is_pruned_while_a_server_does_not_answer(cell: FakeCell) -> None:
+    images = add_versions(cell, 3)
+    cell.stop(1)
+    result = cell.run("image", "prune", "-y")
+    assert result.exit_code != 0
+    assert "server 1 does not answer" in result.stderr
+    assert set(listed(cell)) == set(images)
