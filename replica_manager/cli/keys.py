@@ -155,8 +155,16 @@ def operator() -> None:
 def add_operator(settings: Settings, name: str, role: str, days: int) -> int:
     """Issue or renew an operator's certificate."""
     from replica_manager.admin.pki import operators
+    from replica_manager.admin.pki.errors import KeysError
+    from replica_manager.config.key_files import OPERATORS_AUTHORITY
+    from replica_manager.config.member_addresses import management_addresses
 
     config = settings.load()
+    if not management_addresses(config) and not (_directory(config) / OPERATORS_AUTHORITY).exists():
+        raise KeysError(
+            f"no member accepts operators' certificates: set management_address for each member in {config.path.name}, "
+            "run 'spare keys init', and restart the members"
+        )
     one = operators.read_operator(operators.add_operator(_directory(config), config.cell.name, name, role, days=days))
     click.echo(f"{name} is {'an' if role == 'admin' else 'a'} {role} until {one.expires:%Y-%m-%d}: {one.file}")
     click.echo(
