@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, Final
 
 from replica_manager.admin.pki.errors import KeysError
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.network.cell_network import network_of
@@ -27,9 +29,13 @@ RENEWAL_INTERVAL_S: Final = 24 * 3600.0
 async def supervisor_events(config: Config) -> AsyncIterator[Report]:
     """Yield a function that records the supervisor's events. Close the event file when the block ends."""
     log = EventLog(SUPERVISOR, lambda: time.time_ns() // 1000, EventFile(CellPaths.of(config).supervisor_event_file))
-    hook = AlarmHook(config.alarm, config.cell.name, log) if config.alarm.command else None
+    hook = AlarmHook(config.alarm, config.cell.name, log)
 
     def report(kind: str, data: Mapping[str, Any]) -> None:
+        if kind == "member_ended":
+            # The member restarts with the edited cell file, and the supervisor's alarms must go where the member's go.
+            with contextlib.suppress(ConfigError, OSError):
+                hook.configure(load(config.path).alarm)
         log.record(kind, **data)
         words = ", ".join(f"{key} {value}" for key, value in data.items())
         # Ignore write errors: a full disk must not stop the supervisor from restarting members.
@@ -39,8 +45,7 @@ async def supervisor_events(config: Config) -> AsyncIterator[Report]:
     try:
         yield report
     finally:
-        if hook is not None:
-            await hook.close()
+        await hook.close()
         log.close()
 
 

@@ -43,6 +43,17 @@ class AlarmHook:
         self._task: asyncio.Task[None] | None = None
         self._unwatch = log.watch(self._on_event)
 
+    def configure(self, settings: AlarmSection) -> None:
+        """Use `settings` from now on. If they have no command, alarms are dropped."""
+        if settings != self._settings:
+            self._settings, self._rate = settings, AlarmRate(settings.interval_ms)
+            for timer in self._timers.values():
+                timer.cancel()
+            self._timers.clear()
+            deferred, self._deferred = self._deferred, {}
+            for kind, event in deferred.items():
+                self._maybe_call(kind, event)
+
     def _on_event(self) -> None:
         for event in self._log.newer_than(self._seen_id):
             self._seen_id = event.id
@@ -80,7 +91,9 @@ class AlarmHook:
     async def _work(self) -> None:
         try:
             while self._waiting:
-                await self._call(*self._waiting.popleft())
+                alarm = self._waiting.popleft()
+                if self._settings.command:
+                    await self._call(*alarm)
         finally:
             self._task = None
 
