@@ -119,9 +119,7 @@ class FailoverCore:
     def open_client(self, token: int, now_ms: float) -> None:
         """Request a client id. The result is an `Opened` action with the same token.
 
-        Args:
-            token: a number that is unique to this call.
-            now_ms: the monotonic time.
+        `token` must be unique to this call.
         """
         assert token not in self._operations, "a token must not be reused"
         if self._is_full(0):

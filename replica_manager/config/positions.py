@@ -27,8 +27,7 @@ _STRINGS = (
 def find_positions(text: str) -> Mapping[KeyPath, int]:
     """Return the 1-based line on which every key, table and list element of `text` begins.
 
-    Args:
-        text: a text that `tomllib.loads` accepts.
+    `tomllib.loads` must accept `text`.
     """
     return _Scanner(text.replace("\r\n", "\n")).scan()
 

@@ -18,10 +18,7 @@ def boot_image(config: Config, server: int, wanted: str) -> "Image":
     approved for this server. This function does not read the image's files; `Catalog.verify_boot_files` checks them
     against the approved manifest.
 
-    Args:
-        config: the complete configuration.
-        server: the server whose domains boot the image.
-        wanted: a name, `NAME-DIGEST`, or a digest.
+    `wanted` is a name, `NAME-DIGEST`, or a digest.
 
     Raises:
         ImageError: the image is not in the catalog, is not approved, or injects faults while `fault_injection` is off.

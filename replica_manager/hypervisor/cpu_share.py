@@ -52,9 +52,7 @@ def set_cpu_share(pid: int, weight: float) -> str:
 def weight_file(groups: str, hierarchies: Sequence[Hierarchy]) -> Path | None:
     """Return the cgroup file with a virtual machine's CPU share, or None if it has no cpu cgroup of its own.
 
-    Args:
-        groups: the content of `/proc/PID/cgroup` for its process.
-        hierarchies: the mounted cgroup hierarchies.
+    `groups` is the content of `/proc/PID/cgroup` for its process.
     """
     for line in groups.splitlines():
         _, controllers, group = line.split(":", 2)

@@ -165,10 +165,7 @@ class LibvirtConnection:
     def create(self, name: str, xml: str, files: Sequence[int] = ()) -> None:
         """Create and boot the transient domain that `xml` describes.
 
-        Args:
-            name: The domain's name, for error messages.
-            xml: The libvirt domain XML.
-            files: Descriptors that a container's init process inherits, numbered from 3.
+        A container's init process inherits the descriptors `files`, numbered from 3. `name` is for error messages.
         """
         with _as_hypervisor_error(f"Domain {name} cannot be started"):
             if files:

@@ -126,12 +126,7 @@ class LibvirtHypervisor:
     """Runs domains of one `DomainForm`. Implements `Hypervisor`."""
 
     def __init__(self, options: LibvirtOptions, form: DomainForm) -> None:
-        """Create the driver. It has no effect on the host until `open` is called.
-
-        Args:
-            options: How to connect to libvirt.
-            form: The kind of domain: virtual machines or containers.
-        """
+        """Create the driver. It has no effect on the host until `open` is called."""
         self._options = options
         self._form = form
         self._watch = ProcessWatch()

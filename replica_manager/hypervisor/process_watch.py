@@ -38,10 +38,8 @@ class ProcessWatch:
     def watch(self, pid: int, on_end: Callable[[ProcessEnd], None], *, leads_group: bool = False) -> bool:
         """Call `on_end` once when `pid` exits. Return False, and watch nothing, if the process is already gone.
 
-        Args:
-            pid: Any process; it need not be a child.
-            on_end: Called in the event loop.
-            leads_group: Whether the process leads a process group, which is then killed when the process exits.
+        The process need not be a child. With `leads_group`, its process group is killed when it exits. `on_end` runs in
+        the event loop.
         """
         try:
             descriptor = pidfd_open(pid)

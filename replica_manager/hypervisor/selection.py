@@ -31,11 +31,8 @@ def open_hypervisor(
 ) -> Hypervisor:
     """Return the driver that `[hypervisor]` selects. The caller must still call its `open`.
 
-    Args:
-        config: the complete configuration.
-        server_id: the server that uses the driver. Its `[[server]] uri` overrides `[hypervisor] uri`.
-        paths: the cell's paths, if they differ from the configured ones.
-        on_acceleration: called with the choice between KVM and emulation, before the first boot and on each change.
+    The server's `[[server]] uri` overrides `[hypervisor] uri`, and `paths` overrides the configured paths.
+    `on_acceleration` is called with the choice between KVM and emulation, before the first boot and on each change.
 
     Raises:
         DomainRefused: `driver = "subprocess"` without `isolation = "none"`.

@@ -46,11 +46,8 @@ class HttpFramer:
     ) -> None:
         """Create a framer for one connection.
 
-        Args:
-            request_bytes_max: the maximum size of a request as the client sends it, including its head.
-            new_buffer: creates the buffer that collects a long body.
-            edit: applied to the header lines of every request.
-            limits: the limits for a request head.
+        `request_bytes_max` applies to a request as the client sends it, including its head. `new_buffer` creates the
+        buffer that collects a long body. `edit` is applied to the header lines of every request.
         """
         self._limits = limits
         self._request_bytes_max = request_bytes_max

@@ -98,15 +98,8 @@ class ServerAssembly:
     ) -> None:
         """Store the arguments; `build` creates the parts.
 
-        Args:
-            config: the complete configuration.
-            server_id: the server to build.
-            stack: closes the parts.
-            member_state: `SERVING` to bootstrap a cell, `RETURNING` to resume from the log if it is usable,
-                `LEARNING` to join without persistent state.
-            clock: the wall clock, which fault injection may offset.
-            options: the operator's options, and what the previous run left.
-            sockets: the listening sockets that outlive this run.
+        `member_state` is `SERVING` to bootstrap a cell, `RETURNING` to resume from the log if it is usable, or
+        `LEARNING` to join without persistent state. `stack` closes the parts. `sockets` outlive this run.
         """
         self._clock = clock
         self._config = config

@@ -99,19 +99,7 @@ class ReplicaServer:
         audit: AuditLog | None,
         recorder: Recorder | None,
     ) -> None:
-        """Wrap `core`. Call `attach` and then `begin` to start it.
-
-        Args:
-            core: makes all decisions.
-            events: the event log.
-            clock: the wall clock.
-            clocks: compares that clock with those of the other members.
-            monitor: collects the facts for `health`.
-            log: decides when the log is compacted.
-            hooks: what this server needs from its assembly.
-            audit: records changes of roles and membership.
-            recorder: records the requests, if the configuration asks for that.
-        """
+        """Wrap `core`. Call `attach` and then `begin` to start it."""
         self.core, self.events, self.clocks, self.monitor, self.hooks = core, events, clocks, monitor, hooks
         self._clock, self._log, self._audit, self.recorder = clock, log, audit, recorder
         self._has_answered = False

@@ -20,11 +20,7 @@ async def run_command(words: Sequence[str], environment: Mapping[str, str], stdi
 
     A command that takes longer than `limit_s` is killed together with its process group.
 
-    Args:
-        words: the program and its arguments.
-        environment: variables that are added to this process's environment.
-        stdin: the command's standard input.
-        limit_s: the timeout for the whole command.
+    `environment` is added to this process's environment.
     """
     try:
         with _file_of(stdin) as file:

@@ -76,10 +76,8 @@ def send(identity: ProcessIdentity, number: signal.Signals) -> bool:
 def end_all(identities: Iterable[ProcessIdentity], patience_s: float, on_kill: Callable[[int], None]) -> None:
     """Send SIGTERM to processes, then SIGKILL to those that remain; wait up to 60 s more for them to exit.
 
-    Args:
-        identities: the processes.
-        patience_s: the grace period between SIGTERM and SIGKILL; 0 sends only SIGKILL.
-        on_kill: called with the id of each process that is killed after its grace period.
+    `patience_s` is the grace period between the two; 0 sends only SIGKILL. `on_kill` is called with the id of each
+    process that is killed after its grace period.
     """
     asked = [identity for identity in identities if is_alive(identity)]
     if patience_s > 0:

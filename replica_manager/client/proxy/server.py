@@ -63,9 +63,6 @@ class FailoverProxy(ProxyFront):
 async def run_proxy(settings: ProxySettings, listening: socket.socket, tell: Callable[[str], None]) -> None:
     """Serve HTTP on a bound socket until a signal stops the proxy.
 
-    Args:
-        settings: the servers' addresses and the limits.
-        listening: a socket that is bound but not yet listening.
-        tell: receives log lines for the operator.
+    The socket must not be listening yet. `tell` receives log lines for the operator.
     """
     await FailoverProxy(settings, tell).serve(listening)

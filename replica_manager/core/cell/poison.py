@@ -57,10 +57,7 @@ class Poison:
     def note_death(self, sequence: int, f_prime: int, death: Death | None = None) -> bool:
         """Count a crash during request `sequence`, and return whether this crash causes it to be held.
 
-        Args:
-            sequence: the request that the domain was executing.
-            f_prime: how many faults the cell currently tolerates.
-            death: where and when it crashed; None to count the crash unconditionally.
+        With `death` None, the crash counts unconditionally.
         """
         if death is not None:
             first = self._first_deaths.setdefault(sequence, {}).setdefault(death.server, death.position)
@@ -133,9 +130,7 @@ class Poison:
     ) -> list[tuple[int, int, str]]:
         """Decide each skip that every live server has answered, and return `(sequence, token, objection)` for it.
 
-        Args:
-            live_servers: the servers that must answer.
-            can_go_on: returns whether enough domains remain to vote if the given domains are retired.
+        `can_go_on` returns whether enough domains remain to vote if the given domains are retired.
         """
         live = set(live_servers)
         done = []

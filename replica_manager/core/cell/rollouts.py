@@ -210,13 +210,8 @@ def plan_roll_out(
 ) -> RollPlan:
     """Return what a roll-out needs next, given the current domains. No recovery may be in progress.
 
-    Args:
-        roll_out: the roll-out to plan.
-        records: all domains.
-        live_servers: the servers that have not left.
-        f_prime: how many faults the cell currently tolerates.
-        awaits_coming: whether to wait for a starting domain that booted the wrong image, in order to replace it later.
-            At protocol version 1 the roll-out ends instead, and that domain keeps its image.
+    `awaits_coming`: whether to wait for a starting domain that booted the wrong image, in order to replace it later. At
+    protocol version 1 the roll-out ends instead, and that domain keeps its image.
     """
     joining = ""
     present = [one for one in records if one.role in (Role.ACTIVE, Role.PASSIVE)]

@@ -62,13 +62,9 @@ class CellState:
     ) -> None:
         """Create the state of a new cell, in which each server has the domains that the mode requires.
 
-        Args:
-            f: the number of faults to tolerate.
-            client_table_entries_max: size limit of the client table.
-            clock_start_us: the service's time at the first request; 0 to use the servers' wall clocks. This is for data
-                sets that were generated for a fixed date and would otherwise age.
-            mode: how the cell replicates.
-            determinism: whether correct domains may differ. A best-effort cell starts at protocol version 3.
+        `clock_start_us` is the service's time at the first request; 0 uses the servers' wall clocks. It is for data
+        sets that were generated for a fixed date and would otherwise age. A best-effort cell starts at protocol version
+        3.
         """
         self.mode = mode_of(mode, f, determinism)
         self.settlement = Settlement()

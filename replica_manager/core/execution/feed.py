@@ -136,11 +136,7 @@ class Feed:
     def __init__(self, domain: DomainId, role: Role, settings: FeedSettings, first_refresh_updates: int) -> None:
         """Create the feed of a domain that has not connected yet.
 
-        Args:
-            domain: the domain's name.
-            role: its role in the cell.
-            settings: see `FeedSettings`.
-            first_refresh_updates: updates before the first refresh; differs by server, to stagger the refreshes.
+        `first_refresh_updates` differs by server, to stagger the refreshes.
         """
         self.domain = domain
         self.role = role

@@ -81,10 +81,7 @@ class Fencing:
     def take_due(self, now_ms: int, live_servers: Sequence[int], *, may_fence: bool) -> list[int]:
         """Return the servers to fence now. The caller must report each attempt to `on_result`.
 
-        Args:
-            now_ms: monotonic time.
-            live_servers: the members of the cell.
-            may_fence: whether this server is serving. One that is starting may already have been removed.
+        `may_fence`: whether this server is serving. One that is starting may already have been removed.
         """
         self._discount_pause(now_ms)
         self._forget(now_ms, live_servers)

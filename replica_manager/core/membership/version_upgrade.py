@@ -23,11 +23,7 @@ class VersionUpgrade:
     def __init__(self, server: int, witness_count: int, newest: int, cell: CellState) -> None:
         """Start with no connected member.
 
-        Args:
-            server: this server's id.
-            witness_count: number of witnesses in the complete cell.
-            newest: the newest version that this server may use.
-            cell: membership and the agreed version.
+        `witness_count` is that of the complete cell. `newest` is the newest version that this server may use.
         """
         self._server = server
         self._newest = newest

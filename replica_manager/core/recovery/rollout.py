@@ -91,15 +91,8 @@ class RollOutDriver:
     ) -> None:
         """Create the roll-out logic of one server.
 
-        Args:
-            server: this server's id.
-            proving_votes: number of stable votes that prove a new image.
-            cell: the cell state.
-            feeds: the feeds of the local domains.
-            requests: the requests with their votes.
-            buffer: provides the local stable prefix.
-            booted: the image that each local domain booted.
-            dissenters: the domains that cannot prove an image, because they are about to be suspected.
+        `proving_votes` stable votes prove a new image. `booted` has the image that each local domain booted.
+        `dissenters` cannot prove an image, because they are about to be suspected.
         """
         self._server = server
         self._proving_votes = proving_votes

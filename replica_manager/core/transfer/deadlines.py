@@ -28,10 +28,8 @@ class TransferDeadline:
     def __init__(self, now_ms: int, timeout_ms: int, fill_factor: int | None = None) -> None:
         """Start the deadlines when the donors are asked for their snapshots.
 
-        Args:
-            now_ms: monotonic time.
-            timeout_ms: the caller's timeout for a transfer without progress.
-            fill_factor: loading the agreed snapshot may take this multiple of the time for sending it; None: no limit.
+        `timeout_ms` limits a transfer without progress. Loading the agreed snapshot may take `fill_factor` times as
+        long as sending it; None sets no limit.
         """
         self._began_ms = now_ms
         self._timeout_ms = timeout_ms

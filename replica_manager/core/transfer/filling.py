@@ -34,12 +34,8 @@ class Filling:
     ) -> None:
         """Prepare to load a snapshot.
 
-        Args:
-            domain: the fresh domain.
-            point: the snapshot position.
-            state_format: the format of the parts.
-            part_digests: the agreed digests, in order; the caller may append to this sequence later.
-            copies: returns the donors that have a part, in order of preference; local ones should come first.
+        The caller may append to `part_digests`, the agreed digests, later. `copies` returns the donors that have a
+        part, in order of preference; local ones should come first.
         """
         self.domain = domain
         self.point = point

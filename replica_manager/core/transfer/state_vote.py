@@ -66,11 +66,8 @@ class StateVote:
     def report(self, domain: DomainId, first: int, part_digests: Sequence[bytes], *, is_complete: bool) -> bool:
         """Record part digests from a donor; return whether they contain anything new.
 
-        Args:
-            domain: the donor.
-            first: index of the first part in this report. A report after a gap is dropped; it is sent again later.
-            part_digests: digests of consecutive parts from `first` on.
-            is_complete: whether the report ends with the last part of the snapshot.
+        The digests are those of consecutive parts from index `first` on. A report after a gap is dropped; it is sent
+        again later. `is_complete`: whether the report ends with the last part of the snapshot.
         """
         reported = self._reported.get(domain)
         if reported is None or reported.is_complete or first > len(reported.parts):
@@ -117,11 +114,7 @@ class StateVote:
 
         `Stable` means that the end is agreed, so the snapshot is complete.
 
-        Args:
-            threshold: `T`.
-            f_prime: `f'`.
-            is_counted: whether a donor's votes count.
-            is_present: whether a donor can still send parts.
+        `is_counted` returns whether a donor's votes count, and `is_present` whether it can still send parts.
         """
         while True:
             index = len(self.agreed)

@@ -52,13 +52,8 @@ class ValueExchange:
     ) -> None:
         """Create the exchange for one server.
 
-        Args:
-            server: this server's id.
-            cell: roles and membership.
-            requests: the records whose values are exchanged.
-            feeds: the feeds of the local domains.
-            learners: servers that follow the agreed log but are in no quorum.
-            timeout_ms: how long to wait for a local domain or for a peer's reply before asking the next server.
+        `learners` follow the agreed log but are in no quorum. After `timeout_ms` without an answer from a local domain
+        or a peer, the next server is asked.
         """
         self._server = server
         self._cell = cell

@@ -69,12 +69,8 @@ def count_votes(
 ) -> VoteOutcome:
     """Apply the stability rule to the votes on one sequence number.
 
-    Args:
-        votes: the votes that count, domain → digest.
-        threshold: `T`.
-        f_prime: `f'`.
-        silent_active: number of active domains that have not voted.
-        silent_others: number of other counted domains that could still vote if they were activated.
+    `silent_active` active domains have not voted. `silent_others` other counted domains could still vote if they were
+    activated.
     """
     if not votes:
         return _PENDING

@@ -30,10 +30,7 @@ _COPY_TIMEOUT_S: Final = 600.0
 def create_container_disk(base: Path, disk: Path, *, reuse: bool) -> None:
     """Create the directory `disk` as an overlay on the unpacked root file system `base`.
 
-    Args:
-        base: The lower directory. It must not be modified while disks use it.
-        disk: The directory to create.
-        reuse: Keep an existing disk instead of replacing it.
+    `base` must not be modified while disks use it. With `reuse`, an existing disk is kept instead of replaced.
 
     Raises:
         DomainRefused: the disk to be reused is not based on `base`.

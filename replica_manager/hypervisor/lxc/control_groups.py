@@ -54,9 +54,7 @@ class Partition:
     def __init__(self, root: Path, hierarchies: Sequence[Hierarchy] | None = None) -> None:
         """Compute the names of the cgroups without creating them.
 
-        Args:
-            root: The server's hypervisor directory.
-            hierarchies: The cgroup hierarchies to use, or None for those mounted on this host.
+        `root` is the server's hypervisor directory. `hierarchies` defaults to those mounted on this host.
         """
         place = re.sub("[^a-z0-9-]", "-", "-".join(root.parts[-3:-1]).lower())
         self.name = f"spare-{place}-{hashlib.sha256(os.fsencode(root)).hexdigest()[:8]}"

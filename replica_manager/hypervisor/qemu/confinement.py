@@ -69,9 +69,7 @@ class Privileges:
 def choose_account(qemu_user: str, privileges: Privileges) -> tuple[Account | None, str]:
     """Return the account that QEMU should switch to, or None and the reason why it keeps the server's user.
 
-    Args:
-        qemu_user: `AUTO`, or the name of a user.
-        privileges: those of the server process.
+    `qemu_user` is `AUTO`, or the name of a user. `privileges` are those of the server process.
 
     Raises:
         DomainRefused: the named user does not exist, or QEMU cannot switch to it.
@@ -98,10 +96,7 @@ def choose_account(qemu_user: str, privileges: Privileges) -> tuple[Account | No
 def confining_arguments(account: Account | None, empty_directory: Path, qemu_version: int) -> list[str]:
     """Return QEMU's arguments for the seccomp filter and, given an `account`, for the chroot and the user switch.
 
-    Args:
-        account: the result of `choose_account`.
-        empty_directory: the directory to chroot into.
-        qemu_version: in libvirt's encoding, where 7.2.1 is 7_002_001.
+    `qemu_version` is in libvirt's encoding, where 7.2.1 is 7_002_001.
     """
     if account is None:
         return ["-sandbox", f"{_SANDBOX},elevateprivileges=deny"]

@@ -27,10 +27,8 @@ _QEMU_IMG_TIMEOUT_S: Final = 60.0
 def create_overlay(base: Path, overlay: Path, *, reuse: bool) -> None:
     """Create `overlay`, with mode 0600, on the qcow2 disk `base`. Blocks for about 10 ms.
 
-    Args:
-        base: The backing disk. It must not be modified while overlays use it.
-        overlay: The file to create, along with its parent directories.
-        reuse: Keep an existing overlay instead of replacing it.
+    `base` must not be modified while overlays use it. With `reuse`, an existing overlay is kept instead of replaced.
+    Missing parent directories are created.
 
     Raises:
         DomainRefused: the file to be reused is not an overlay on `base`.

@@ -26,10 +26,7 @@ class AlarmHook:
     def __init__(self, settings: AlarmSection, cell: str, log: EventLog) -> None:
         """Run `settings.command` for every alarm among the events that `log` records from now on.
 
-        Args:
-            settings: the command, the minimum interval between calls, and the command's timeout.
-            cell: the cell's name, which is passed in the command's environment.
-            log: the log to watch. Failures of the command are recorded there as `alarm_failed`.
+        The command gets the name `cell` in its environment. Its failures are recorded in `log` as `alarm_failed`.
         """
         self._settings = settings
         self._cell = cell

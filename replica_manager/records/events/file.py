@@ -28,10 +28,8 @@ class EventFile:
     def __init__(self, path: Path, bytes_max: int = FILE_BYTES_MAX, files_kept: int = FILES_KEPT) -> None:
         """Open the file for appending, or create it.
 
-        Args:
-            path: the current file. It is created with mode 0600, together with its directory.
-            bytes_max: the size at which the file is rotated.
-            files_kept: the number of rotated files to keep.
+        It is created with mode 0600, together with its directory. It is rotated at `bytes_max`, and `files_kept`
+        rotated files are kept.
 
         Raises:
             OSError: the file cannot be opened. Failing at start-up makes sure that the operator notices.

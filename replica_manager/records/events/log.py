@@ -83,9 +83,7 @@ class EventLog:
     def record(self, kind: str, /, **data: Any) -> None:
         """Record an event, unless the rate limit suppresses it.
 
-        Args:
-            kind: the name of the event, in snake case, from a fixed set.
-            data: the event's values. The optional `text` replaces the generated description.
+        `kind` is a name in snake case, from a fixed set. The optional value `text` replaces the generated description.
         """
         if self.mark is not None and (drill := self.mark(kind, data)):
             data = {**data, "drill": drill, "text": f"drill: {data.get('text') or _describe(kind, plain(data))}"}

@@ -57,8 +57,7 @@ class EventRate:
     def take_suppressed(self, now_us: int | None) -> Sequence[tuple[str, int]]:
         """Return the kinds that are due for a report, each with its count of suppressed events, and reset the counts.
 
-        Args:
-            now_us: the current time; if `None`, all kinds are due.
+        If `now_us` is None, all kinds are due.
         """
         if not self._suppressing:
             return ()

@@ -134,9 +134,7 @@ def _end_check(part_count: int, content_digest: bytes) -> bytes:
 def read_state_file(source: ByteSource, name: str) -> StateFile:
     """Read and verify a whole state file.
 
-    Args:
-        source: the file.
-        name: the file name, for error messages.
+    `name` is for error messages.
 
     Raises:
         NotAStateFile: the file is not a state file, or has another format version.

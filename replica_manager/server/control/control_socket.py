@@ -54,11 +54,8 @@ class ControlSocket:
     ) -> None:
         """Create the control socket; `open` starts listening.
 
-        Args:
-            path: the socket file; the path may have at most 107 bytes.
-            handlers: the handler for each method name. A handler may raise `RequestRefused`.
-            on_event: logs `control_garbage`, `control_refused`, `control_full` and `control_handler_failed`.
-            access: authorizes and audits each request.
+        `path` may have at most 107 bytes. A handler may raise `RequestRefused`. `on_event` logs `control_garbage`,
+        `control_refused`, `control_full` and `control_handler_failed`.
         """
         self._path = path
         self._handlers = dict(handlers)

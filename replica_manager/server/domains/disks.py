@@ -86,9 +86,7 @@ class DomainStorage:
 
         It avoids directories with repeated boot failures first, and then those with the most domains that stay.
 
-        Args:
-            disks: the disks of the current domains.
-            staying: the domains that will still exist when the fresh domain has its role.
+        `staying` are the domains that will still exist when the fresh domain has its role.
         """
 
         def cost(index: int) -> tuple[bool, int, int]:

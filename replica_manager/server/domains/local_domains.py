@@ -122,13 +122,8 @@ class LocalDomains:
     ) -> None:
         """Store the arguments; `open` connects to the hypervisor.
 
-        Args:
-            hypervisor: runs the domains.
-            connect: connects to the wrapper in a domain.
-            handler: receives the callbacks.
-            background_weight: returns the current CPU share of domains that no client waits for, such as booting ones.
-            boot_limit_s: the timeout of `connect`. A domain that has used half of it gets a full CPU share.
-            unapplied_file: see `UnappliedUpdates`.
+        `background_weight` returns the current CPU share of domains that no client waits for, such as booting ones.
+        `boot_limit_s` is the timeout of `connect`. A domain that has used half of it gets a full CPU share.
         """
         self._background_weight = background_weight
         self._boot_limit_s = boot_limit_s
@@ -160,9 +155,7 @@ class LocalDomains:
 
         `on_domain_linked` or `on_domain_gone` follows, unless the domain is destroyed meanwhile.
 
-        Args:
-            spec: the domain to boot.
-            is_filled: whether it has its state and serves at once. If not, its CPU share is low until `SERVE`.
+        `is_filled`: whether it has its state and serves at once. If not, its CPU share is low until `SERVE`.
 
         Raises:
             HypervisorError: the hypervisor refused.

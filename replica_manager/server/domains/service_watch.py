@@ -46,10 +46,8 @@ class ServiceWatch:
     ) -> None:
         """Start with no notice.
 
-        Args:
-            record: logs an event.
-            on_failed_fill: halts the roll-out when a warm-up fails on the loaded state; None in a mode without one.
-            clock: monotonic time in seconds.
+        `on_failed_fill` halts the roll-out when a warm-up fails on the loaded state; None in a mode without one.
+        `clock` returns monotonic time in seconds.
         """
         self._on_failed_fill = on_failed_fill
         self._record = record
@@ -91,10 +89,7 @@ class ServiceWatch:
     def judge(self, health: Health, with_state: Collection[str], request_count: int, dispute_count: int) -> Health:
         """Add the service's conditions to a server's health.
 
-        Args:
-            health: the health of the replication.
-            with_state: the local domains that hold the state.
-            request_count, dispute_count: totals that never decrease.
+        `with_state` are the local domains that hold the state. The counts are totals that never decrease.
         """
         claims = [self._claims[domain] for domain in with_state if domain in self._claims]
         texts = {one.warm_up_failure: Kind.WARM_UP_FAILED for one in claims if one.warm_up_failure}

@@ -37,12 +37,8 @@ class ProgressExchange:
     ) -> None:
         """Load the remembered reports from `directory`, or delete them if the cell is new.
 
-        Args:
-            directory: the member's state directory.
-            own: returns this member's report.
-            on_older_copy: called once with the reason if the own log is an older copy. No message is passed on
-                afterwards.
-            is_born: whether the cell is being bootstrapped.
+        `own` returns this member's report. `on_older_copy` is called once with the reason if the own log is an older
+        copy. No message is passed on to `handler` afterwards.
         """
         self._path = directory / SEEN_FILE
         self._own = own

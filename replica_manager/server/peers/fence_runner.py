@@ -27,11 +27,8 @@ class FenceRunner:
     ) -> None:
         """Start with no fencing in progress.
 
-        Args:
-            fencing: decides which server to fence, and when.
-            fence: stops a server.
-            leave: proposes the removal of a fenced server.
-            record: logs the events `fencing_began`, `fenced` and `fencing_failed`.
+        `fence` stops a server, and `leave` then proposes its removal. `record` logs the events `fencing_began`,
+        `fenced` and `fencing_failed`.
         """
         self.fencing = fencing
         self._fence = fence

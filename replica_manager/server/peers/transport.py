@@ -85,17 +85,10 @@ class TlsPeerTransport:
     ) -> None:
         """Create the transport; `open` starts it.
 
-        Args:
-            members: the host and port on which each member listens, including this one.
-            own: this member.
-            tls: this member's keys.
-            handler: the callbacks.
-            generator: the source of jitter for dialing.
-            frame_bytes_max: the size limit of a frame.
-            queue_bytes_max: the size limit of each member's send queue.
-            handshake_timeout_s: the time allowed from connecting to the greeting.
-            hello: returns this member's greeting; called for each new link.
-            lookup: finds members that have moved. Without it, addresses are fixed and none is announced.
+        `members` has the address of each member, including this one. `generator` is the source of jitter for dialing.
+        `queue_bytes_max` applies to each member. `handshake_timeout_s` runs from connecting to the greeting, which
+        `hello` returns for each new link. `lookup` finds members that have moved; without it, addresses are fixed and
+        none is announced.
         """
         self.counters = PeerCounters()
         self._own, self._address = own, members[own]

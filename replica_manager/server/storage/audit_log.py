@@ -92,12 +92,7 @@ class AuditLog:
     ) -> None:
         """Continue the audit log of `server` in `file`.
 
-        Args:
-            server: the server that owns the log.
-            clock_us: the wall clock, in microseconds since 1970.
-            file: the log's file.
-            report: logs the event `audit_failed`, once per series of failures.
-            is_synced: whether records are ever synced.
+        `report` logs the event `audit_failed`, once per series of failures. Without `is_synced`, no record is synced.
 
         Raises:
             OSError: the file cannot be read.

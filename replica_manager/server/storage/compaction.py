@@ -53,11 +53,8 @@ class LogCompactor:
         The log is compacted only when every domain's disk covers the checkpoint. A domain that boots from its disk can
         therefore always replay the rest of the log (docs/protocol.md, L4).
 
-        Args:
-            cell: the current cell state.
-            standing: the member state of this server.
-            durable_here: the position up to which every domain of this server has its state on disk.
-            log_bytes: the total that this process has found in the log or added to it, including compacted entries.
+        Every domain of this server has its state on disk up to position `durable_here`. `log_bytes` is the total that
+        this process has found in the log or added to it, including compacted entries.
         """
         if self._written > self._compacted:
             if log_bytes - self._compacted_bytes >= 2 * self._interval_bytes:

@@ -74,10 +74,7 @@ def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> No
     overrides the configuration. A log without a checkpoint does not, so a server that replayed it with other values
     would reach a different state than its peers.
 
-    Args:
-        directory: the server's state directory.
-        config: the cell's configuration.
-        is_new: whether the cell is being bootstrapped, in which case earlier values are overwritten.
+    With `is_new`, the cell is being bootstrapped, and earlier values are overwritten.
 
     Raises:
         OtherSettings: a setting differs from the recorded one.

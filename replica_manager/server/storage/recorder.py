@@ -39,11 +39,8 @@ class Recorder:
     def __init__(self, path: Path, head: RecordingHead, bytes_max: int, on_event: RecordEvent) -> None:
         """Start a recording at `path`. An existing one is renamed with `FORMER_SUFFIX`.
 
-        Args:
-            path: created with mode 0600; a missing directory is created with 0700.
-            head: the header of the recording.
-            bytes_max: the file size at which recording stops.
-            on_event: logs `recording_began`, `recording_full` and `recording_failed`.
+        The file is created with mode 0600, and a missing directory with 0700. Recording stops at `bytes_max`.
+        `on_event` logs `recording_began`, `recording_full` and `recording_failed`.
 
         Raises:
             CannotRecord: the file cannot be created.

@@ -38,14 +38,7 @@ class ServerLog:
     ) -> None:
         """Nothing on disk is touched before `open`.
 
-        Args:
-            config: the complete configuration.
-            server_id: this server.
-            member_state: the member state in which the server is asked to start.
-            options: the operator's options, and what the previous run left.
-            stack: closes the log.
-            record: logs an event.
-            on_failure: called in the event loop when a background sync fails.
+        `stack` closes the log. `on_failure` is called in the event loop when a background sync fails.
         """
         paths = CellPaths.of(config)
         self._config, self._stack, self._record, self._on_failure = config, stack, record, on_failure

@@ -77,10 +77,8 @@ def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) 
     A server may resume under its identity only with its complete log, because an acceptor that has forgotten a promise
     or a vote could help choose two values for one slot. Otherwise it starts as a learner.
 
-    Args:
-        storage: the server's log.
-        standing: the requested member state. Only `RETURNING` reads the log.
-        is_complete: whether the log is certain to contain every acknowledged write.
+    The log is read only if `standing` is `RETURNING`. `is_complete`: whether it is certain to contain every
+    acknowledged write.
     """
     if standing is not MemberState.RETURNING:
         return StartState(standing)

@@ -31,14 +31,7 @@ class RepairShell:
     ) -> None:
         """Store the collaborators.
 
-        Args:
-            core: makes all decisions.
-            spool: stores the parts.
-            boot: boots a domain.
-            post_part: sends a part to a server.
-            spawn: runs a coroutine in the background.
-            touch: schedules a flush of the core's output.
-            record: logs an event.
+        `spawn` runs a coroutine in the background. `touch` schedules a flush of the core's output.
         """
         self._core = core
         self._spool = spool

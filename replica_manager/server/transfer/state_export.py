@@ -95,12 +95,7 @@ class StateExport:
     ) -> None:
         """Store the collaborators.
 
-        Args:
-            core: makes all decisions.
-            source: provides the header of each file.
-            touch: schedules a flush of the core's output.
-            record: logs an event.
-            progress_s: the interval between progress reports.
+        `touch` schedules a flush of the core's output. `progress_s` is the interval between progress reports.
         """
         self._progress_s = progress_s
         self._core = core

@@ -45,13 +45,8 @@ class StateImport:
     ) -> None:
         """Prepare to load `state` into the domains `first`.
 
-        Args:
-            state: a verified state file, which stays open.
-            name: the file's name, for errors and events.
-            first: the domains to load. Any other domain is only connected.
-            connect: connects to a domain.
-            timeout_s: the timeout for each answer of a domain.
-            record: logs an event.
+        `state` is a verified file, which stays open. Any other domain is only connected. `timeout_s` applies to each
+        answer of a domain.
         """
         self._state = state
         self._name = name
