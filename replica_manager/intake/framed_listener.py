@@ -5,12 +5,12 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, cast
 
 from exec_wrapper.protocol.wire import new_tuple
-from replica_manager.intake.arrival import Arrival, HeldBytes
+from replica_manager.intake.arrival import Arrival
 from replica_manager.intake.forwarding import IpAddress
-from replica_manager.intake.front_door import FrontDoor, peer_of
+from replica_manager.intake.front_door import ClientListener, FrontDoor, peer_of
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.port import IntakePort
-from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
+from replica_manager.intake.unread_replies import STUCK, Backlog
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
@@ -208,8 +208,8 @@ class Untrusted(NamedTuple):
     is_exempt: Callable[[IpAddress | None], bool]
 
 
-class FramedListener:
-    """The factory for framed connections. Enforces the limits that they share."""
+class FramedListener(ClientListener[FramedConnection]):
+    """The factory for framed connections. `request_bytes_max` limits the payload of a request."""
 
     def __init__(
         self,
@@ -225,26 +225,11 @@ class FramedListener:
     ) -> None:
         """Create the listener.
 
-        Args:
-            port: receives the requests.
-            request_bytes_max: the maximum payload size of one request.
-            connections_max: the maximum number of concurrent connections. Further ones are refused.
-            on_rejected: called with the reason when a connection is refused or aborted.
-            now_ms: monotonic clock.
-            door: the listener settings.
-            untrusted: where the requests of untrusted clients go instead of `port`; None if all are treated alike.
-            list_servers: returns the content of `ServerList`; None for an empty list.
+        The requests of untrusted clients go to `untrusted`, if it is given, instead of `port`. `list_servers` returns
+        the content of `ServerList`, which is otherwise empty.
         """
-        self.port = port
+        super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self._untrusted, self._list_servers = untrusted, list_servers
-        self.request_bytes_max = request_bytes_max
-        self.on_rejected = on_rejected
-        self.now_ms = now_ms
-        self.door = door or FrontDoor()
-        self.held = HeldBytes(spooled_bytes_max=self.door.spool_bytes_max)
-        self.unread = UnreadReplies(spooled_bytes_max=self.door.spool_bytes_max)
-        self._connections_max = connections_max
-        self.connections: set[FramedConnection] = set()
         self._unflushed: list[FramedConnection] = []
 
     def connection(self) -> FramedConnection:
@@ -258,20 +243,6 @@ class FramedListener:
     def list_servers(self) -> dict[int, Address]:
         """Return the content of `ServerList`."""
         return {} if self._list_servers is None else self._list_servers()
-
-    def admit(self, connection: FramedConnection) -> bool:
-        """Register a connection. Return False if the connection limit is reached."""
-        if len(self.connections) >= self._connections_max:
-            self.on_rejected(f"more than {self._connections_max} connections")
-            return False
-        self.connections.add(connection)
-        return True
-
-    def release(self, connection: FramedConnection) -> None:
-        """Unregister a closed connection."""
-        self.connections.discard(connection)
-        self.unread.forget(connection)
-        self.port.forget(connection)
 
     def flush_soon(self, connection: FramedConnection) -> None:
         """Flush `connection` after this iteration of the event loop. One callback flushes all such connections."""
@@ -290,8 +261,3 @@ class FramedListener:
         now_ms, is_full = self.now_ms(), len(self.connections) >= self._connections_max
         for connection in list(self.connections):
             connection.sweep(now_ms, is_place_needed=is_full)
-
-    def close(self) -> None:
-        """Abort all connections."""
-        for connection in list(self.connections):
-            connection.close()

@@ -1,17 +1,21 @@
-"""The settings with which a server or the proxy accepts clients: the `[http]` section, and where to buffer values."""
+"""What the HTTP and the framed listener share: their settings, and the limits on their connections."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_network
 from pathlib import Path
+from typing import Generic, Protocol, TypeVar
 
 from replica_manager.config.schema import Config
-from replica_manager.intake.arrival import PARTIAL_MS_MAX
+from replica_manager.intake.arrival import PARTIAL_MS_MAX, HeldBytes
 from replica_manager.intake.forwarding import ForwardedHeaders, IpAddress, IpNetwork, Origin, is_among, parse_ip
 from replica_manager.intake.http_head import DEFAULT_LIMITS, EditHeaders, HeadLimits
+from replica_manager.intake.port import IntakePort
 from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.intake.unread_replies import Reader, UnreadReplies
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
+from replica_manager.protocol.requests import ReplySink
 
 IDLE_MS_MAX = 300_000
 
@@ -68,3 +72,57 @@ def peer_of(transport: asyncio.BaseTransport) -> IpAddress | None:
     """Return the peer's address, or None if the connection is already closed."""
     name = transport.get_extra_info("peername")
     return parse_ip(name[0]) if isinstance(name, tuple) else None
+
+
+class Connection(ReplySink, Reader, Protocol):
+    """What a listener needs from its connections."""
+
+    def close(self) -> None:
+        """Abort the connection."""
+        ...
+
+
+ConnectionT = TypeVar("ConnectionT", bound=Connection)
+
+
+class ClientListener(Generic[ConnectionT]):
+    """The open connections of a listener, and the limits that they share."""
+
+    def __init__(
+        self,
+        port: IntakePort,
+        request_bytes_max: int,
+        connections_max: int,
+        on_rejected: Callable[[str], None],
+        now_ms: Callable[[], float],
+        door: FrontDoor | None = None,
+    ) -> None:
+        """`on_rejected` is called with the reason when a connection or a request is refused or aborted."""
+        self.port = port
+        self.request_bytes_max = request_bytes_max
+        self.on_rejected = on_rejected
+        self.now_ms = now_ms
+        self.door = door or FrontDoor()
+        self.held = HeldBytes(spooled_bytes_max=self.door.spool_bytes_max)
+        self.unread = UnreadReplies(spooled_bytes_max=self.door.spool_bytes_max)
+        self._connections_max = connections_max
+        self.connections: set[ConnectionT] = set()
+
+    def admit(self, connection: ConnectionT) -> bool:
+        """Register a connection. Return False if the connection limit is reached."""
+        if len(self.connections) >= self._connections_max:
+            self.on_rejected(f"more than {self._connections_max} connections")
+            return False
+        self.connections.add(connection)
+        return True
+
+    def release(self, connection: ConnectionT) -> None:
+        """Unregister a closed connection."""
+        self.connections.discard(connection)
+        self.unread.forget(connection)
+        self.port.forget(connection)
+
+    def close(self) -> None:
+        """Abort all connections."""
+        for connection in list(self.connections):
+            connection.close()

@@ -6,17 +6,16 @@ the framed protocol, or through a proxy that uses it.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import cast
 
 from replica_manager.intake import front_door
-from replica_manager.intake.arrival import BYTES_PER_S_MIN, Arrival, HeldBytes
+from replica_manager.intake.arrival import BYTES_PER_S_MIN, Arrival
 from replica_manager.intake.client_stream import ClientStream, StreamError
-from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.front_door import ClientListener
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
-from replica_manager.intake.port import IntakePort
-from replica_manager.intake.unread_replies import STUCK, Backlog, UnreadReplies
+from replica_manager.intake.unread_replies import STUCK, Backlog
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome, Submission
@@ -349,57 +348,15 @@ class HttpConnection(asyncio.Protocol):
             self._transport.abort()
 
 
-class HttpListener:
-    """The factory for HTTP connections. Enforces the limits that they share."""
+class HttpListener(ClientListener[HttpConnection]):
+    """The factory for HTTP connections. `request_bytes_max` includes the head; surplus connections get a 503 reply."""
 
-    def __init__(
-        self,
-        port: IntakePort,
-        request_bytes_max: int,
-        connections_max: int,
-        on_rejected: Callable[[str], None],
-        now_ms: Callable[[], float],
-        door: FrontDoor | None = None,
-    ) -> None:
-        """Create the listener.
-
-        Args:
-            port: receives the requests.
-            request_bytes_max: the maximum size of one request, including its head.
-            connections_max: the maximum number of concurrent connections. Further ones get a 503 reply.
-            on_rejected: called with the reason when a connection or request is refused.
-            now_ms: monotonic clock.
-            door: the listener settings.
-        """
-        self.port = port
-        self.request_bytes_max = request_bytes_max
-        self.on_rejected = on_rejected
-        self.now_ms = now_ms
-        self.door = door or FrontDoor()
-        self.held = HeldBytes(spooled_bytes_max=self.door.spool_bytes_max)
-        self.unread = UnreadReplies(spooled_bytes_max=self.door.spool_bytes_max)
-        self._connections_max = connections_max
-        self.is_finishing = False
-        """Whether the listener is shutting down and accepts no more requests."""
-        self.connections: set[HttpConnection] = set()
+    is_finishing = False
+    """Whether the listener is shutting down and accepts no more requests."""
 
     def connection(self) -> HttpConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""
         return HttpConnection(self)
-
-    def admit(self, connection: HttpConnection) -> bool:
-        """Register a connection. Return False if the connection limit is reached."""
-        if len(self.connections) >= self._connections_max:
-            self.on_rejected(f"more than {self._connections_max} connections")
-            return False
-        self.connections.add(connection)
-        return True
-
-    def release(self, connection: HttpConnection) -> None:
-        """Unregister a closed connection."""
-        self.connections.discard(connection)
-        self.unread.forget(connection)
-        self.port.forget(connection)
 
     def sweep(self) -> None:
         """Close the connections that have timed out. Call this every few seconds."""
@@ -415,8 +372,3 @@ class HttpListener:
         self.is_finishing = True
         for connection in list(self.connections):
             connection.finish()
-
-    def close(self) -> None:
-        """Abort all connections."""
-        for connection in list(self.connections):
-            connection.close()

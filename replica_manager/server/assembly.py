@@ -67,6 +67,7 @@ from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.storage.stored_state import delete_all_checkpoints
+from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
@@ -109,6 +110,7 @@ class ServerAssembly:
         self._sockets = sockets or ProcessSockets()
         self._paths = CellPaths.of(config)
         self._loop = asyncio.get_running_loop()
+        self._core: ManagerCore | None = None
         self._import: StateImport | None = None
         self._fencing: Fencing | None = None
         self._outage: OutageWatch | None = None
@@ -133,7 +135,14 @@ class ServerAssembly:
         # Refuse a second process for this server before touching any of its files, including the event log.
         require_unserved(self._paths.control_socket(self._id))
         make_directories(self._config, self._id)
-        self.events = EventLog(self._id, self._clock.wall_us, EventFile(self._paths.event_file(self._id)))
+        tally = Tally(lambda: self._member_state() is MemberState.SERVING)
+        self.events = EventLog(
+            self._id,
+            self._clock.wall_us,
+            EventFile(self._paths.event_file(self._id)),
+            count=tally.on_event,
+            is_replaying=lambda: self._member_state() not in (None, MemberState.SERVING),
+        )
         self._stack.callback(self.events.close)
         if self._config.alarm.command:
             hook = AlarmHook(self._config.alarm, self._config.cell.name, self.events)
@@ -148,9 +157,11 @@ class ServerAssembly:
         self._stack.callback(parts.close)
         core = self._make_core(UpdateSpool(parts))
         self._recorder = self._open_recorder()
+        self._core = core
         self.server: ReplicaServer = ReplicaServer(
             core,
             self.events,
+            tally,
             self._clock,
             ClockMonitor(self._config, MemberId.server(self._id), self._clock.wall_us, self.events.record),
             HealthMonitor(core, self._config.timeouts.crash_ms, self._config.timeouts.unanswered_ms),
@@ -210,6 +221,10 @@ class ServerAssembly:
             self._log.marks.end_import()
             await self._ports.open()
             self.lifecycle.booting = None
+
+    def _member_state(self) -> MemberState | None:
+        """Return None for the events that are recorded before the server exists."""
+        return None if self._core is None else self._core.member_state
 
     def _open_audit(self) -> None:
         """Open the audit log before the server is created, so that it closes later and its closing record is
@@ -278,23 +293,24 @@ class ServerAssembly:
         directory, is_born = self._paths.state("server", self._id), self._log.member_state is MemberState.SERVING
         addresses = private_addresses(self._config)
         self._lookup = lookup = AddressLookup(self._config, own, directory, is_born=is_born)
-        self._exchange: ProgressExchange = ProgressExchange(
-            directory, self._log_report, self._on_older_copy, is_born=is_born
-        )
         handler: ChannelHandler[PeerMessage] = ChannelHandler(
             on_messages=self.server.on_peer_messages,
             on_up=self.server.on_peer_up,
             on_down=self.server.on_peer_down,
             on_event=self.server.on_peer_event,
         )
-        self._channel: PeerChannel[PeerMessage] = PeerChannel(
-            PeerMessage | LogReport,
-            self._exchange.guard(handler),
+        self._exchange: ProgressExchange = ProgressExchange(
+            directory,
+            self._log_report,
+            self._on_older_copy,
+            PeerMessage,
+            handler,
             lambda handler: TlsPeerTransport(
                 addresses, own, tls, handler, generator=random.Random(), hello=hello, lookup=lookup
             ),
+            is_born=is_born,
         )
-        self._exchange.channel = self._channel
+        self._channel: PeerChannel[PeerMessage] = self._exchange.channel
         self._log.begin()
         self.driver: AgreementDriver = AgreementDriver(
             node,

@@ -90,6 +90,7 @@ class ReplicaServer:
         self,
         core: ManagerCore,
         events: EventLog,
+        tally: Tally,
         clock: Clock,
         clocks: ClockMonitor,
         monitor: HealthMonitor,
@@ -112,9 +113,7 @@ class ReplicaServer:
         self._checkpoints = Checkpoints(core, self._touch, events.record)
         self._refresh_started_ms: dict[DomainId, int] = {}
         self.pause = IntakePause(lambda: core.waiting_count, events.record)
-        self.tally = Tally(lambda: core.member_state is MemberState.SERVING)
-        events.count = self.tally.on_event
-        events.is_replaying = lambda: core.member_state is not MemberState.SERVING
+        self.tally = tally
         self.service_watch = ServiceWatch(events.record, self.halt_roll_out)
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None

@@ -227,7 +227,6 @@ class WitnessServer:
         self._loss = "" if is_born else loss or (EMPTY if is_empty else "" if is_complete else NOT_SYNCED)
         if self._loss:
             report("memory_lost", {"reason": self._loss})
-        self._exchange = ProgressExchange(directory, self._log_report, self._on_older_copy, is_born=is_born)
         try:
             require_readable(self.storage, newest)
             self.core = make_witness(config, own, self.storage, is_born=is_born, is_complete=is_complete)
@@ -236,21 +235,23 @@ class WitnessServer:
             raise
         addresses, lookup = private_addresses(config), AddressLookup(config, own, directory, is_born=is_born)
         self._others = sorted(set(addresses) - {own})
-        self.channel: PeerChannel[Message | Links | ClockReading] = PeerChannel(
-            Message | Links | ClockReading | LogReport,
-            self._exchange.guard(
-                ChannelHandler(
-                    on_messages=self._on_messages,
-                    on_up=lambda member: report("peer_up", {"member": str(member)}),
-                    on_down=lambda member: report("peer_down", {"member": str(member)}),
-                    on_event=self._on_peer_event,
-                )
+        self._exchange = ProgressExchange(
+            directory,
+            self._log_report,
+            self._on_older_copy,
+            Message | Links | ClockReading,
+            ChannelHandler(
+                on_messages=self._on_messages,
+                on_up=lambda member: report("peer_up", {"member": str(member)}),
+                on_down=lambda member: report("peer_down", {"member": str(member)}),
+                on_event=self._on_peer_event,
             ),
             lambda handler: TlsPeerTransport(
                 addresses, own, tls, handler, generator=random.Random(), hello=lambda: hello, lookup=lookup
             ),
+            is_born=is_born,
         )
-        self._exchange.channel = self.channel
+        self.channel: PeerChannel[Message | Links | ClockReading] = self._exchange.channel
         # Change the markers only after every check that may refuse this start, so that a refusal changes nothing.
         self.marks.begin()
         self.driver = MemberDriver(

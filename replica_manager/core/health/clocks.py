@@ -81,10 +81,6 @@ class ClockWatch:
         if reading.is_steady and abs(lead_us) <= self._skew_us and self._jump_us(now):
             self.accept(now)
 
-    def on_offset(self, member: MemberId, offset_us: int, now: Instant) -> None:
-        """Note by how much a member's clock is ahead of this one, or behind if negative, as measured elsewhere."""
-        self._peers[member] = _Peer(now.boot_us, offset_us, -offset_us)
-
     def accept(self, now: Instant) -> None:
         """Trust this clock as it is."""
         self.base_us = now.base_us

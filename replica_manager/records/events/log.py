@@ -51,6 +51,9 @@ class EventLog:
         file: EventFile | None = None,
         rate: EventRate | None = None,
         ring_events_max: int = RING_EVENTS_MAX,
+        *,
+        count: Callable[[str, dict[str, Any]], None] | None = None,
+        is_replaying: Callable[[], bool] | None = None,
     ) -> None:
         """Open the log, continuing the numbering in `file`.
 
@@ -60,6 +63,8 @@ class EventLog:
             file: where events are stored; if `None`, they are kept in memory only.
             rate: the rate limit per kind; by default 20 per second after a burst of 100.
             ring_events_max: the number of events kept in memory.
+            count: receives the kind and data of every event, including those that the rate limit suppresses.
+            is_replaying: returns whether the server may be reading old entries of its log, whose alarms are not new.
         """
         self._server = server
         self._clock_us = clock_us
@@ -68,12 +73,9 @@ class EventLog:
         self._ring: deque[Event] = deque(maxlen=ring_events_max)
         self._next_id = file.next_id if file else 1
         self._watchers: list[Callable[[], None]] = []
-        self.count: Callable[[str, dict[str, Any]], None] = lambda _kind, _data: None
-        """Receives the kind and data of every event, including those that the rate limit suppresses."""
+        self._count, self._is_replaying = count, is_replaying
         self.mark: Callable[[str, dict[str, Any]], str] | None = None
         """During a drill: returns its id for an event that it has caused, and otherwise an empty string."""
-        self.is_replaying: Callable[[], bool] = lambda: False
-        """Whether the server may be reading old entries of its log, whose alarms are not new."""
 
     @property
     def newest_id(self) -> int:
@@ -87,7 +89,8 @@ class EventLog:
         """
         if self.mark is not None and (drill := self.mark(kind, data)):
             data = {**data, "drill": drill, "text": f"drill: {data.get('text') or _describe(kind, plain(data))}"}
-        self.count(kind, data)
+        if self._count is not None:
+            self._count(kind, data)
         now_us = self._clock_us()
         if self._rate.admits(kind, now_us):
             self._append(kind, data, now_us)
@@ -138,7 +141,7 @@ class EventLog:
         self._ring.append(event)
         if self._file:
             self._file.append(event.id, _encode(event))
-            is_past = kind in REPLAYED_EVENTS and self.is_replaying()
+            is_past = kind in REPLAYED_EVENTS and self._is_replaying is not None and self._is_replaying()
             if (alarm := alarm_of(kind, values)) and "drill" not in values and not is_past:
                 self._file.mark_alarm(alarm)
             if self._file.has_failed_newly():

@@ -19,6 +19,7 @@ from agreement.progress import Seen
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.peer_messages import LOG_REPORT_SINCE, LogReport
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
+from replica_manager.server.peers.interface import PeerHandler, PeerTransport
 from replica_manager.server.storage.clean_stop import OLDER_COPY
 from replica_manager.system.durable_files import replace_file
 
@@ -30,12 +31,18 @@ INTERVAL_S = 1.0
 class ProgressExchange:
     """One member's side of the exchange. It filters messages between the channel and the member's own handler."""
 
-    channel: PeerChannel[Any]
-
     def __init__(
-        self, directory: Path, own: Callable[[], LogReport], on_older_copy: Callable[[str], None], *, is_born: bool
+        self,
+        directory: Path,
+        own: Callable[[], LogReport],
+        on_older_copy: Callable[[str], None],
+        message_type: Any,
+        handler: ChannelHandler[Any],
+        make_transport: Callable[[PeerHandler], PeerTransport],
+        *,
+        is_born: bool,
     ) -> None:
-        """Load the remembered reports from `directory`, or delete them if the cell is new.
+        """Create the channel. Load the remembered reports from `directory`, or delete them if the cell is new.
 
         `own` returns this member's report. `on_older_copy` is called once with the reason if the own log is an older
         copy. No message is passed on to `handler` afterwards.
@@ -56,9 +63,10 @@ class ProgressExchange:
         self._timer: asyncio.TimerHandle | None = None
         self.peers: dict[MemberId, LogReport | None] = {}
         """The latest report of each connected member; None if it has not sent one."""
+        self.channel: PeerChannel[Any] = PeerChannel(message_type | LogReport, self.guard(handler), make_transport)
 
     def guard(self, handler: ChannelHandler[Any]) -> ChannelHandler[Any]:
-        """Return `handler` wrapped for the channel. The caller must then assign that channel to `channel`."""
+        """Return `handler` wrapped for the channel."""
         self._handler = handler
         return replace(handler, on_messages=self._on_messages, on_up=self._on_up, on_down=self._on_down)
 

@@ -26,6 +26,7 @@ from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.compaction import LogCompactor
+from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from tests.replica_manager.core.lockstep_cell import core_settings, new_core
@@ -66,7 +67,7 @@ class OneServer:
         monitor, log = HealthMonitor(core, 4_000, 5_000), LogCompactor(20_000, 1 << 28)
         monitor.is_listening = True
         self.server = server = ReplicaServer(
-            core, self.events, SystemClock(), NoClocks(), monitor, log, hooks, audit=audit, recorder=None
+            core, self.events, Tally(bool), SystemClock(), NoClocks(), monitor, log, hooks, audit=audit, recorder=None
         )
         handler = ChannelHandler(server.on_peer_messages, server.on_peer_up, server.on_peer_down, server.on_peer_event)
         self.channel: PeerChannel[PeerMessage] = PeerChannel(

@@ -22,8 +22,6 @@ ROOT = Path(__file__).parents[3]
 CORE, SERVER = ROOT / "replica_manager/core", ROOT / "replica_manager/server"
 INSIDE = {"parts", "domain_handler", "entry_handler", "peer_handler", "command_handler"}
 """The attributes of `ManagerCore` that only the core may use."""
-OF_OTHER_PACKAGES = {"events.is_replaying"}
-"""A hook of the event log, which the server still assigns."""
 
 
 def trees(*packages: Path) -> Iterator[tuple[Path, ast.Module]]:
@@ -53,7 +51,7 @@ def late_hooks(tree: ast.AST) -> Iterator[str]:
 
 
 def test_no_hook_starts_as_a_placeholder_or_is_assigned_later() -> None:
-    assert {hook for _, tree in trees(CORE, SERVER) for hook in late_hooks(tree)} == OF_OTHER_PACKAGES
+    assert {hook for _, tree in trees(CORE, SERVER) for hook in late_hooks(tree)} == set()
 
 
 @pytest.mark.parametrize(

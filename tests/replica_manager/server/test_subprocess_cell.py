@@ -61,7 +61,9 @@ def test_requests_are_answered_and_passive_domains_sleep_and_end_equal(cell: Mea
     checkpoint = cell.checkpoint()
     assert sorted(checkpoint["digests"]) == ["s0.g1", "s0.g2", "s1.g1", "s1.g2"]
     assert len(set(checkpoint["digests"].values())) == 1
-    explained = cell.explain(0, 5)
+    # Entries of the cell itself may take any position between the requests.
+    entries = (cell.explain(0, position) for position in range(5, 50))
+    explained = next(entry for entry in entries if entry["kind"] == "request")
     assert explained["outcome"] == "stable"
     assert [vote["verdict"] for vote in explained["votes"]] == ["agrees", "agrees"]
     assert sum(status["counters"]["witness_messages"] for status in cell.statuses()) == 0

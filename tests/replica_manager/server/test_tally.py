@@ -26,8 +26,8 @@ def test_every_outcome_is_counted_and_only_answers_have_a_latency() -> None:
 
 
 def test_a_dispute_counts_once_even_if_its_events_are_suppressed() -> None:
-    tally, events = Tally(lambda: True), EventLog(0, lambda: 0)
-    events.count = tally.on_event
+    tally = Tally(lambda: True)
+    events = EventLog(0, lambda: 0, count=tally.on_event)
     for sequence in range(500):
         events.record("vote_diverged", sequence=sequence)
         events.record("vote_contradicts", sequence=sequence)

@@ -56,7 +56,7 @@ class IgnoresDelays(ClockWatch):
 
     def on_reading(self, member: MemberId, reading: ClockReading, now: Instant) -> None:
         self.slowest_us = max(-5_000_000, min(self.slowest_us, reading.wall_us - now.wall_us))
-        self.on_offset(member, self.slowest_us, now)
+        super().on_reading(member, ClockReading(now.wall_us + self.slowest_us, -self.slowest_us, is_steady=False), now)
 
 
 class NeverReleases(ManagerCore):

@@ -15,6 +15,7 @@ from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.protocol.health import Condition, Kind, takes_commands
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
+from replica_manager.protocol.peer_messages import ClockReading
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.domains.service_watch import ServiceWatch
@@ -46,7 +47,7 @@ def cell(f: int = 1, name: ModeName = "spare", *, dead: str = "", cut: str = "",
 
 def wrong_clocks() -> tuple[Condition, ...]:
     watch, now = ClockWatch(S0, 1000, 0), Instant(0, 10**9)
-    watch.on_offset(S1, 10**9, now)
+    watch.on_reading(S1, ClockReading(now.wall_us + 10**9, -(10**9), is_steady=False), now)
     for _ in range(LOOKS_MIN):
         watch.look(now, 2 * 10**9)
     return watch.conditions

@@ -12,11 +12,12 @@ from replica_manager.records.events.log import EventLog
 
 def test_only_new_alarms_outside_of_drills_are_marked(tmp_path: Path) -> None:
     file = tmp_path / "events-0.jsonl"
-    with closing(EventLog(0, lambda: 0, EventFile(file))) as log:
+    is_replaying = False
+    with closing(EventLog(0, lambda: 0, EventFile(file), is_replaying=lambda: is_replaying)) as log:
         log.record("manager_started")
         log.record("vote_exceeded", drill="d1")
         log.record("recovery_incomplete")
-        log.is_replaying = lambda: True
+        is_replaying = True
         log.record("request_held", sequence=7)
         log.record("storage_failed", reason="the disk is full")
     assert set(alarm_ages_s([file])) == {"recovery_incomplete", "storage_failed"}
