@@ -189,7 +189,7 @@ class _Reading:
             offsets.append(offset)
             if len(data) > head.part_bytes_max:
                 raise self._damaged(index, f"has {len(data)} bytes, but the header allows {head.part_bytes_max}")
-        self._compare_end(reader, offset)
+        self._compare_end(reader)
         return StateFile(head, reader.content_digest, reader.part_digests, byte_count, self._source, offsets)
 
     def _take(self, reader: StateReader, part: StatePart) -> None:
@@ -251,7 +251,7 @@ class _Reading:
         of = "" if self._end is None else f" of {self._end.part_count}"
         return StateFileDamaged(self._name, f"part {index + 1}{of} {what}", index + 1)
 
-    def _compare_end(self, reader: StateReader, offset: int) -> None:
+    def _compare_end(self, reader: StateReader) -> None:
         assert self._end is not None
         found = len(reader.part_digests)
         if found != self._end.part_count or not found:

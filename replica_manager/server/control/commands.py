@@ -89,10 +89,7 @@ class OperatorCommands:
             reason = f'mode = "{mode.name}" has no passive domains and therefore no proactive recovery'
             raise RequestRefused("no_effect", reason, "this mode is only a baseline for measurements")
         asked, token = self._server.core.recovery_answers, self._server.order_recovery(str(kind))
-        for _ in range(round(EFFECT_S / LOOK_S)):
-            if asked[token] is not None:
-                break
-            await asyncio.sleep(LOOK_S)
+        await _takes_effect(lambda: asked[token] is not None)
         number = asked.pop(token)
         if number:
             return {"number": number, "kind": kind}
@@ -111,10 +108,7 @@ class OperatorCommands:
             raise RequestRefused("bad_request", f"roll needs an image for each server: {error}") from error
         self._require_serving()
         asked, token = self._server.core.roll_out_answers, self._server.order_roll_out(images)
-        for _ in range(round(EFFECT_S / LOOK_S)):
-            if asked[token] is not None:
-                break
-            await asyncio.sleep(LOOK_S)
+        await _takes_effect(lambda: asked[token] is not None)
         answer = asked.pop(token)
         if isinstance(answer, int):
             return {"number": answer}
@@ -134,10 +128,8 @@ class OperatorCommands:
             )
             raise RequestRefused("no_effect", f"nothing to halt: {why}", "see spare image history")
         self._server.halt_roll_out(str(parameters.get("reason") or "the operator halted it")[:200])
-        for _ in range(round(EFFECT_S / LOOK_S)):
-            if current.halted or current.ended_at or roll_outs.current is not current:
-                return {"number": current.number}
-            await asyncio.sleep(LOOK_S)
+        if await _takes_effect(lambda: current.halted or current.ended_at or roll_outs.current is not current):
+            return {"number": current.number}
         raise RequestRefused("no_effect", "the cell did not agree on the halt in time", "see spare events")
 
     def leave(self, _parameters: dict[str, Any]) -> dict[str, Any]:
@@ -172,13 +164,18 @@ class OperatorCommands:
 
     async def _await_role(self, domain: DomainId, role: Role) -> dict[str, Any]:
         domains = self._server.core.cell.domains
-        for _ in range(round(EFFECT_S / LOOK_S)):
-            record = domains.get(domain)
-            if record is None or record.role is role:
-                return {"domain": domain, "role": role.value}
-            await asyncio.sleep(LOOK_S)
+        if await _takes_effect(lambda: (record := domains.get(domain)) is None or record.role is role):
+            return {"domain": domain, "role": role.value}
         hint = "a stalled request or a membership change may have taken precedence; see spare events"
         raise RequestRefused("no_effect", f"domain {domain} is still {domains[domain].role.value}", hint)
+
+
+async def _takes_effect(has_effect: Callable[[], object]) -> bool:
+    for _ in range(round(EFFECT_S / LOOK_S)):
+        if has_effect():
+            return True
+        await asyncio.sleep(LOOK_S)
+    return False
 
 
 def refuse_injection(_parameters: dict[str, Any]) -> NoReturn:
