@@ -106,10 +106,8 @@ class Replay:
         """Prepare the replay.
 
         Args:
-            recording: the requests to replay.
             domain: a booted domain that has executed nothing.
             until: the position to stop at, usually that of a checkpoint. None: replay everything.
-            report: receives progress lines.
         """
         self.result = ReplayReport()
         self._recording = recording

@@ -43,7 +43,6 @@ def observe(kind: FaultKind, target: Target, injected_us: int, events: Iterable[
     """Return the effect of a fault.
 
     Args:
-        kind: the kind of the fault.
         target: the server or domain that it was injected into.
         injected_us: the time of the injection, by the machine's wall clock.
         events: the events of all servers since then, corrected by `ClockCorrector`.

@@ -105,7 +105,6 @@ def open_bench(stage: Stage, profile: Profile, place: Place, report: Report) -> 
         stage: must have at least one point.
         profile: the settings that all points share.
         place: where and how the systems run.
-        report: receives progress lines.
 
     Raises:
         ControlError, NotInTime, ServiceFailed: a system did not start. A retry may succeed.

@@ -67,8 +67,6 @@ def figure_of(
     Args:
         name: the name of the figure, with its unit.
         values: one per round.
-        goal: the target, if any.
-        thesis: the corresponding result in the thesis.
         absence: the reason to report if there are no values.
     """
     if values:
@@ -89,10 +87,7 @@ def bursty_figure_of(
     Use this for costs that come in bursts, such as refreshes and disk flushes, which a median of rounds would miss.
 
     Args:
-        name: the name of the figure.
         pairs: the numerator and denominator of each round.
-        goal: the target, if any.
-        thesis: the corresponding result in the thesis.
         absence: the reason to report if the denominators add up to zero.
     """
     if sum(below for _, below in pairs):

@@ -13,12 +13,7 @@ from benchmarks.evaluation.samples import FAILURE, RUN, LoadSample, load_sample
 
 
 def figures(profile: Profile, samples: Mapping[str, Any]) -> list[Figure]:
-    """Return all measured figures, and a placeholder for each unmeasured target in the profile's parts.
-
-    Args:
-        profile: the settings of the run.
-        samples: the samples, by the key of their point.
-    """
+    """Return all measured figures, and a placeholder for each unmeasured target in the profile's parts."""
     loads = load_samples(samples)
     updates = [sample for key, sample in samples.items() if key.startswith("updates/")]
     parts: tuple[tuple[Part, Iterator[Figure]], ...] = (

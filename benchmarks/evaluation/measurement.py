@@ -55,7 +55,6 @@ class Measurement:
             stages: everything to measure, in order.
             journal: an open journal, which receives every sample and every failure.
             open_bench: returns a context manager that runs the systems of a stage.
-            report: receives progress lines.
         """
         self._stages = stages
         self._journal = journal

@@ -150,7 +150,6 @@ def adjusted(
     """Return the profile with the user's overrides applied. `None` and empty tuples override nothing.
 
     Args:
-        profile: the base profile.
         clients: the numbers of clients for the loads with think time.
         saturating_clients: the number of clients for the load without think time.
         overrides: values for other fields of the profile.

@@ -62,11 +62,8 @@ def prepared(
     """Build the image and data set that a service needs. When the block ends, only the image is kept.
 
     Args:
-        name: the name of the service.
         data_set: the name of the data set for its databases.
-        driver: the driver that runs the domains.
         images: the directory of the image catalog.
-        report: receives progress lines.
         databases: see `native_rubis`.
 
     Raises:

@@ -29,7 +29,6 @@ def measure_wake_up(directory: Path, source: DomainSource, rounds: int = ROUNDS)
 
     Args:
         directory: for the domain's files, which are removed afterwards.
-        source: how to boot the domain.
         rounds: how often to pause and resume it.
 
     Raises:
@@ -86,7 +85,6 @@ def measure_batches(
 
     Args:
         directory: for the domains' files, which are removed afterwards.
-        source: how to boot the domains.
         service: provides the writes.
         sizes: the values of `U_max`.
 

@@ -151,10 +151,6 @@ def measured_cell(plan: MeasuredPlan, report: Callable[[str], None]) -> Iterator
     `leader`. `cpu_seconds` and `statuses` return its counters. For the unreplicated service behind the same client
     protocol, see `benchmarks.harness.bare_service`.
 
-    Args:
-        plan: the cell to run.
-        report: receives progress lines.
-
     Raises:
         ControlError, ImageError, NetworkError: the cell cannot be started.
     """

@@ -106,10 +106,8 @@ def machine_cell(
     Args:
         directory: for the cell's files.
         server_images: the image of each server's domains.
-        images: the image directory.
         name: the cell's name. Cells with different names can run at the same time.
         record: the directory of the recordings. Empty disables recording.
-        driver: the hypervisor driver.
         cpu_weight_background: the share of a busy processor for background domains; None for the defaults.
     """
     document = _document(name, "namespaces", record, "suspended")
@@ -137,9 +135,6 @@ def record_live(
     """Run a new cell under load, record it, and stop it. Its state is removed; the recordings are kept.
 
     Args:
-        config: the cell's configuration.
-        settings: the load.
-        report: receives progress lines.
         under_load: called after the requested number of replies. The load continues until it returns.
 
     Raises:

@@ -106,7 +106,6 @@ def native_rubis(kind: DatabaseKind, size: str = DATA_SET, directory: Path | Non
     """Create the data set `size`; remove it and its domains' files afterwards.
 
     Args:
-        kind: the database.
         size: the name of the data set.
         directory: used instead of a temporary directory. Its previous content, such as that of a killed run, is
             deleted.

@@ -39,11 +39,6 @@ def alone_in(directory: Path) -> Iterator[None]:
 def replace_cell(directory: Path, text: str, report: Callable[[str], None]) -> Config:
     """Remove the previous run's cell and state, whatever its name was, and write the configuration of a new cell.
 
-    Args:
-        directory: for the configuration file.
-        text: the file's content.
-        report: receives progress lines.
-
     Raises:
         ControlError: the previous cell cannot be stopped.
     """

@@ -67,10 +67,7 @@ def _middle(ascending: Sequence[float]) -> tuple[float, float]:
 
 
 def median_interval(values: Sequence[float]) -> Interval:
-    """Return the median and its confidence interval. The result is deterministic.
-
-    Args:
-        values: at least one.
+    """Return the median of at least one value, and its confidence interval. The result is deterministic.
 
     Source: Efron, Tibshirani: An Introduction to the Bootstrap, chapter 13; for order statistics, David, Nagaraja:
             Order Statistics, section 7.1.

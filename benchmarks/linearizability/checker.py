@@ -92,7 +92,6 @@ def check(operations: Iterable[Operation], model: Model[State], positions_max: i
 
     Args:
         operations: in any order. An operation precedes another only if its reply arrived before the other was sent.
-        model: the model of the service.
         positions_max: the search limit per key.
 
     Returns:

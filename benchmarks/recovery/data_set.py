@@ -65,8 +65,6 @@ def measure_data_set(
 
     Args:
         cell: a cell whose domains contain the data set.
-        settings: the load.
-        report: receives progress lines.
         save: receives the results so far, each time there are new ones.
 
     Raises:

@@ -344,7 +344,6 @@ def connect_to_servers(
     Servers on this machine come first.
 
     Args:
-        config: the complete configuration.
         timeout_s: the timeout for each response.
         hung: unresponsive servers. They are tried last, because one could accept a command and never report the result.
             If None, they are detected now.

@@ -27,7 +27,6 @@ class ControlClient:
         """Connect to a control socket.
 
         Args:
-            path: the path of the socket.
             timeout_s: the timeout for each response.
             connection: an open connection to use instead. `path` then only names the other end in messages.
 

@@ -86,10 +86,7 @@ def run_drill(
     If this function is interrupted, the servers disarm a lie or resume a frozen domain.
 
     Args:
-        config: the complete configuration.
-        kind: the fault.
         domain: the domain that fails; see `plan_drill`.
-        report: receives progress lines.
         wait_s: how long to wait for a request, without which a lie or a hang cannot show.
 
     Raises:

@@ -41,9 +41,7 @@ def export_state(
     """Export the agreed state to `path`. The result has the keys `file`, `point`, `parts`, `bytes` and `digest`.
 
     Args:
-        config: the cell's configuration.
         path: an absolute path on this machine.
-        report: receives progress lines.
         server: the exporting server; None selects a serving one, preferably on this machine.
         may_overwrite: whether an existing file may be replaced.
 

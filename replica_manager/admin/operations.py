@@ -135,7 +135,6 @@ def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mappi
     """Return the target image for each server, according to that server's catalog and approvals.
 
     Args:
-        config: the cell's configuration.
         wanted: `NAME-DIGEST`, a digest, or a name, which selects its newest (approved) image. If empty, each server
             gets the image that the configuration names for it.
         servers: the servers to update; empty means all.

@@ -254,7 +254,6 @@ def _cell_lock(config: "Config", *, dry_run: bool, is_required: bool = True) -> 
     The lock is also held during confirmation prompts, so that the plan shown stays valid.
 
     Args:
-        config: complete configuration.
         dry_run: take no lock, because nothing will change.
         is_required: if false, continue when locking fails, so that a cell with a failed disk can still be stopped.
 

@@ -53,7 +53,6 @@ def table(
     """Return a table for `console().print`. It wraps sentences, and never cuts a word.
 
     Args:
-        columns: the headings.
         rows: the values. `None` is shown as `-`, and control characters as escapes.
         title: shown above the table.
         right: the headings of right-aligned columns.

@@ -13,7 +13,6 @@ def confirm_plan(lines: Sequence[str], *, yes: bool, dry_run: bool, needs_answer
     """Show a plan and ask for confirmation. Return whether to execute it, which is false only for a dry run.
 
     Args:
-        lines: the steps of the plan.
         yes: skip the prompt.
         dry_run: only show the plan.
         needs_answer: require `--yes` if standard input is not a terminal. Pass false for reversible actions.

@@ -87,8 +87,6 @@ def loopback_members(servers: int = 2, witnesses: int = 1, *, is_http: bool = Fa
     """Return the `[[server]]` and `[[witness]]` sections of a cell on 127.0.0.1, with ports that no other cell uses.
 
     Args:
-        servers: number of servers.
-        witnesses: number of witnesses.
         is_http: the public address serves HTTP, so each server needs another port for the framed protocol.
     """
 

@@ -50,11 +50,7 @@ class DownPlan:
 
 
 def plan_down(config: Config, *, purge: bool) -> DownPlan:
-    """Return the steps that are needed now to stop the cell.
-
-    Args:
-        config: complete configuration.
-        purge: also delete the persistent state.
+    """Return the steps that are needed now to stop the cell, and with `purge` to delete its persistent state.
 
     Raises:
         ForeignDirectory: a directory belongs to another cell, or one to be deleted was not created by a cell.
@@ -75,10 +71,7 @@ def take_down(
     """Execute `plan`, skipping processes that have exited meanwhile.
 
     Args:
-        config: complete configuration.
-        network: the cell's network.
         plan: the result of `plan_down`.
-        report: receives progress lines.
         patience_s: time for members to exit before they are killed.
 
     Raises:
@@ -103,13 +96,7 @@ def take_down(
 
 
 def take_down_whole(config: Config, network: CellNetwork, report: Reporter, *, purge: bool = False) -> None:
-    """Plan and execute the shutdown while ignoring Ctrl-C. Call it only from the main thread.
-
-    Args:
-        config: complete configuration.
-        network: the cell's network.
-        report: receives progress lines.
-        purge: also delete the persistent state.
+    """Execute the plan of `plan_down` while ignoring Ctrl-C. Call it only from the main thread.
 
     Raises:
         ProcessError: something cannot be removed.

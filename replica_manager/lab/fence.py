@@ -43,10 +43,6 @@ def fence_local(paths: CellPaths, server: int) -> str:
 
     The supervisor may restart the server at once. That is safe: the new process is not a member, and finds that the
     cell has continued without it.
-
-    Args:
-        paths: the cell's paths.
-        server: the server to kill.
     """
     found = {identity.pid: identity for identity in _processes(paths, server)}
     try:

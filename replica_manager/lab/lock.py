@@ -26,7 +26,6 @@ def at_work(config: Config, report: Reporter) -> Iterator[None]:
     The lock is not reentrant: a process that enters twice deadlocks. Child processes do not inherit it.
 
     Args:
-        config: complete configuration.
         report: receives a line if the command has to wait.
 
     Raises:

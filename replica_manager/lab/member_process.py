@@ -51,10 +51,6 @@ def start_member(
 
     Args:
         paths: the cell's paths. Output is appended to the member's log.
-        network: the cell's network.
-        kind: server or witness.
-        member: the member's id.
-        command: the command line.
         publish: an extra `address:port` of this machine to serve on. The process inherits the listening socket.
 
     Raises:
@@ -83,7 +79,6 @@ def start_detached(
 
     Args:
         name: the name of the process in error messages.
-        command: the command line.
         log: the file to which standard output and standard error are appended.
         environment: variables to add to the inherited environment.
         files: additional file actions for `os.posix_spawn`.

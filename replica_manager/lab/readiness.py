@@ -47,7 +47,6 @@ def wait_until_serving(
     serves and the others serve or are learning, the result is `degraded` and the repair continues.
 
     Args:
-        config: complete configuration.
         records: the processes of all members.
         report: receives a line for every change.
         limit_s: longest time without progress on any server. It is extended on an overloaded host.

@@ -74,9 +74,6 @@ def bring_up(
 
     Args:
         config: complete, validated configuration.
-        network: the cell's network.
-        report: receives progress lines.
-        command_of: returns the command line of a member.
         margin_s: time to wait in addition to `boot_ms`.
         restart: the operator's options for restarting from existing state.
         imported: the initial state of a new cell, if any.

@@ -27,7 +27,6 @@ async def run_emulation(settings: EmulatorSettings, progress: Callable[[Progress
     """Run all phases and wait for the last replies.
 
     Args:
-        settings: The emulation to run.
         progress: Called about once per second, and once at the end. It may raise `EndSession`.
 
     Returns:

@@ -66,8 +66,6 @@ class RequestBuilder:
         """Create a builder for a site with the user ids 1 to `users`.
 
         Args:
-            random: The client's random source.
-            users: The number of users in the data set.
             client_token: A string unique to this client and run, from which new nicknames are derived.
         """
         self.user_id = 1

@@ -36,7 +36,6 @@ def write_bulk_files(
     """Write `<table>.tsv` for each table, and the script that loads them.
 
     Args:
-        population: The rows to write.
         directory: The output directory. It is created if necessary, and existing files are replaced.
         dialect_name: One of `DIALECTS`.
         seen_by_server: The directory's path as the database server sees it, for example inside an image. The server

@@ -21,7 +21,6 @@ def load(engine: Engine, population: Population, progress: Progress = lambda tab
 
     Args:
         engine: Connects to an empty database.
-        population: The rows to load.
         progress: Called after every INSERT.
 
     Raises:

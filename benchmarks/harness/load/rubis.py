@@ -54,7 +54,6 @@ class MixLoad:
         """Prepare; entering the `with` block starts the users.
 
         Args:
-            addresses: the servers' HTTP addresses.
             namespace: the users' network namespace; empty for the current one.
             users: the number of users. Each has at most one request in flight.
             rate_rps: requests per second of all users together; 0 for a closed loop.

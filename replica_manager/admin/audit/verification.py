@@ -96,11 +96,7 @@ def read_witness_chains(config: Config, on_missing: OnMissing = ignore_missing) 
 
 
 def verify(config: Config, now_us: int) -> Verification:
-    """Verify each audit log, and compare the logs with each other.
-
-    Args:
-        config: the complete configuration.
-        now_us: the wall-clock time, in microseconds since 1970.
+    """Verify each audit log, and compare the logs with each other. `now_us` is the Unix time.
 
     Raises:
         ControlUnavailable: no log is on this machine, and no server responds.

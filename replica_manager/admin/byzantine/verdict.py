@@ -133,7 +133,6 @@ def judge_answers(
     """Return the verdict, the valid reports and the errors.
 
     Args:
-        config: the cell file.
         answers: what each server has answered to `status`, or the `ControlError` of the attempt.
         elsewhere: the servers whose silence proves nothing, because the fault may be in the path to them.
         trusted: see `judge`.

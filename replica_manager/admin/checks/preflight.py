@@ -30,13 +30,7 @@ _URI: KeyPath = ("hypervisor", "uri")
 
 
 def check_environment(config: Config, report: Report, image_problem: ImageProblem | None) -> None:
-    """Report everything that `config` needs and this machine lacks.
-
-    Args:
-        config: the complete configuration.
-        report: collects the findings.
-        image_problem: looks an image up in the catalog; if `None`, images are not checked.
-    """
+    """Report everything that `config` needs and this machine lacks. Images are checked only with `image_problem`."""
     if image_problem is not None:
         _check_images(config, report, image_problem)
     _check_program(config, report)
@@ -160,7 +154,6 @@ def check(path: Path, image_problem: ImageProblem | None = None) -> list[Finding
     """Return all errors and warnings for a configuration file on this machine, in line order.
 
     Args:
-        path: the configuration file.
         image_problem: returns why an image cannot be used; if `None`, images are not checked.
     """
     config, report = examine(path)

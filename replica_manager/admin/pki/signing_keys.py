@@ -58,7 +58,6 @@ def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = Fa
     """Return the first membership. Create it if it is missing, and give every client in the file its keys.
 
     Args:
-        config: the complete configuration.
         directory: the key directory, which has the authority.
         is_new_cell: replace a membership that a cell has used, or that differs from the file. Two cells must never
             share an id, or the votes of one would be valid in the other.

@@ -53,8 +53,6 @@ class Instance:
         """Create the overlay without starting anything. The first instance of an image unpacks it, which takes seconds.
 
         Args:
-            catalog: the catalog that holds `image`.
-            image: the image to run.
             binds: host files and directories to mount read-write, each with its path in the instance.
             environment: additional variables for all processes.
 
@@ -130,7 +128,6 @@ class Instance:
         """Run a command as root in the instance: next to the service if that is running, otherwise alone.
 
         Args:
-            command: the program and its arguments.
             check: whether a non-zero exit code is an error.
             timeout_s: the timeout, or None for no limit.
             streams: `input`, `stdin`, `stdout` and `stderr` of `subprocess.run`. By default, output is captured.

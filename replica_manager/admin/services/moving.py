@@ -201,7 +201,6 @@ def find_sources(
     """Return the source path for each store that has one, by store name.
 
     Args:
-        description: the service description.
         directory: a dump directory. It must contain every store that `sql` and `files` do not cover.
         sql: SQL dumps, as `FILE` or `KIND=FILE`.
         files: directories, as `DIR` or `PATH=DIR`, where `PATH` is a state directory or a suffix of one.

@@ -110,8 +110,7 @@ class Observer:
 def count_outside_calls(snmp: str) -> int:
     """Count failed attempts to reach other hosts: unroutable packets, and UDP datagrams to closed ports (DNS).
 
-    Args:
-        snmp: the content of /proc/net/snmp.
+    `snmp` is the content of /proc/net/snmp.
     """
     rows = [line.split() for line in snmp.splitlines()]
     counters = {
