@@ -9,16 +9,18 @@ import click
 from click.core import ParameterSource
 
 from benchmarks.commands.options import (
+    choices_option,
     directory_option,
     fresh_option,
     images_option,
     judged_rounds_option,
+    parts_option,
     rounds_option,
     session_option,
     show,
 )
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import output_option
+from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
 from replica_manager.cli.output import console, print_json, progress, table
 from replica_manager.system.directories import data_directory
 
@@ -41,28 +43,17 @@ def bench() -> None:
     help="Directory for the results.  [default: bench/PROFILE in the data directory]",
 )
 @images_option
-@click.option(
+@choice_option(
     "--driver",
-    type=click.Choice(["subprocess", "native", "lxc", "libvirt"]),
+    ["subprocess", "native", "lxc", "libvirt"],
     default="subprocess",
-    show_default=True,
     help="native: virtual machines if KVM works, else containers.",
 )
-@click.option(
-    "--part",
-    "parts",
-    type=click.Choice(["load", "scaling", "growth", "updates", "faults", "recovery"]),
-    multiple=True,
-    help="Run only this part; repeatable.  [default: all]",
+@parts_option("load", "scaling", "growth", "updates", "faults", "recovery")
+@choices_option(
+    "--mode", "modes", ["alone", "crash", "appbft", "spare"], "Measure only this mode; repeatable.  [default: all]"
 )
-@click.option(
-    "--mode",
-    "modes",
-    type=click.Choice(["alone", "crash", "appbft", "spare"]),
-    multiple=True,
-    help="Measure only this mode; repeatable.  [default: all]",
-)
-@click.option("--service", type=click.Choice(["rubis", "key-value"]), default="rubis", show_default=True)
+@choice_option("--service", ["rubis", "key-value"], default="rubis")
 @click.option("--data-set", "data_sets", type=click.Choice(["tiny", "small", "large"]), multiple=True)
 @click.option(
     "--batch",
@@ -116,11 +107,10 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
 @session_option(default_s=2, least_s=0.1)
 @judged_rounds_option
 @click.option("--release/--no-release", default=True, help="Compare with release 0.1.0, which a checkout contains.")
-@click.option(
+@number_option(
     "--memory-requests",
-    type=click.IntRange(0, 100_000_000),
+    click.IntRange(0, 100_000_000),
     default=1_000_000,
-    show_default=True,
     help="Measure the memory of the servers after this many requests; 0 omits it.",
 )
 @click.option(
@@ -174,19 +164,17 @@ def null_command(
 @bench.command("agreement")
 @output_option
 @directory_option("bench/agreement")
-@click.option(
+@choices_option(
     "--system",
     "systems",
-    type=click.Choice(["spare", "etcd", "pysyncobj"]),
-    multiple=True,
-    help="Measure only this system; repeatable.  [default: all that are installed]",
+    ["spare", "etcd", "pysyncobj"],
+    "Measure only this system; repeatable.  [default: all that are installed]",
 )
-@click.option(
+@choices_option(
     "--durability",
     "durabilities",
-    type=click.Choice(["sync", "none"]),
-    multiple=True,
-    help="sync: acknowledge when durable on a quorum; none: never sync.  [default: both]",
+    ["sync", "none"],
+    "sync: acknowledge when durable on a quorum; none: never sync.  [default: both]",
 )
 @click.option(
     "--outstanding",
@@ -202,7 +190,7 @@ def null_command(
 )
 @rounds_option()
 @session_option(default_s=4, least_s=0.5)
-@click.option("--warm-up-s", type=click.FloatRange(0.1, 60), default=1, show_default=True, help="Warm-up before each.")
+@number_option("--warm-up-s", click.FloatRange(0.1, 60), default=1, help="Warm-up before each.")
 def agreement_command(
     directory: Path,
     systems: tuple[Literal["spare", "etcd", "pysyncobj"], ...],
@@ -240,7 +228,7 @@ def agreement_command(
 @output_option
 @directory_option("bench/etcd")
 @click.option("--clients", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True)
-@click.option("--payload-bytes", type=click.IntRange(1, 512 * 1024), default=128, show_default=True, help="Value size.")
+@number_option("--payload-bytes", click.IntRange(1, 512 * 1024), default=128, help="Value size.")
 @click.option("--shared-connection", is_flag=True, help="Use one connection for all clients, instead of one each.")
 @judged_rounds_option
 @session_option(default_s=2, least_s=0.5)
@@ -298,22 +286,13 @@ def _show_logs(document: dict[str, Any], output: str, directory: Path, more: Ite
 @bench.command("profile")
 @output_option
 @directory_option("bench/profile")
-@click.option("--service", type=click.Choice(["key-value", "rubis"]), default="key-value", show_default=True)
-@click.option("--clients", type=click.IntRange(1, 4096), default=64, show_default=True)
+@choice_option("--service", ["key-value", "rubis"], default="key-value")
+@number_option("--clients", click.IntRange(1, 4096), default=64)
 @rounds_option(default=3)
 @session_option(default_s=10, least_s=1)
-@click.option("--rate-hz", type=click.IntRange(5, 500), default=50, show_default=True, help="Samples per second.")
+@number_option("--rate-hz", click.IntRange(5, 500), default=50, help="Samples per second.")
 @click.option("--ordered", is_flag=True, help="Order reads too, to profile the path that writes take.")
-def profile_command(
-    directory: Path,
-    service: Literal["key-value", "rubis"],
-    clients: int,
-    rounds: int,
-    session_s: float,
-    rate_hz: int,
-    ordered: bool,
-    output: str,
-) -> None:
+def profile_command(directory: Path, ordered: bool, output: str, **load: Any) -> None:
     """Profile the CPU time of a request, with flame graphs.
 
     py-spy (the extra `profile`) samples a cell of child processes in every other measurement. CPU times come from the
@@ -322,9 +301,7 @@ def profile_command(
     """
     from benchmarks.request_profile.benchmark import ProfileSettings, run_profile, summary_lines
 
-    settings = ProfileSettings(
-        directory.absolute(), service, clients, rounds, session_s, rate_hz=rate_hz, orders_reads=ordered
-    )
+    settings = ProfileSettings(directory.absolute(), orders_reads=ordered, **load)
     document = run_profile(settings, progress())
     show(document, output, summary_lines(document), directory, ", flame graphs beside it")
 
@@ -336,29 +313,18 @@ def profile_command(
 @output_option
 @directory_option("bench/faults")
 @images_option
-@click.option("--driver", type=click.Choice(["libvirt", "lxc", "subprocess"]), default="libvirt", show_default=True)
-@click.option(
-    "--part",
-    "parts",
-    type=click.Choice(["wake-up", "latency", "throughput", "outage"]),
-    multiple=True,
-    help="Run only this part; repeatable.  [default: all]",
-)
+@driver_option()
+@parts_option("wake-up", "latency", "throughput", "outage")
 @click.option("--size", "sizes", type=click.IntRange(2, 10_000), multiple=True, help="U_max.  [default: 100, 200, 500]")
-@click.option(
+@choices_option(
     "--service",
     "services",
-    type=click.Choice(["key-value", "rubis"]),
-    multiple=True,
-    help="Service of the latency part; rubis needs an image.  [default: both]",
+    ["key-value", "rubis"],
+    "Service of the latency part; rubis needs an image.  [default: both]",
 )
-@click.option(
-    "--mode", "modes", type=click.Choice(["suspended", "running"]), multiple=True, help="passive_mode.  [default: both]"
-)
-@click.option(
-    "--fault", "faults", type=click.Choice(["lie", "kill"]), multiple=True, help="Fault to inject.  [default: both]"
-)
-@click.option("--samples", type=click.IntRange(1, 1000), default=5, show_default=True, help="Faults per point.")
+@choices_option("--mode", "modes", ["suspended", "running"], "passive_mode.  [default: both]")
+@choices_option("--fault", "faults", ["lie", "kill"], "Fault to inject.  [default: both]")
+@number_option("--samples", click.IntRange(1, 1000), default=5, help="Faults per point.")
 @click.option("--quick", is_flag=True, help="A smoke test: one batch size, two samples, one round.")
 def faults_command(
     directory: Path,
@@ -404,55 +370,28 @@ def faults_command(
 @output_option
 @directory_option("bench/recovery")
 @images_option
-@click.option("--driver", type=click.Choice(["libvirt", "lxc", "subprocess"]), default="libvirt", show_default=True)
-@click.option(
+@driver_option()
+@choices_option(
     "--part",
     "parts",
-    type=click.Choice(["load", "large-state", "data-set", "growth"]),
-    multiple=True,
-    help="Run only this part; repeatable.  [default: load, large-state]",
+    ["load", "large-state", "data-set", "growth"],
+    "Run only this part; repeatable.  [default: load, large-state]",
 )
-@click.option(
-    "--recoveries", type=click.IntRange(2, 1000), default=10, show_default=True, help="Recoveries at half load."
+@number_option("--recoveries", click.IntRange(2, 1000), default=10, help="Recoveries at half load.")
+@number_option("--interval-s", click.FloatRange(0, 86_400), default=90, help="Minimum time between two recoveries.")
+@number_option("--users", click.IntRange(1, 2000), default=64, help="Emulated RUBiS users.")
+@number_option("--saturation-s", click.FloatRange(1, 3600), default=60, help="Time to measure saturation.")
+@number_option(
+    "--values", click.IntRange(1, 1_000_000), default=65_536, help="Size of the large state, in values of 4 KiB."
 )
-@click.option(
-    "--interval-s",
-    type=click.FloatRange(0, 86_400),
-    default=90,
-    show_default=True,
-    help="Minimum time between two recoveries.",
-)
-@click.option("--users", type=click.IntRange(1, 2000), default=64, show_default=True, help="Emulated RUBiS users.")
-@click.option(
-    "--saturation-s", type=click.FloatRange(1, 3600), default=60, show_default=True, help="Time to measure saturation."
-)
-@click.option(
-    "--values",
-    type=click.IntRange(1, 1_000_000),
-    default=65_536,
-    show_default=True,
-    help="Size of the large state, in values of 4 KiB.",
-)
-@click.option(
-    "--data-set",
-    type=click.Choice(["tiny", "small", "large"]),
-    default="small",
-    show_default=True,
-    help="RUBiS data set of the part data-set.",
-)
+@choice_option("--data-set", ["tiny", "small", "large"], default="small", help="RUBiS data set of the part data-set.")
 @click.option(
     "--cpu-weight-background",
     type=click.FloatRange(0.01, 1),
     show_default="as in a cell",
     help="CPU share of domains that boot, or load or send a snapshot.",
 )
-@click.option(
-    "--state-mib",
-    type=click.IntRange(1, 8192),
-    default=256,
-    show_default=True,
-    help="Smaller state of the part growth.",
-)
+@number_option("--state-mib", click.IntRange(1, 8192), default=256, help="Smaller state of the part growth.")
 @fresh_option
 def recovery_command(
     directory: Path,
@@ -513,7 +452,7 @@ PARTS = ("sizes", "null", "scaling", "switch", "wide-area", "rubis")
 @bench.command("byzantine")
 @output_option
 @directory_option("bench/byzantine")
-@click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, help="Repeatable.  [default: all]")
+@choices_option("--part", "parts", PARTS, "Repeatable.  [default: all]")
 @judged_rounds_option
 @session_option(default_s=1, least_s=0.1, most_s=180, summary="Length of one measurement; three times this with RUBiS.")
 def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **numbers: Any) -> int:
@@ -541,8 +480,8 @@ WORKLOADS = ("waiting", "django", "rubis")
 @output_option
 @directory_option("bench/lanes")
 @images_option
-@click.option("--workload", "names", type=click.Choice(WORKLOADS), multiple=True, help="Repeatable.  [default: all]")
-@click.option("--lanes", type=click.IntRange(2, 64), default=8, show_default=True, help="Lanes to compare with one.")
+@choices_option("--workload", "names", WORKLOADS, "Repeatable.  [default: all]")
+@number_option("--lanes", click.IntRange(2, 64), default=8, help="Lanes to compare with one.")
 @rounds_option()
 @session_option(default_s=4, least_s=0.1)
 def lanes_command(directory: Path, images: Path, names: tuple[str, ...], output: str, **numbers: Any) -> int:
@@ -558,12 +497,10 @@ def lanes_command(directory: Path, images: Path, names: tuple[str, ...], output:
     )
     document = run_lanes_benchmark(settings, progress())
     results = document["workloads"]
-    if output == "json":
-        print_json(document)
-    else:
+    if output != "json":
         columns = ("workload", "1 lane /s", f"{settings.lanes} lanes /s", "ratio", "95 % interval", "target")
         console().print(table(columns, [_row(name, one) for name, one in results.items()], right=columns[1:]))
-        click.echo(f"report: {directory / 'report.json'}")
+    show(document, output, (), directory)
     return ExitCode.ERROR if any(one["is_within_target"] is False for one in results.values()) else ExitCode.OK
 
 
@@ -585,11 +522,11 @@ CELL_SERVICES = ("wordpress", "django")
 @output_option
 @directory_option("bench/services")
 @images_option
-@click.option("--service", "names", type=click.Choice(SERVICES), multiple=True, help="Repeatable.  [default: all]")
+@choices_option("--service", "names", SERVICES, "Repeatable.  [default: all]")
 @rounds_option(default=10, most=1000)
 @click.option("--cell", is_flag=True, help="Compare a whole cell with the service alone; WordPress and Django only.")
-@click.option("--lanes", type=click.IntRange(1, 64), default=1, show_default=True, help="With --cell: per replica.")
-@click.option("--clients", type=click.IntRange(1, 256), default=8, show_default=True, help="With --cell.")
+@number_option("--lanes", click.IntRange(1, 64), default=1, help="With --cell: per replica.")
+@number_option("--clients", click.IntRange(1, 256), default=8, help="With --cell.")
 @session_option(default_s=3, least_s=0.5, summary="With --cell.")
 def services_command(
     directory: Path, images: Path, names: tuple[str, ...], rounds: int, cell: bool, output: str, **load: Any
@@ -608,9 +545,7 @@ def services_command(
     from benchmarks.sites.overhead import RATIO_MAX, run_overhead
 
     results: dict[str, Any] = run_overhead(names or SERVICES, images.absolute(), rounds, directory, progress())
-    if output == "json":
-        print_json(results)
-    else:
+    if output != "json":
         columns = ("service", "requests", "alone ms", "wrapped ms", "ratio", "until idle", f"at most {RATIO_MAX}")
         keys = ("requests", "alone_ms", "wrapped_ms", "ratio", "ratio_until_idle")
         rows = [
@@ -618,7 +553,7 @@ def services_command(
             for name, one in results.items()
         ]
         console().print(table(columns, rows, right=columns[1:]))
-        click.echo(f"report: {directory / 'report.json'}")
+    show(results, output, (), directory)
     return ExitCode.OK if all(one["is_within_target"] for one in results.values()) else ExitCode.ERROR
 
 

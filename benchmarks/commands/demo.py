@@ -2,36 +2,34 @@
 
 import sys
 from pathlib import Path
-from typing import Literal
+from typing import Any
 
 import click
 
 from benchmarks.commands.options import directory_option, images_option
-from replica_manager.cli.options import output_option
+from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
 from replica_manager.cli.output import print_json, progress
 
 
 @click.command()
 @output_option
-@click.option(
+@choice_option(
     "--service",
-    type=click.Choice(["rubis", "wordpress", "mediawiki", "dokuwiki", "django"]),
+    ["rubis", "wordpress", "mediawiki", "dokuwiki", "django"],
     default="rubis",
-    show_default=True,
     help="The site: the auction benchmark, or an unmodified service from Debian's packages.",
 )
-@click.option(
+@choice_option(
     "--mode",
-    type=click.Choice(["spare", "rebft", "pbft"]),
+    ["spare", "rebft", "pbft"],
     default="spare",
-    show_default=True,
     help="rebft and pbft: four servers that need not trust each other, behind a proxy.",
 )
 @directory_option("demo")
 @images_option
 @click.option("--clients", type=click.IntRange(1, 2000), show_default="50 for rubis, else 4", help="Emulated users.")
-@click.option("--session-s", type=click.FloatRange(10, 3600), default=240, show_default=True, help="Measured time.")
-@click.option("--think-time-scale", type=click.FloatRange(0, 10), default=0.5, show_default=True)
+@number_option("--session-s", click.FloatRange(10, 3600), default=240, help="Measured time.")
+@number_option("--think-time-scale", click.FloatRange(0, 10), default=0.5)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option(
     "--cell-name",
@@ -39,31 +37,12 @@ from replica_manager.cli.output import print_json, progress
     show_default=True,
     help="Two demos can run at once with different names and directories.",
 )
-@click.option(
-    "--driver",
-    type=click.Choice(["libvirt", "lxc", "subprocess"]),
-    default="libvirt",
-    show_default=True,
-    help="libvirt: virtual machines; lxc: containers, less isolated; subprocess: not isolated.",
-)
+@driver_option("libvirt: virtual machines; lxc: containers, less isolated; subprocess: not isolated.")
 @click.option("--publish", default="", metavar="ADDRESS:PORT", help="Serve the site here.  [default: a free port]")
 @click.option("--dashboard", default="127.0.0.1:0", metavar="ADDRESS:PORT", help="Serve the dashboard here.")
 @click.option("--stay/--no-stay", default=None, help="Keep serving until Ctrl-C.  [default: on a terminal]")
 def demo(
-    service: str,
-    directory: Path,
-    images: Path,
-    clients: int | None,
-    session_s: float,
-    think_time_scale: float,
-    seed: int,
-    cell_name: str,
-    driver: Literal["libvirt", "lxc", "subprocess"],
-    publish: str,
-    output: str,
-    dashboard: str = "127.0.0.1:0",
-    stay: bool | None = None,
-    mode: Literal["spare", "rebft", "pbft"] = "spare",
+    service: str, directory: Path, images: Path, clients: int | None, stay: bool | None, output: str, **choices: Any
 ) -> None:
     """Serve a sample site from a cell, under load.
 
@@ -78,16 +57,9 @@ def demo(
         directory.absolute(),
         images.absolute(),
         clients=clients or (DemoSettings.clients if service == RUBIS else demo_site.CLIENTS),
-        session_s=session_s,
-        think_time_scale=think_time_scale,
-        seed=seed,
-        driver=driver,
-        publish=publish,
-        cell_name=cell_name,
         service=service,
-        dashboard=dashboard,
         stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
-        mode=mode,
+        **choices,
     )
     document = run_demo(settings, progress())
     if output == "json":

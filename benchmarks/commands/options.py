@@ -1,11 +1,12 @@
 """The options and the output that the commands of this package share."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from replica_manager.cli.options import number_option
 from replica_manager.cli.output import print_json
 from replica_manager.system.directories import data_directory
 
@@ -26,15 +27,24 @@ def rounds_option(
     default: int = 7, most: int = 100, summary: str = "Interleaved repetitions."
 ) -> Callable[[Command], Command]:
     """Return the option `--rounds`."""
-    return click.option("--rounds", type=click.IntRange(1, most), default=default, show_default=True, help=summary)
+    return number_option("--rounds", click.IntRange(1, most), default=default, help=summary)
 
 
 def session_option(
     default_s: int, least_s: float, most_s: int = 600, summary: str = "Length of one measurement."
 ) -> Callable[[Command], Command]:
     """Return the option `--session-s`."""
-    seconds = click.FloatRange(least_s, most_s)
-    return click.option("--session-s", type=seconds, default=default_s, show_default=True, help=summary)
+    return number_option("--session-s", click.FloatRange(least_s, most_s), default=default_s, help=summary)
+
+
+def choices_option(flag: str, name: str, choices: Sequence[str], summary: str) -> Callable[[Command], Command]:
+    """Return a repeatable option. The command receives the chosen values as the tuple `name`."""
+    return click.option(flag, name, type=click.Choice(choices), multiple=True, help=summary)
+
+
+def parts_option(*parts: str) -> Callable[[Command], Command]:
+    """Return the option `--part` of a benchmark that runs all `parts` by default."""
+    return choices_option("--part", "parts", parts, "Run only this part; repeatable.  [default: all]")
 
 
 def _path_option(flag: str, default: str, summary: str) -> Callable[[Command], Command]:

@@ -9,7 +9,7 @@ import click
 from agreement.identifiers import MemberId
 from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.options import Settings, config_option, number_option, output_option, plan_options
 from replica_manager.cli.output import console, inert, print_json, progress, report_missing, table, time_text
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.reasons import display_reason
@@ -339,13 +339,7 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
 @click.command()
 @click.argument("kind", type=click.Choice(["lie", "hang", "crash"]))
 @click.argument("domain", required=False)
-@click.option(
-    "--wait-s",
-    type=click.IntRange(1, 3600),
-    default=60,
-    show_default=True,
-    help="How long a lie or hang waits for a request.",
-)
+@number_option("--wait-s", click.IntRange(1, 3600), default=60, help="How long a lie or hang waits for a request.")
 @plan_options
 @config_option
 @output_option

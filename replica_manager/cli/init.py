@@ -8,6 +8,7 @@ import click
 from images.recipe import recipe_names
 from images.services.templates import template_names
 from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import choice_option, driver_option
 
 
 @click.command()
@@ -19,25 +20,15 @@ from replica_manager.cli.exit_codes import ExitCode
     required=True,
     help=f"A sample ({', '.join(recipe_names())}) or a template ({', '.join(template_names())}).",
 )
-@click.option(
-    "--driver",
-    type=click.Choice(["libvirt", "lxc", "subprocess"]),
-    default="libvirt",
-    show_default=True,
-    help="How the cell runs its domains.",
-)
+@driver_option("How the cell runs its domains.")
 @click.option(
     "--hosts",
     metavar="[USER@]HOST,...",
     multiple=True,
     help="2f+1 hosts: servers, then f witnesses; 3f+1 with pbft and rebft.  [default: this machine]",
 )
-@click.option(
-    "--mode",
-    type=click.Choice(["spare", "pbft", "rebft"]),
-    default="spare",
-    show_default=True,
-    help="pbft and rebft also tolerate a host that lies.",
+@choice_option(
+    "--mode", ["spare", "pbft", "rebft"], default="spare", help="pbft and rebft also tolerate a host that lies."
 )
 @click.option("--expose-metrics", is_flag=True, help="Serve /metrics and /healthz to other machines, without a login.")
 def init(

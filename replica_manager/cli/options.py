@@ -1,6 +1,6 @@
 """Options that many commands share."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -91,6 +91,25 @@ def output_option(function: FunctionT) -> FunctionT:
         default="table",
         help="Output format.  [default: table]",
     )(function)
+
+
+def number_option(
+    flag: str, bounds: click.IntRange | click.FloatRange, *, default: float, help: str | None = None
+) -> Callable[[FunctionT], FunctionT]:
+    """Return an option that takes a number, and shows its default."""
+    return click.option(flag, type=bounds, default=default, show_default=True, help=help)
+
+
+def choice_option(
+    flag: str, choices: Sequence[str], *, default: str, help: str | None = None
+) -> Callable[[FunctionT], FunctionT]:
+    """Return an option that takes one of `choices`, and shows its default."""
+    return click.option(flag, type=click.Choice(choices), default=default, show_default=True, help=help)
+
+
+def driver_option(summary: str | None = None) -> Callable[[FunctionT], FunctionT]:
+    """Return the option `--driver`."""
+    return choice_option("--driver", ["libvirt", "lxc", "subprocess"], default="libvirt", help=summary)
 
 
 def all_option(function: FunctionT) -> FunctionT:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from replica_manager.cli.options import Settings, config_option
+from replica_manager.cli.options import Settings, config_option, number_option
 from replica_manager.cli.output import progress
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system import event_loop
@@ -48,18 +48,13 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
         "with 504.  [default: three times the service's request_timeout_s, and at least 30]"
     ),
 )
-@click.option(
-    "--connections-max",
-    type=click.IntRange(1, 1_000_000),
-    default=8192,
-    show_default=True,
-    help="Maximum number of client connections.",
+@number_option(
+    "--connections-max", click.IntRange(1, 1_000_000), default=8192, help="Maximum number of client connections."
 )
-@click.option(
+@number_option(
     "--requests-max",
-    type=click.IntRange(1, 1_000_000),
+    click.IntRange(1, 1_000_000),
     default=2048,
-    show_default=True,
     help="Maximum number of requests in flight. Further requests get 503.",
 )
 @click.option(

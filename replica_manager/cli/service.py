@@ -11,7 +11,7 @@ import click
 
 from images.services.templates import template_names
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.options import Settings, config_option, driver_option, output_option
 from replica_manager.cli.output import print_json, print_service_output
 from replica_manager.cli.service_moving import dump, import_command, migrate, upgrade
 from replica_manager.cli.service_trial import get, rehearse, shell
@@ -41,13 +41,7 @@ service.add_command(rehearse)
 @service.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--from", "template", type=click.Choice(template_names()), required=True, help="Template to start from.")
-@click.option(
-    "--driver",
-    type=click.Choice(["libvirt", "lxc", "subprocess"]),
-    default="libvirt",
-    show_default=True,
-    help="How the cell runs its domains.",
-)
+@driver_option("How the cell runs its domains.")
 def new(directory: Path, template: str, driver: str) -> int:
     """Create a service description, cell file and secrets.
 
