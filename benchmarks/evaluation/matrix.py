@@ -192,7 +192,7 @@ def modes_of(profile: Profile) -> tuple[Mode, ...]:
 def reference_key(profile: Profile, mode: Mode, data_set: str = "") -> SystemKey:
     """Return the system that a mode's figures describe: the first `f`, batch size and (by default) data set."""
     data_set = data_set or data_sets_of(profile)[0]
-    return _system(profile, mode, profile.service, data_set, profile.faults[0], profile.batches[0])
+    return _system(mode, profile.service, data_set, profile.faults[0], profile.batches[0])
 
 
 def interleaved(
@@ -216,15 +216,13 @@ def loads_of(profile: Profile) -> Sequence[Load]:
     return [load for load in profile.loads if load.is_saturating or profile.service == "rubis"]
 
 
-def _system(profile: Profile, mode: Mode, service: ServiceName, data_set: str, f: int, batch: int) -> SystemKey:
+def _system(mode: Mode, service: ServiceName, data_set: str, f: int, batch: int) -> SystemKey:
     return SystemKey(mode, service, data_set, 0 if mode == "alone" else f, batch if mode == "spare" else 0)
 
 
 def _main_stage(profile: Profile, data_set: str, f: int) -> Stage:
     every = [
-        _system(profile, mode, profile.service, data_set, f, batch)
-        for mode in modes_of(profile)
-        for batch in profile.batches
+        _system(mode, profile.service, data_set, f, batch) for mode in modes_of(profile) for batch in profile.batches
     ]
     systems = tuple(dict.fromkeys(every))
     name = "-".join(filter(None, ("load", data_set, f"f{f}")))
@@ -244,7 +242,7 @@ def _main_stage(profile: Profile, data_set: str, f: int) -> Stage:
 def _scaling_stage(profile: Profile) -> Stage:
     modes = [mode for mode in profile.modes if mode != "alone"]
     systems = tuple(
-        _system(profile, mode, "key-value", "", f, profile.batches[0])
+        _system(mode, "key-value", "", f, profile.batches[0])
         for mode in modes
         for f in profile.scaling_faults
     )  # fmt: skip
@@ -255,7 +253,7 @@ def _scaling_stage(profile: Profile) -> Stage:
 
 def _growth_stage(profile: Profile) -> Stage:
     """Return the stage that varies `f`, the request size and the update size, one at a time."""
-    by_f = {f: _system(profile, "spare", "key-value", "", f, profile.batches[0]) for f in profile.scaling_faults}
+    by_f = {f: _system("spare", "key-value", "", f, profile.batches[0]) for f in profile.scaling_faults}
     first = by_f[profile.scaling_faults[0]]
     shapes = [(system, profile.growth_payload_bytes, 0) for system in by_f.values()]
     shapes += [(first, size, 0) for size in profile.growth_sizes]
@@ -273,7 +271,7 @@ def _growth_stage(profile: Profile) -> Stage:
 
 def _state_stage(profile: Profile) -> Stage:
     f = profile.scaling_faults[0]
-    one = _system(profile, "spare", "key-value", "", f, profile.batches[0])
+    one = _system("spare", "key-value", "", f, profile.batches[0])
     systems = tuple(replace(one, state_bytes=mib << 20) for mib in profile.growth_states_mib)
     points = []
     for number in range(min(profile.rounds, profile.growth_rounds)):

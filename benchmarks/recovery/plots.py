@@ -61,7 +61,8 @@ def _draw(series: Mapping[str, Any], first: int, last: int, title: str, file: Pa
     below.yaxis.set_major_formatter(FormatStrFormatter("%g"))
     _mark_phases((above, below), series["recoveries"], series["began_us"])
     # Inside the axes, the legend would hide the data.
-    handles, labels = (mine + theirs for mine, theirs in zip(*map(_legend, (above, below)), strict=True))
+    upper, lower = above.get_legend_handles_labels(), below.get_legend_handles_labels()
+    handles, labels = upper[0] + lower[0], upper[1] + lower[1]
     figure.legend(handles, labels, loc="outside lower center", ncols=len(labels), fontsize=8)
     save_figure(figure, file)
     return file
@@ -77,8 +78,3 @@ def _mark_phases(both: Sequence[Any], recoveries: Sequence[Mapping[str, Any]], o
                 label = None if phase in named else phase
                 axes.axvspan(*span, color=COLORS[phase], alpha=0.25, linewidth=0.5, label=label)
                 named.add(phase)
-
-
-def _legend(axes: Any) -> tuple[list[Any], list[str]]:
-    handles, labels = axes.get_legend_handles_labels()
-    return list(handles), list(labels)

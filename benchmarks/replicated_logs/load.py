@@ -50,15 +50,8 @@ class LogClient(Protocol):
         ...
 
 
-class MemberClient(asyncio.Protocol):
-    """A `LogClient` for SPARE and PySyncObj, using `member_protocol`."""
-
-    def __init__(self) -> None:
-        """Create an unconnected client. Use `connect` to get a connected one."""
-        self._reader = MessageReader()
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._requests: list[bytes] = []
-        self._loop = asyncio.get_running_loop()
+class _Connection(asyncio.Protocol):
+    """The TCP connection of a `LogClient`."""
 
     @classmethod
     async def connect(cls, host: str, port: int) -> Self:
@@ -68,6 +61,21 @@ class MemberClient(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport does not subclass asyncio's.
+
+    async def close(self) -> None:
+        """See `LogClient`."""
+        self._transport.close()
+
+
+class MemberClient(_Connection):
+    """A `LogClient` for SPARE and PySyncObj, using `member_protocol`."""
+
+    def __init__(self) -> None:
+        """Create an unconnected client. Use `connect` to get a connected one."""
+        self._reader = MessageReader()
+        self._waiting: dict[int, asyncio.Future[bytes]] = {}
+        self._requests: list[bytes] = []
+        self._loop = asyncio.get_running_loop()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Fail all requests in flight."""
@@ -89,16 +97,12 @@ class MemberClient(asyncio.Protocol):
         if await future:
             raise LoadFailed("the member refused a request")
 
-    async def close(self) -> None:
-        """See `LogClient`."""
-        self._transport.close()
-
     def _flush(self) -> None:
         requests, self._requests = self._requests, []
         self._transport.write(b"".join(requests))
 
 
-class EtcdClient(asyncio.Protocol):
+class EtcdClient(_Connection):
     """A `LogClient` that sends puts to etcd over gRPC."""
 
     def __init__(self) -> None:
@@ -107,15 +111,6 @@ class EtcdClient(asyncio.Protocol):
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
         self._is_flush_due = False
-
-    @classmethod
-    async def connect(cls, host: str, port: int) -> Self:
-        """Return a client that is connected to a member."""
-        _, client = await asyncio.get_running_loop().create_connection(cls, host, port)
-        return client
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail all requests in flight."""
@@ -141,10 +136,6 @@ class EtcdClient(asyncio.Protocol):
         self._waiting[self._connection.put(KEY % slot, payload)] = future = self._loop.create_future()
         self._flush_soon()
         await future
-
-    async def close(self) -> None:
-        """See `LogClient`."""
-        self._transport.close()
 
     def _flush_soon(self) -> None:
         if not self._is_flush_due:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from benchmarks.sites.article import UPLOAD_BYTES, Article
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.flows import visit
-from rubis_adapter.client_emulator.report import PERCENTILES
+from rubis_adapter.client_emulator.report import latency_summary
 from rubis_adapter.client_emulator.settings import EndSession, Phase, Progress
 from rubis_adapter.client_emulator.statistics import LatencyHistogram
 
@@ -86,12 +86,12 @@ class _Tally:
                 "large_uploads": self._counts["large_uploads"],
                 "interactions": {step: histogram.count for step, histogram in self._latencies.items()},
                 "per_interaction": {
-                    step: {"requests": histogram.count, "latency_ms": _latency_ms(histogram)}
+                    step: {"requests": histogram.count, "latency_ms": latency_summary(histogram)}
                     for step, histogram in self._latencies.items()
                 },
                 "elapsed_s": round(elapsed_s, 1),
                 "throughput_rps": round((self._counts["requests"] - self._counts["failed"]) / elapsed_s, 3),
-                "latency_ms": _latency_ms(total),
+                "latency_ms": latency_summary(total),
             }
 
 
@@ -153,8 +153,3 @@ class _User:
             return self._send(request)
         finally:
             self._tally.record_request(self._client.step, request, time.monotonic() - began_s)
-
-
-def _latency_ms(histogram: LatencyHistogram) -> dict[str, float]:
-    percentiles = {f"p{percent}": histogram.percentile_us(percent) / 1000 for percent in PERCENTILES}
-    return percentiles | {"max": histogram.max_us / 1000}

@@ -78,10 +78,7 @@ class ReplyReader:
         return not self._buffer
 
     def feed(self, data: bytes) -> Reply | None:
-        """Add the next bytes of the stream.
-
-        Returns:
-            The reply, if it is now complete.
+        """Add the next bytes of the stream, and return the reply if it is now complete.
 
         Raises:
             MalformedReply: The data is not a reply with a Content-Length, is too long, or continues after the reply.

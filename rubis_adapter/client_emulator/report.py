@@ -49,7 +49,7 @@ class EmulationReport:
             "expected_interactions": _expected(self.settings.mix, statistics.requests),
             "throughput_rps": round(self.throughput_rps, 3),
             "completed_per_second": list(statistics.completed_per_second),
-            "latency_ms": _latency_ms(_total(statistics.per_interaction)),
+            "latency_ms": latency_summary(_total(statistics.per_interaction)),
             "per_interaction": {name: _interaction(part) for name, part in per_interaction.items()},
             "images": {"requests": statistics.images, "failed": statistics.failed_images},
             "all_phases": {
@@ -76,7 +76,7 @@ def _interaction(part: InteractionStatistics) -> dict[str, Any]:
         "requests": part.requests,
         "failed": part.failed,
         "sorry": part.sorry,
-        "latency_ms": _latency_ms(part.latency),
+        "latency_ms": latency_summary(part.latency),
     }
 
 
@@ -87,6 +87,7 @@ def _total(per_interaction: Mapping[Interaction, InteractionStatistics]) -> Late
     return total
 
 
-def _latency_ms(histogram: LatencyHistogram) -> dict[str, float]:
+def latency_summary(histogram: LatencyHistogram) -> dict[str, float]:
+    """Return the percentiles and the maximum, in ms."""
     percentiles = {f"p{percent}": histogram.percentile_us(percent) / 1000 for percent in PERCENTILES}
     return percentiles | {"max": histogram.max_us / 1000}

@@ -30,11 +30,7 @@ class TransitionTable:
     rows: Mapping[Interaction, tuple[tuple[float, str], ...]]
 
     def draw(self, current: Interaction, uniform: float) -> str:
-        """Choose the column that follows `current`.
-
-        Args:
-            current: The interaction that has just finished.
-            uniform: A uniform random number from [0, 1).
+        """Choose the column that follows the interaction `current`, with a `uniform` random number from [0, 1).
 
         Returns:
             The first column whose cumulative probability exceeds `uniform`, or `current` if none does.

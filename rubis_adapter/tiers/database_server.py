@@ -14,7 +14,7 @@ from sqlalchemy import URL, text
 
 from rubis_adapter.databases import open_engine
 from rubis_adapter.schema import metadata
-from rubis_adapter.tiers.tier_process import Account, TierProcess
+from rubis_adapter.tiers.tier_process import Account, TierProcess, TierServer
 
 DATABASE: Final = "rubis"
 APPLICATION_USER: Final = "rubis_application"
@@ -25,7 +25,7 @@ START_TIMEOUT_SECONDS: Final = 180.0
 """Log recovery can take more than a minute on an emulated CPU and a busy host."""
 
 
-class DatabaseServer(ABC):
+class DatabaseServer(TierServer, ABC):
     """A database server with a persistent data directory, and a run directory (mode 0700) for its socket and log.
 
     Call `initialise` and `create_tables` once per data directory, and `start` and `stop` any number of times.
@@ -38,13 +38,6 @@ class DatabaseServer(ABC):
         self._account = account
         self._cache_mib = cache_mib
         self._connections_max = CONNECTIONS_MAX + lanes - 1
-        self._process: TierProcess | None = None
-
-    @property
-    def pid(self) -> int:
-        """The process id of the running server."""
-        assert self._process is not None, "not started"
-        return self._process.pid
 
     def initialise(self) -> None:
         """Create an empty data directory. Raises `MissingProgram` or `ProcessFailed`."""
@@ -60,19 +53,10 @@ class DatabaseServer(ABC):
         process.wait_until(self._answers, START_TIMEOUT_SECONDS, "accepted connections")
         self._process = process
 
-    def is_running(self) -> bool:
-        """Return whether the server is running."""
-        return self._process is not None and self._process.is_running()
-
     def stop(self) -> None:
         """Shut the server down cleanly. Afterwards, all commits are on disk."""
         if self._process is not None:
             self._process.stop(self._stop_signal())
-
-    def kill(self) -> None:
-        """Kill the server, as in a crash."""
-        if self._process is not None:
-            self._process.kill()
 
     def create_tables(self) -> None:
         """Create the database, its empty tables and the application's user. Rows come from a data set or a snapshot."""

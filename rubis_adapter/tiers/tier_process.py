@@ -218,3 +218,24 @@ def accepts_connections(path: Path) -> bool:
 def log_tail(log: Path) -> str:
     """Return the end of a tier's log, for an error message."""
     return log.read_text(encoding="utf-8", errors="replace")[-LOG_TAIL_CHARACTERS:].strip()
+
+
+class TierServer:
+    """A server that runs as one `TierProcess`, which its `start` creates."""
+
+    _process: TierProcess | None = None
+
+    def kill(self) -> None:
+        """Kill the server, as in a crash."""
+        if self._process is not None:
+            self._process.kill()
+
+    def is_running(self) -> bool:
+        """Return whether the server is running."""
+        return self._process is not None and self._process.is_running()
+
+    @property
+    def pid(self) -> int:
+        """The server's process id. Workers are its children."""
+        assert self._process is not None, "not started"
+        return self._process.pid

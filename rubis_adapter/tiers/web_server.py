@@ -12,14 +12,14 @@ from typing import Final
 
 from rubis_adapter.auction.addresses import STATIC_ROOT
 from rubis_adapter.tiers.application_server import lane_sockets
-from rubis_adapter.tiers.tier_process import Account, TierProcess, accepts_connections
+from rubis_adapter.tiers.tier_process import Account, TierProcess, TierServer, accepts_connections
 
 START_TIMEOUT_SECONDS: Final = 60.0
 CACHE_CONTROL: Final = "public, max-age=3600"
 """The `Cache-Control` header of static pages. It is part of the reply that is voted on."""
 
 
-class WebServer(ABC):
+class WebServer(TierServer, ABC):
     """A web server with a generated configuration. It writes only to the run directory."""
 
     def __init__(self, run_dir: Path, account: Account, application_socket: Path, lanes: int = 1) -> None:
@@ -29,7 +29,6 @@ class WebServer(ABC):
         self._application_socket = application_socket
         self._lane_sockets = lane_sockets(application_socket, lanes)
         self.socket = run_dir / "web.sock"
-        self._process: TierProcess | None = None
 
     def start(self) -> None:
         """Start the server and wait until it accepts connections. Raises `MissingProgram` or `ProcessFailed`."""
@@ -49,21 +48,6 @@ class WebServer(ABC):
         """Stop the server."""
         if self._process is not None:
             self._process.stop()
-
-    def kill(self) -> None:
-        """Kill the server."""
-        if self._process is not None:
-            self._process.kill()
-
-    def is_running(self) -> bool:
-        """Return whether the server is running."""
-        return self._process is not None and self._process.is_running()
-
-    @property
-    def pid(self) -> int:
-        """The server's process id. Workers are its children."""
-        assert self._process is not None, "not started"
-        return self._process.pid
 
     def _copy_static_pages(self) -> Path:
         """Copy the static pages to the run directory, because the server's account may be unable to read the

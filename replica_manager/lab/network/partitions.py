@@ -11,11 +11,7 @@ DIRECTIONS = {"in": ("in",), "out": ("out",), "both": ("in", "out")}
 
 
 def cut(network: str, direction: str) -> None:
-    """Drop all packets on one network, in the calling thread's namespace.
-
-    Args:
-        network: the device, `public` or `private`.
-        direction: `in`, `out` or `both`.
+    """Drop all packets `in`, `out` or `both` on the device `public` or `private` of the calling thread's namespace.
 
     Raises:
         NetworkError: `nft` is missing or fails.
