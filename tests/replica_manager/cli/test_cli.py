@@ -328,7 +328,7 @@ def test_a_mistyped_command_gets_a_suggestion(cell: FakeCell) -> None:
 
 def test_keys_are_created_shown_and_renewed(cell: FakeCell) -> None:
     """`issue` creates only what is missing or due."""
-    assert "made" in cell.run("keys", "init").output
+    assert "authority of cell shop created" in cell.run("keys", "init").output
     assert cell.run("keys", "issue").output.strip() == "issued: server-0, server-1, witness-0"
     assert "nothing" in cell.run("keys", "issue").output
     assert "nothing is due" in cell.run("keys", "renew").output
