@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
 from images.image_names import stored_image_name
@@ -25,7 +25,9 @@ from images.manifest import (
     file_digest,
     read_manifest,
 )
-from images.programs import Program
+
+if TYPE_CHECKING:  # A server that boots images does not load it.
+    from images.programs import Program
 
 DIGEST_PREFIX_CHARACTERS_MIN: Final = 6
 CONTAINERS_DIRECTORY: Final = ".containers"
@@ -156,7 +158,7 @@ class Catalog:
         """
         _verify_files(image, (ROOTFS_FILE,))
 
-    def remove(self, image: Image | Program) -> None:
+    def remove(self, image: "Image | Program") -> None:
         """Delete an image. Domains that are running from it keep its disk open, but cannot be restarted."""
         removed = self.directory / f".removed-{image.directory.name}"
         image.directory.rename(removed)

@@ -91,9 +91,9 @@ def rounded(interval: Interval) -> dict[str, float]:
     return {name: round(value, 4) for name, value in zip(("median", "low", "high"), interval, strict=True)}
 
 
-def interval_text(found: Mapping[str, float]) -> str:
+def interval_text(found: Mapping[str, float], digits: int = 2) -> str:
     """Return `median [low, high]`."""
-    return f"{found['median']:.2f} [{found['low']:.2f}, {found['high']:.2f}]"
+    return f"{found['median']:.{digits}f} [{found['low']:.{digits}f}, {found['high']:.{digits}f}]"
 
 
 def table_rows(document: Mapping[str, Any]) -> list[list[str]]:

@@ -6,6 +6,7 @@ import http.client
 import io
 import re
 import socket
+import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from email.message import Message
@@ -154,7 +155,7 @@ class Client:
                 self._cookies[name] = value
 
 
-def send_to(address: tuple[str, int] | str, timeout_s: float = 120.0) -> Send:
+def send_to(address: tuple[str, int] | str, timeout_s: float = 120.0, tls: ssl.SSLContext | None = None) -> Send:
     """Return a `Send` that opens one connection per request, to a host and port or to the path of a Unix socket."""
 
     def connect() -> socket.socket:
@@ -167,7 +168,8 @@ def send_to(address: tuple[str, int] | str, timeout_s: float = 120.0) -> Send:
                 connection.close()
                 raise
             return connection
-        return socket.create_connection(address, timeout_s)
+        connection = socket.create_connection(address, timeout_s)
+        return tls.wrap_socket(connection, server_hostname=address[0]) if tls else connection
 
     def send(request: bytes) -> bytes:
         with connect() as connection:

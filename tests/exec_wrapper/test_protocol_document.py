@@ -77,7 +77,7 @@ def test_every_message_has_a_row() -> None:
 def test_the_magic_and_the_limits_are_those_of_the_code() -> None:
     """Numbers in sentences are easily forgotten."""
     assert f"`{layout.MAGIC.hex(' ')}`" in DOCUMENT
-    assert f"the protocol described here is number {wire.PROTOCOL_VERSION}" in DOCUMENT
+    assert f"the version of this protocol, which is {wire.PROTOCOL_VERSION}" in DOCUMENT
     assert f"`u16` length (at most {wire.TEXT_BYTES_MAX})" in DOCUMENT
 
 
