@@ -1,7 +1,7 @@
 """Mutation testing of the cores: `python -m tests.mutation [--hours 2] [--sample 60]`, or `make mutants`.
 
 Resumes the previous run. Results are in var/mutants/results.jsonl, and a summary in var/mutants/summary.md.
-Exit code: 1 if fewer than 85 % of the mutants were killed, 2 if some have not been tried yet, 130 after Ctrl-C.
+Exit code: 1 if fewer than 95 % of the mutants were killed, 2 if some have not been tried yet, 130 after Ctrl-C.
 """
 
 import argparse
@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 
 from tests.mutation.children import TrialBroken
-from tests.mutation.jury import Jury, measured
-from tests.mutation.mutants import ROOT
+from tests.mutation.jury import SEEDS, TESTS, Jury, measured
+from tests.mutation.mutants import ROOT, target_modules
 from tests.mutation.results import SCORE_MIN, ResultLog, Summary, read_accepted, summarise
 from tests.mutation.run import Run, RunSettings, all_mutants, alone
 
@@ -29,13 +29,17 @@ def main() -> int:
     parser.add_argument("--hours", type=float, default=2.0, help="start no trial after this many hours (default: 2)")
     parser.add_argument("--jobs", type=int, default=2, help="parallel trials (default: 2)")
     parser.add_argument("--sample", type=int, default=0, help="try only this many mutants, chosen at random")
+    parser.add_argument("--tests", nargs="+", default=TESTS, help="test files and directories (default: the cores')")
+    parser.add_argument("--seeds", type=int, default=SEEDS, help=f"seeds of each simulator (default: {SEEDS})")
     parser.add_argument("--list", action="store_true", help="list the mutants without trying them")
     parser.add_argument(
         "--directory", type=Path, default=DIRECTORY, help="directory for results (default: var/mutants)"
     )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # save results on SIGTERM too
-    settings = RunSettings(options.hours, max(1, options.jobs), options.sample, options.modules)
+    settings = RunSettings(
+        options.hours, max(1, options.jobs), options.sample, options.modules, options.tests, options.seeds
+    )
     if options.list:
         print(*(f"{mutant.line}\t{mutant.name}" for mutant in all_mutants(ROOT, settings.modules)), sep="\n")
         return 0
@@ -58,23 +62,23 @@ def run(settings: RunSettings, directory: Path) -> int:
     print("listing all mutants …", file=sys.stderr, flush=True)
     mutants = all_mutants(ROOT, settings.modules)
     log = ResultLog(directory / "results.jsonl")
-    jury = Jury(measured(ROOT, directory, settings.jobs), log.killers())
+    jury = Jury(measured(ROOT, directory, settings.jobs, settings.tests, settings.seeds), log.killers())
     for name in jury.failed:
         print(f"ignoring a test that fails without any mutant: {name}", file=sys.stderr)
     todo = [mutant for mutant in mutants if log.find(mutant, jury.evidence(mutant)) is None]
     chosen = todo[: settings.sample] if settings.sample else todo
     print(f"{len(mutants)} mutants, {len(todo)} without a result", file=sys.stderr, flush=True)
+    omitted = set(target_modules(ROOT)) - set(settings.modules) if settings.modules else set()
     started = time.monotonic()
-    if chosen:
-        trial_run = Run(directory, settings, log, jury, accepted)
-        try:
+    trial_run = Run(directory, settings, log, jury, accepted) if chosen else None
+    try:
+        if trial_run is not None:
             trial_run.go(chosen)
-        finally:
-            _report(summarise(mutants, log, jury.evidence, accepted), directory)
-            _estimate(trial_run.tried, time.monotonic() - started, len(todo))
-    else:
-        _report(summarise(mutants, log, jury.evidence, accepted), directory)
-    return _exit_code(summarise(mutants, log, jury.evidence, accepted))
+    finally:
+        summary = summarise(mutants, log, jury.evidence, accepted, omitted)
+        _report(summary, directory)
+        _estimate(trial_run.tried if trial_run else 0, time.monotonic() - started, len(todo))
+    return _exit_code(summary)
 
 
 def _report(summary: Summary, directory: Path) -> None:

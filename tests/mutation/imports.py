@@ -7,10 +7,12 @@ from functools import cache
 from pathlib import Path
 
 
-def reaching_files(root: Path, modules: Sequence[str]) -> list[str]:
-    """Return the test files below `root` that import one of `modules`, directly or through others."""
+def reaching_files(root: Path, places: Sequence[str], modules: Sequence[str]) -> list[str]:
+    """Return the test files at or below `places` that import one of `modules`, directly or through others."""
     wanted = {root / module for module in modules}
-    files = sorted((root / "tests").glob("**/test_*.py"))
+    files = sorted(
+        {file for place in places for file in [root / place, *(root / place).glob("**/test_*.py")] if file.is_file()}
+    )
     return [str(file.relative_to(root)) for file in files if not wanted.isdisjoint(_closure(root, file))]
 
 

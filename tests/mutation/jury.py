@@ -1,19 +1,21 @@
 """Selects the tests and seeds that can kill a mutant: those that execute its statement, likely killers first."""
 
-import hashlib
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.mutation.imports import digest, reaching_files
 from tests.mutation.mutants import MODULE_LEVEL, Mutant, target_modules
-from tests.mutation.reach import SIMULATOR, Measured, Reach, Reached, file_of, within
+from tests.mutation.reach import Measured, Reach, Reached, file_of, is_seed, within
 from tests.mutation.results import Evidence
 from tests.mutation.sandbox import NO_END, NO_MEMORY, WAITS, Sandbox
-from tests.mutation.trial import Attempt
+from tests.mutation.trial import SIMULATORS, Attempt
 
 SEEDS = 50
+"""The default number of seeds of each simulator."""
+TESTS = ("tests/agreement", "tests/replica_manager/byzantine", "tests/replica_manager/core", "tests/scenarios")
+"""The tests of the cores. They use no real clock, so a busy machine cannot make one fail and kill a mutant."""
 TESTS_COST_MAX = 10.0
 """Budget for the tests of one mutant, in `Reached.cost`. The simulator may kill what these tests miss."""
 CPU_S_MIN = 4.0
@@ -23,40 +25,46 @@ FILES_MAX = 4
 """Test files to try on a mutant outside of functions. A new process imports them for that one trial."""
 TIMEOUT_FACTOR = 3
 """A test may take this many times as long as it did under line tracing, which is already slow."""
-_NOT_TRIED = ("tests/simulation/", "tests/mutation/", "tests/fuzz/")
-"""The simulator is run separately, and fuzzing rarely reaches a core."""
 
 
-def files_to_measure(root: Path) -> list[str]:
-    """Return the test files whose imports can reach a mutant."""
-    return [file for file in reaching_files(root, target_modules(root)) if not file.startswith(_NOT_TRIED)]
+def digests_to_measure(root: Path, tests: Sequence[str], seeds: int) -> dict[str, str]:
+    """Return the digest of each simulator, and of each test file in `tests` whose imports can reach a mutant."""
+    modules = target_modules(root)
+    digests = {file: digest(root, file, modules) for file in reaching_files(root, tests, modules)}
+    if seeds:
+        digests |= {file: f"{digest(root, file, modules)}*{seeds}" for file in SIMULATORS.values()}
+    return digests
 
 
-def measured(root: Path, directory: Path, jobs: int) -> Measured:
+def measured(root: Path, directory: Path, jobs: int, tests: Sequence[str], seeds: int) -> Measured:
     """Return the coverage of every test file. Files that have changed since the last run are measured again."""
     path = directory / "reach.json"
     known = Measured.load(path)
-    modules = target_modules(root)
-    digests = {file: digest(root, file, modules) for file in [*files_to_measure(root), SIMULATOR]}
+    digests = digests_to_measure(root, tests, seeds)
     outdated = known.outdated(digests)
     if outdated:
         say = f"running {len(outdated)} test files once to measure what each test executes …"
         print(say, file=sys.stderr, flush=True)
         try:
-            _measure(root, directory, outdated, jobs, lambda reached: known.update(digests, reached))
+            _measure(root, directory, outdated, jobs, seeds, lambda reached: known.update(digests, reached))
         finally:
             known.save(path)
     return known
 
 
 def _measure(
-    root: Path, directory: Path, files: list[str], jobs: int, keep: Callable[[dict[str, list[Reached]]], None]
+    root: Path,
+    directory: Path,
+    files: list[str],
+    jobs: int,
+    seeds: int,
+    keep: Callable[[dict[str, list[Reached]]], None],
 ) -> None:
     """Measure the coverage of `files`. `keep` receives the results so far, even after an interruption."""
     shares = [files[number::jobs] for number in range(min(jobs, len(files)))]
     sandboxes = [Sandbox(root, directory / f"tree-{number}") for number in range(len(shares))]
     with ThreadPoolExecutor(len(shares)) as pool:
-        futures = [pool.submit(box.measure, share, SEEDS) for box, share in zip(sandboxes, shares, strict=True)]
+        futures = [pool.submit(box.measure, share, seeds) for box, share in zip(sandboxes, shares, strict=True)]
         try:
             for future in futures:
                 future.result()
@@ -88,12 +96,13 @@ class Jury:
 
     def evidence(self, mutant: Mutant) -> Evidence:
         """Return the digests of the tests and the simulator that reach the mutant."""
-        reached = self._reached(mutant)
-        files = {file_of(one.name) for one in reached}
-        tests = "".join(f"{file} {self._digests[file]}\n" for file in sorted(files - {SIMULATOR}))
-        return Evidence(
-            hashlib.sha256(tests.encode()).hexdigest()[:16], self._digests[SIMULATOR] if SIMULATOR in files else ""
-        )
+        files = {file_of(one.name) for one in self._reached(mutant)}
+        tests, simulators = files - {*SIMULATORS.values()}, files & {*SIMULATORS.values()}
+        return Evidence(*(" ".join(sorted(self._digests[file] for file in part)) for part in (tests, simulators)))
+
+    def version(self, one: Reached) -> str:
+        """Return the digest by which `evidence` names the file of a test."""
+        return self._digests[file_of(one.name)]
 
     def note(self, mutant_name: str, killed_by: str) -> None:
         """Record a kill. The most recent killer is tried first on other mutants of the same function."""
@@ -112,13 +121,13 @@ class Jury:
         for one in reached:
             file = file_of(one.name)
             lines[file] = lines.get(file, 0) | one.lines[mutant.module]
-        files = sorted(lines.keys() - {SIMULATOR}, key=lambda file: (-lines[file].bit_count(), file))
-        near = {SIMULATOR, *files[:FILES_MAX]}
+        files = sorted(lines.keys() - {*SIMULATORS.values()}, key=lambda file: (-lines[file].bit_count(), file))
+        near = {*lines.keys() & SIMULATORS.values(), *files[:FILES_MAX]}
         # Include tests that execute no line of the module, because one may check a constant.
         return [one for one in self._reach.sound if file_of(one.name) in near]
 
     def _likely_first(self, mutant: Mutant, are_seeds: bool) -> list[Reached]:
-        reached = [one for one in self._reached(mutant) if (file_of(one.name) == SIMULATOR) == are_seeds]
+        reached = [one for one in self._reached(mutant) if is_seed(one.name) == are_seeds]
         ranks = {name: rank for rank, name in enumerate(self._killers.get(_function(mutant.name), []))}
         return sorted(reached, key=lambda one: ranks.get(one.name, len(ranks)))
 
@@ -130,7 +139,7 @@ def _function(mutant_name: str) -> str:
 
 def _name(killed_by: str) -> str:
     """Return the name of the test or seed without its failure message."""
-    if killed_by.startswith("seed "):
+    if is_seed(killed_by):
         return killed_by.partition(": ")[0]
     for end in (NO_END, WAITS, NO_MEMORY):
         killed_by = killed_by.removesuffix(end)

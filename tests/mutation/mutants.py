@@ -16,7 +16,6 @@ from tests.mutation.operators import OPERATORS, Replacement
 ROOT = Path(__file__).parent.parent.parent
 TARGETS = (
     "replica_manager/core/voting/*.py",
-    "agreement/paxos/quorum.py",
     "replica_manager/core/cell/*.py",
     "replica_manager/core/cell/entries/*.py",
     "replica_manager/core/execution/feed.py",
@@ -25,8 +24,11 @@ TARGETS = (
     "replica_manager/core/transfer/*.py",
     "replica_manager/core/membership/*.py",
     "replica_manager/core/cell/transitions/*.py",
+    "agreement/paxos/*.py",
+    "agreement/pbft/*.py",
+    "replica_manager/byzantine/*.py",
 )
-"""The files to mutate: those in which a bug could cause a wrong vote or a lost request."""
+"""The files to mutate: those of both engines in which a bug could cause a wrong vote or a lost request."""
 
 MODULE_LEVEL = "<module>"
 NAME_CHARACTERS_MAX = 240

@@ -1,7 +1,7 @@
 """Measures which lines each fast test and each simulator seed executes.
 
 Two programs append one line of results per finished test file: the pytest plugin `-p tests.mutation.reach`, to the file
-named by `REACH_FILE`, and `python -m tests.mutation.reach FILE SEEDS`.
+named by `REACH_FILE`, and `python -m tests.mutation.reach FILE SIMULATOR SEEDS`.
 """
 
 import inspect
@@ -19,10 +19,9 @@ from typing import Any
 import pytest
 
 from tests.mutation.mutants import MODULE_LEVEL, ROOT, Mutant, target_modules
-from tests.mutation.trial import seed_name
+from tests.mutation.trial import SIMULATORS, seed_name, simulate
 
 FILE_VARIABLE = "REACH_FILE"
-SIMULATOR = "tests/simulation/cell/run.py"
 Tracer = Callable[[FrameType, str, Any], Any]
 
 
@@ -147,10 +146,9 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(_Plugin(Path(path)), "reach-recorder")
 
 
-def measure_seeds(seeds: int) -> Iterator[Reached]:
+def measure_seeds(simulator: str, seeds: int) -> Iterator[Reached]:
     """Run simulator seeds under tracing."""
-    from tests.simulation.cell.run import run_seed
-
+    run_seed = simulate(simulator)
     recorder = Recorder(ROOT, target_modules(ROOT))
     for seed in range(seeds):
         wall, cpu = time.monotonic(), time.process_time()
@@ -159,7 +157,7 @@ def measure_seeds(seeds: int) -> Iterator[Reached]:
             run_seed(seed)
         finally:
             lines = recorder.stop()
-        yield Reached(seed_name(seed), time.process_time() - cpu, time.monotonic() - wall, lines)
+        yield Reached(seed_name(seed, simulator), time.process_time() - cpu, time.monotonic() - wall, lines)
 
 
 # -- stored measurements -----------------------------------------------------------------------------------------
@@ -190,7 +188,7 @@ def _reached(row: dict[str, object]) -> Reached:
 
 @dataclass
 class Measured:
-    """The coverage of each test file, and the digest of the measured version. The simulator counts as one file."""
+    """The coverage of each test file, and the digest of the measured version. Each simulator counts as one file."""
 
     digests: dict[str, str] = field(default_factory=dict)
     reached: dict[str, list[Reached]] = field(default_factory=dict)
@@ -230,7 +228,12 @@ class Measured:
 
 def file_of(name: str) -> str:
     """Return the file that contains a test, or that runs a seed."""
-    return SIMULATOR if name.startswith(seed_name(0)[:-1]) else name.partition("::")[0]
+    return SIMULATORS[name.split()[1]] if is_seed(name) else name.partition("::")[0]
+
+
+def is_seed(name: str) -> bool:
+    """Whether this is the name of a simulator seed, and not of a test."""
+    return name.startswith("seed ")
 
 
 class Reach:
@@ -266,4 +269,4 @@ def within(reached: Sequence[Reached], cost_max: float) -> list[Reached]:
 
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]), SIMULATOR, measure_seeds(int(sys.argv[2])))
+    write(Path(sys.argv[1]), SIMULATORS[sys.argv[2]], measure_seeds(sys.argv[2], int(sys.argv[3])))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.mutation.mutants import Mutant
 
-SCORE_MIN = 0.85
+SCORE_MIN = 0.95
 
 
 class Fate(StrEnum):
@@ -23,7 +23,7 @@ class Fate(StrEnum):
 
 @dataclass(frozen=True)
 class Evidence:
-    """Digests of the tests that reach a mutant, and of the simulator if it does."""
+    """Digests of the tests that reach a mutant, and of the simulators that do."""
 
     tests: str
     seeds: str
@@ -37,9 +37,9 @@ class Result:
     fingerprint: str
     """`Mutant.fingerprint`. The result is valid only while the module is unchanged."""
     tests: str
-    """Digest of the test files that reach the mutant. A survivor is tried again when they change."""
+    """Digests of the test files that reach the mutant. A survivor is tried again with each file that changes."""
     seeds: str
-    """The same for the simulator."""
+    """The same for the simulators."""
     fate: Fate
     killed_by: str
     """The test or seed that failed."""
@@ -72,10 +72,10 @@ class ResultLog:
             return result
         return result if Evidence(result.tests, result.seeds) == evidence else None
 
-    def has_survived_tests(self, mutant: Mutant, evidence: Evidence) -> bool:
-        """Whether the mutant has survived the current version of these tests."""
+    def survived_tests(self, mutant: Mutant) -> list[str]:
+        """Return the digests of the test files that the mutant has survived."""
         result = self._of(mutant)
-        return result is not None and result.fate is not Fate.TESTS and result.tests == evidence.tests
+        return [] if result is None or result.fate is Fate.TESTS else result.tests.split()
 
     def has_survived_seeds(self, mutant: Mutant, evidence: Evidence) -> bool:
         """Whether the mutant has survived the current version of the simulator."""
@@ -174,7 +174,8 @@ class Summary:
         ]
         lines.append("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |")
         lines += [_row(name, score) for name, score in [*self.scores.items(), ("all", self.total)]]
-        lines += ["", "*Killed*: of those that were tried, accepted ones apart.", "", "## Survivors", ""]
+        note = "*Killed* is the share of the mutants that were tried and are not accepted."
+        lines += ["", note, "", "## Survivors", ""]
         lines += [self._survivor(mutant) for mutant in self.survivors]
         if self.stale:
             lines += ["", "## Accepted, but killed now or gone", "", *(f"- `{name}`" for name in self.stale)]
@@ -192,9 +193,13 @@ def _row(name: str, score: Score) -> str:
 
 
 def summarise(
-    mutants: Iterable[Mutant], log: ResultLog, evidence: Callable[[Mutant], Evidence], accepted: Mapping[str, str]
+    mutants: Iterable[Mutant],
+    log: ResultLog,
+    evidence: Callable[[Mutant], Evidence],
+    accepted: Mapping[str, str],
+    omitted: Collection[str] = (),
 ) -> Summary:
-    """Summarize the stored results of `mutants`."""
+    """Summarize the stored results of `mutants`. `omitted` are the modules that this run does not mutate."""
     scores: dict[str, Score] = {}
     survivors: list[Mutant] = []
     excused: set[str] = set()
@@ -218,5 +223,6 @@ def summarise(
                 unreached.add(mutant.name)
             score = Score(mutants=1, survived=1)
         scores[mutant.module] = scores.get(mutant.module, Score()) + score
-    stale = sorted(set(accepted) - excused - unknown)
+    elsewhere = {name for name in accepted if name.partition(":")[0] in omitted}
+    stale = sorted(set(accepted) - excused - unknown - elsewhere)
     return Summary(scores, survivors, unreached, stale)

@@ -28,6 +28,10 @@ class RunSettings:
     """Try only this many mutants, chosen at random with a fixed seed; 0 for all."""
     modules: Sequence[str]
     """Mutate only these files; empty for all."""
+    tests: Sequence[str]
+    """The test files and directories whose tests are run on the mutants."""
+    seeds: int
+    """The number of seeds of each simulator that a mutant faces after surviving the tests."""
 
 
 def all_mutants(root: Path, modules: Sequence[str]) -> list[Mutant]:
@@ -110,7 +114,8 @@ class Run:
         with self._lock:
             tests, seeds = self._jury.tests(mutant), self._jury.seeds(mutant)
             evidence = self._jury.evidence(mutant)
-            asked_tests = [] if self._log.has_survived_tests(mutant, evidence) else tests
+            survived = self._log.survived_tests(mutant)
+            asked_tests = [test for test in tests if self._jury.version(test) not in survived]
             has_been_asked = self._log.has_survived_seeds(mutant, evidence)
             asked_seeds = [] if has_been_asked or mutant.name in self._accepted else seeds
         sandbox.plant(mutant)

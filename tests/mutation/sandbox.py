@@ -13,8 +13,8 @@ from pathlib import Path
 from tests.mutation import reach
 from tests.mutation.children import Children, TrialBroken
 from tests.mutation.mutants import Mutant
-from tests.mutation.reach import FILE_VARIABLE, SIMULATOR, Reached
-from tests.mutation.trial import Attempt, Request
+from tests.mutation.reach import FILE_VARIABLE, Reached
+from tests.mutation.trial import SIMULATORS, Attempt, Request
 
 _LEFT_OUT = (".git", ".venv", "var", "*_cache", ".hypothesis", "__pycache__", "*.egg-info")
 FAST_MARKERS = "not vm and not netns and not db and not browser and not disk and not slow"
@@ -73,18 +73,19 @@ class Sandbox:
     # -- coverage ------------------------------------------------------------------------------------------------
 
     def measure(self, files: Sequence[str], seeds: int) -> None:
-        """Measure the coverage of the fast tests in `files`, and of the seeds if `SIMULATOR` is among them.
+        """Measure the coverage of the fast tests in `files`, and of the seeds of the simulators among them.
 
         Raises:
             TrialBroken: some file produced no measurement.
         """
         self._measured.unlink(missing_ok=True)
-        tests = [file for file in files if file != SIMULATOR]
+        tests = [file for file in files if file not in SIMULATORS.values()]
         if tests:
             command = ["pytest", "-q", "--no-header", "-p", "no:cacheprovider", "--timeout=1800"]
             self._measure([*command, "-p", "tests.mutation.reach", "-m", FAST_MARKERS, *tests])
-        if SIMULATOR in files:
-            self._measure(["tests.mutation.reach", str(self._measured), str(seeds)])
+        for simulator, file in SIMULATORS.items():
+            if file in files:
+                self._measure(["tests.mutation.reach", str(self._measured), simulator, str(seeds)])
         if set(files) - self.measured().keys():
             raise TrialBroken(f"could not measure the coverage of the tests; see {self._log}")
 
@@ -116,7 +117,7 @@ class Sandbox:
         return self._trial(mutant, attempts, are_seeds=False)
 
     def try_seeds(self, mutant: Mutant, attempts: Sequence[Attempt]) -> TrialResult:
-        """Run seeds of the cell simulator on the planted mutant."""
+        """Run simulator seeds on the planted mutant."""
         return self._trial(mutant, attempts, are_seeds=True)
 
     def _trial(self, mutant: Mutant, attempts: Sequence[Attempt], are_seeds: bool) -> TrialResult:

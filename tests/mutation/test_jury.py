@@ -4,9 +4,10 @@ from pathlib import Path
 
 from tests.mutation.jury import FILES_MAX, TESTS_COST_MAX, Jury, attempt
 from tests.mutation.mutants import mutants_of
-from tests.mutation.reach import SIMULATOR, Measured, Reach, Reached, file_of, read, within, write
-from tests.mutation.trial import seed_name
+from tests.mutation.reach import Measured, Reach, Reached, file_of, read, within, write
+from tests.mutation.trial import SIMULATORS, seed_name
 
+SIMULATOR = SIMULATORS["cell"]
 SOURCE = "def f():\n    if a:\n        go()\n    return b\n\n\nLIMIT = 5\n"
 MUTANTS = {mutant.name.partition(":")[2]: mutant for mutant in mutants_of("room/m.py", SOURCE)}
 CONDITION = MUTANTS["f: if a: → if not a:"]

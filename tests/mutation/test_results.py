@@ -55,12 +55,11 @@ def test_a_survivor_is_retried_only_against_what_has_changed(tmp_path: Path) -> 
     log = ResultLog(tmp_path / "results.jsonl")
     log.add(result(ONE, Fate.SURVIVED))
     assert log.has_survived_seeds(ONE, Evidence("t2", "s1"))
-    assert not log.has_survived_tests(ONE, Evidence("t2", "s1"))
-    assert log.has_survived_tests(ONE, Evidence("t1", "s2"))
+    assert log.survived_tests(ONE) == ["t1"]
     assert not log.has_survived_seeds(ONE, Evidence("t1", "s2"))
     assert not log.has_survived_seeds(TWO, EVIDENCE)
     log.add(result(TWO, Fate.SIMULATION))
-    assert log.has_survived_tests(TWO, EVIDENCE)
+    assert log.survived_tests(TWO) == ["t1"]
     assert not log.has_survived_seeds(TWO, EVIDENCE)
 
 

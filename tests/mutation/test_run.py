@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutation.imports import digest
-from tests.mutation.jury import files_to_measure
-from tests.mutation.mutants import ROOT, target_modules
-from tests.mutation.reach import SIMULATOR, Measured, Reached, file_of
+from tests.mutation.jury import SEEDS, TESTS, digests_to_measure
+from tests.mutation.mutants import ROOT
+from tests.mutation.reach import Measured, Reached, file_of
 from tests.mutation.run import alone
 from tests.mutation.trial import seed_name
 
@@ -21,22 +20,21 @@ pytestmark = pytest.mark.slow
 
 MODULE = "agreement/paxos/quorum.py"
 FILE = "tests/agreement/test_quorum.py"
-TESTS = ("without_witnesses_all_servers_are_the_only_quorum",)
+NAMES = ("without_witnesses_all_servers_are_the_only_quorum",)
 TIMEOUT_S = 300.0
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     """A directory in which is known already what tests and seeds execute: of this module, one file does all."""
-    modules = target_modules(ROOT)
-    files = [*files_to_measure(ROOT), SIMULATOR]
+    files = digests_to_measure(ROOT, TESTS, SEEDS)
     measured = Measured()
     every_line = {MODULE: (1 << len((ROOT / MODULE).read_text().splitlines()) + 1) - 1}
-    names = [f"{FILE}::test_{name}" for name in TESTS] + [seed_name(seed) for seed in range(2)]
+    names = [f"{FILE}::test_{name}" for name in NAMES] + [seed_name(seed) for seed in range(2)]
     reached: dict[str, list[Reached]] = {file: [] for file in files}
     for name in names:
         reached[file_of(name)].append(Reached(name, 0.1, 0.1, every_line))
-    measured.update({file: digest(ROOT, file, modules) for file in files}, reached)
+    measured.update(files, reached)
     measured.save(tmp_path / "reach.json")
     return tmp_path
 

@@ -4,6 +4,7 @@
 to the result file: `{"at": …}` before each attempt, and `{"killed_by": …}` at the end (`null` if the mutant survived).
 """
 
+import importlib
 import importlib.util
 import json
 import math
@@ -11,7 +12,7 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -25,6 +26,8 @@ START_CPU_S = 60
 """CPU time allowed for the imports."""
 PYTEST_OPTIONS = ("-q", "--no-header", "--tb=no", "--assert=plain", "-s", "-p", "no:cacheprovider", "--timeout=0")
 """Only whether a test fails matters, so failure reports are turned off."""
+SIMULATORS = {name: f"tests/simulation/{name}/run.py" for name in ("cell", "agreement", "byzantine")}
+"""The file of each simulator, by its name."""
 
 
 class Attempt(NamedTuple):
@@ -127,27 +130,25 @@ def try_items(request: Request, items: Mapping[str, "pytest.Item"], failure: Fir
 
 
 def try_seeds(request: Request) -> str | None:
-    """Run seeds of the cell simulator until one fails; return which and why."""
-    try:
-        from tests.simulation.cell.run import run_seed
-    except Exception as error:  # noqa: BLE001  # a broken import is noticed too
-        return f"import: {error!r}"[:200]
+    """Run simulator seeds until one fails; return which and why."""
     for attempt in begin(request):
+        _, simulator, seed = attempt.name.split()
         try:
-            run_seed(seed_of(attempt.name))
-        except Exception as error:  # noqa: BLE001  # whatever a mutant raises
+            simulate(simulator)(int(seed))
+        except Exception as error:  # noqa: BLE001  # whatever a mutant raises, in an import too
             return f"{attempt.name}: {error!r}"[:200]
     return None
 
 
-def seed_name(seed: int) -> str:
+def simulate(simulator: str) -> Callable[[int], object]:
+    """Import a simulator, and return its function that runs one seed."""
+    run_seed: Callable[[int], object] = importlib.import_module(f"tests.simulation.{simulator}.run").run_seed
+    return run_seed
+
+
+def seed_name(seed: int, simulator: str = "cell") -> str:
     """Return the attempt name of a seed."""
-    return f"seed {seed}"
-
-
-def seed_of(name: str) -> int:
-    """Return the seed of that name."""
-    return int(name.removeprefix("seed "))
+    return f"seed {simulator} {seed}"
 
 
 def load_hypothesis_profile() -> None:

@@ -22,11 +22,13 @@ import pytest
 from tests.mutation.graft import Graft, Orchard, sources_below
 from tests.mutation.mutants import target_modules
 from tests.mutation.trial import (
+    SIMULATORS,
     FirstFailure,
     Request,
     limit_memory,
     load_hypothesis_profile,
     require_own_tree,
+    simulate,
     try_items,
     try_seeds,
     write_killer,
@@ -59,8 +61,8 @@ class WarmParent(FirstFailure):
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         """Serve requests until the runner closes the socket."""
-        import tests.simulation.cell.run  # noqa: F401  # for the children
-
+        for simulator in SIMULATORS:
+            simulate(simulator)  # imported for the children
         assert not session.testsfailed, "tests cannot be collected without any mutant"
         sys.setprofile(None)
         for file in self._sources:
