@@ -60,7 +60,7 @@ disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
 - `--debug` shows the traceback of an error.
 - A command that has written nothing for 12 seconds prints `still working` on standard error, unless it is waiting \
 for an answer, serving or streaming.
-- Commands with `[-o]` take `-o wide`, which adds minor columns, and `-o json`, which prints one JSON document. A \
+- `-o wide` adds minor columns to the output, and `-o json` prints one JSON document. A \
 command that keeps printing, such as `spare events -f`, prints one document per line. Each document has a version \
 number in its key `schema`, which changes when a key is removed or changes its meaning. The documents of \
 `spare events -f` have no such number.
@@ -69,7 +69,7 @@ number in its key `schema`, which changes when a key is removed or changes its m
 - `-d DIR` names the image catalog.
 - An option that a usage line shows only in brackets, such as `[--timeout]`, is described under an earlier command.
 - `[DEPLOY OPTIONS]` stands for `--package` and the options that follow it in the entry for `spare deploy`."""
-COMMON_OPTIONS = {"-c": "", "-o": "[-o]", "-y": "[-y]", "--dry-run": "", "-d": "[-d DIR]"}
+COMMON_OPTIONS = {"-c": "", "-o": "[-o wide|json]", "-y": "[-y]", "--dry-run": "", "-d": "[-d DIR]"}
 """Options that the introduction explains, as a usage line shows them."""
 DEPLOY_OPTIONS = "[--package] [--images] [--ssh-user] [--ssh-config] [--ask-sudo-password] [--wait]"
 
@@ -87,7 +87,7 @@ have the severity `debug`. Each event has these fields:
 - `server` is the server that logged the event.
 - `kind` is one of the names below.
 - `text` is a readable message.
-- `data` has the details. The list below gives its notable fields in parentheses.
+- `data` has the details. The list below names its notable fields.
 
 Do not count events to find out how often something happened. Some may be missing: after a burst of 100 events of one \
 kind, a member logs at most 20 of that kind per second. Others may appear twice: a restarted server may log recent \
@@ -222,9 +222,7 @@ def events() -> Iterator[str]:
     yield EVENTS
     for topic, entries in CATALOG.items():
         yield f"## {topic}"
-        yield "\n".join(
-            f"- {', '.join(_code(one.kinds))}: {one.meaning}{_in_parentheses(_code(one.fields))}" for one in entries
-        )
+        yield "\n".join(f"- {', '.join(_code(one.kinds))}: {one.meaning}{_fields(one.fields)}" for one in entries)
 
 
 def metrics() -> Iterator[str]:
@@ -245,6 +243,10 @@ def metrics() -> Iterator[str]:
 
 def _code(words: str) -> list[str]:
     return [f"`{word}`" for word in words.split()]
+
+
+def _fields(names: str) -> str:
+    return f" Fields: {', '.join(_code(names))}." if names else ""
 
 
 def _in_parentheses(notes: Sequence[str]) -> str:

@@ -26,9 +26,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("member_started member_start_failed", "The supervisor restarted a member, or could not."),
         Entry("state_changed", "The health state changed.", "state conditions"),
         Entry("degraded", "The cell tolerates fewer faults than configured."),
-        Entry(
-            "below_threshold not_serving", "No request is answered: too few domains can vote, or for another reason."
-        ),
+        Entry("below_threshold", "No request is answered, because too few domains can vote."),
+        Entry("not_serving", "No request is answered, for another reason."),
         Entry("internal_error", "An invariant is broken; the process exits."),
         Entry("member_replaced", "This member's key is revoked; the process exits.", "hint"),
         Entry("program_too_old", "This release is too old; the process exits."),
