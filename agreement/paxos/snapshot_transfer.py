@@ -69,7 +69,6 @@ class SnapshotSender:
         self._context = context
         self._outgoing: dict[MemberId, _Outgoing] = {}
         self._wanted_ms: dict[MemberId, int] = {}
-        self._count = 0
 
     def want(self, member: MemberId) -> None:
         """Offer `member` a snapshot: the one already prepared for it if still usable, or else request a new one."""
@@ -105,9 +104,8 @@ class SnapshotSender:
             detail = f"{len(application)} bytes for {member}"
             context.outbox.report(LimitReached("snapshot_bytes_max", detail))
             return
-        self._count += 1
         # The id is random so that a receiver cannot mistake it for one from an earlier process run.
-        snapshot = context.rng.getrandbits(48) << 8 | self._count & 0xFF
+        snapshot = context.rng.getrandbits(56)
         header = _encode(state.record())
         outgoing = _Outgoing(snapshot, sequence, state.position, header, application, context.now_ms)
         self._outgoing[member] = outgoing

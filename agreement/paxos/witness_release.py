@@ -36,23 +36,19 @@ class WitnessRelease:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._witnesses: dict[MemberId, _Unconfirmed] = {}
-        self._decided_durable: dict[MemberId, int] = {}
-        self._configuration_durable: dict[MemberId, int] = {}
-        self._own_decided = -1
-        """The highest slot of this server's decided prefix that would survive a restart now."""
-        self._own_pending = (0, -1)
-        """A write token, and the value that `_own_decided` takes once that token is durable."""
+        self.begin()
 
     def begin(self) -> None:
         """Reset the state when this server becomes the leader."""
         configuration = self._context.configuration
         owes = configuration.number > 1
         self._witnesses = {witness: _Unconfirmed(owes) for witness in configuration.known_witness_ids}
-        self._decided_durable = {}
-        self._configuration_durable = {}
+        self._decided_durable: dict[MemberId, int] = {}
+        self._configuration_durable: dict[MemberId, int] = {}
         self._own_decided = -1
+        """The highest slot of this server's decided prefix that would survive a restart now."""
         self._own_pending = (0, -1)
+        """A write token, and the value that `_own_decided` takes once that token is durable."""
 
     def on_heartbeat_ack(self, sender: MemberId, ack: HeartbeatAck) -> None:
         """Record the configuration and the decided prefix that would survive a restart of `sender`."""
