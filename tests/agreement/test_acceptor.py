@@ -95,3 +95,28 @@ def test_votes_for_decided_slots_are_not_restored_after_a_restart() -> None:
     assert acceptor.promised == HIGH
     acceptor.forget_through([2])
     assert [report.slot for report in acceptor.report(0)] == [3]
+
+
+def test_a_new_acceptor_has_an_empty_run_at_the_first_slot() -> None:
+    """It claims no vote."""
+    acceptor = Acceptor(7)
+    assert (acceptor.configuration, acceptor.run_after(-1)) == (7, Run(0, -1))
+
+
+@pytest.mark.parametrize(("ballot", "first"), [(HIGH, 0), (HIGH, 5), (LOW, 5)])
+def test_a_run_is_empty_until_its_first_slot_has_a_vote(ballot: Ballot, first: int) -> None:
+    """The first proposal of a ballot, or the first after a pause in the use of a witness, may be lost."""
+    acceptor = Acceptor(1)
+    vote(acceptor, LOW, 0, 0)
+    vote(acceptor, ballot, first, first + 1)
+    assert acceptor.run_after(-1) == Run(first, first - 1)
+
+
+@pytest.mark.parametrize(("first", "run"), [(1, Run(0, 1)), (2, Run(2, 2))])
+def test_a_run_continues_if_the_leader_skips_no_slot(first: int, run: Run) -> None:
+    """The leader may still be waiting for the earlier votes."""
+    acceptor = Acceptor(1)
+    vote(acceptor, LOW, 0, 0)
+    assert acceptor.run_after(-1) == Run(0, 0)
+    vote(acceptor, LOW, first, first)
+    assert acceptor.run_after(-1) == run

@@ -85,3 +85,9 @@ def test_a_configuration_goes_over_the_wire_unchanged() -> None:
     original = cell(2).after(ServerLeft(1, fenced=False))
     assert original.rule.needed == 2  # derived values are not sent
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(original), type=Configuration) == original
+
+
+def test_a_server_that_has_returned_is_known_by_its_new_incarnation() -> None:
+    """It no longer counts as departed."""
+    joined = cell(1).after(ServerLeft(1, fenced=True)).after(ServerJoined(1, 5, b""))
+    assert (joined.latest_incarnation(S1), joined.departed) == (5, ())

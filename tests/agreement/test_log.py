@@ -237,3 +237,41 @@ def test_a_log_that_cannot_be_compacted_keeps_few_boundaries(monkeypatch: pytest
         assert 0 < log.base.sequence <= sequence
     assert log.compact(1000)
     assert log.base == log.state
+
+
+def test_the_limits_of_the_history_and_of_a_part_may_be_reached_exactly() -> None:
+    """Both limits are inclusive."""
+    measured = Log(START, 10_000)
+    for number in (1, 2):
+        append(measured, batch(number))
+    log = Log(START, measured.history_bytes)
+    for number in (1, 2, 3):
+        append(log, batch(number))
+    raws = [encode_batch(batch(number)) for number in (2, 3)]
+    assert log.read_from(log.start, sum(map(len, raws))) == raws
+    assert log.state_at(log.sequence_min) == LogState(cell(1), 1, 1, {0: 1})
+
+
+def test_a_server_at_the_end_of_the_log_lags_by_no_entry() -> None:
+    """It may then join."""
+    log = Log(START, 10_000)
+    append(log, batch(1, 2))
+    assert log.entries_after(log.state.position) == 0
+
+
+def test_a_snapshot_empties_the_history() -> None:
+    """The batches before it do not lead up to it."""
+    log = Log(START, 10_000)
+    append(log, batch(1))
+    log.install(LogState(cell(1), 5, 5, {0: 5}), 5)
+    assert (log.history_bytes, log.read_from((1, 0), 10_000)) == (0, None)
+
+
+def test_a_short_log_is_compacted_exactly_at_any_slot_number() -> None:
+    """Boundaries are forgotten only when there are many."""
+    log = Log(LogState(cell(1), 2**20 - 4, 0, {}), 10_000)
+    for number in range(1, 9):
+        append(log, batch(number))
+    for sequence in range(1, 9):
+        log.compact(sequence)
+        assert log.base.sequence == sequence

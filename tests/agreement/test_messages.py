@@ -2,6 +2,7 @@
 
 import contextlib
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -106,3 +107,12 @@ def test_a_batch_goes_over_the_wire_unchanged() -> None:
     assert decode_batch(encode_batch(batch)) == batch
     with pytest.raises(MalformedMessage, match="cannot be read"):
         decode_batch(b"\xc1")
+
+
+def test_a_message_without_its_optional_fields_releases_and_decides_no_slot() -> None:
+    """Both prefixes then end just before the first slot."""
+    ballot = Ballot(1, MemberId.server(0))
+    accept = decode_message(msgspec.msgpack.encode([3, 1, 1, ballot, 0, 0, -1, b""]))
+    ack = decode_message(msgspec.msgpack.encode([10, 1, 1, ballot, 1, 0, -1, -1, 1]))
+    assert accept == Accept(1, 1, ballot, 0, 0, -1, b"", members=None, released=-1)
+    assert ack == HeartbeatAck(1, 1, ballot, 1, 0, -1, -1, 1, decided=-1)

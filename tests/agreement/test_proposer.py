@@ -167,3 +167,46 @@ class TestProposer:
         proposal = leader.next_proposal()
         assert proposal is not None
         assert [known.payload for known in proposal.batch.entries] == [b"A", b"B"]
+
+
+def test_a_campaign_without_a_complete_promise_knows_no_decided_slot() -> None:
+    """The decided prefix ends just before the first slot."""
+    assert Campaign(BALLOT, 0, 0).decided == (-1, None)
+
+
+def test_an_inherited_change_ends_the_proposals_whatever_precedes_it() -> None:
+    """Slots above it would be ignored."""
+    ending = Batch((), ServerLeft(1, fenced=False))
+    inherited = [Proposal(slot, encode_batch(one), one) for slot, one in enumerate([Batch(), Batch(), ending])]
+    leader = proposer(AgreementSettings(), inherited)
+    leader.add([entry(1)])
+    assert (leader.change, leader.next_proposal()) == (ending.change, None)
+
+
+def test_a_batch_may_have_exactly_the_largest_size() -> None:
+    """The limit is inclusive."""
+    leader = proposer()
+    leader.add([entry(1, size=60), entry(2, size=40), entry(3)])
+    assert numbers(leader.next_proposal()) == [1, 2]
+
+
+def test_a_duplicate_takes_no_room_from_the_entries_that_are_held_back() -> None:
+    """An origin resends entries all the time."""
+    leader = proposer(dataclasses.replace(SETTINGS, own_entries_max=1))
+    leader.add([entry(1), entry(1), entry(3), entry(2)])
+    assert numbers(leader.next_proposal()) == [1, 2, 3]
+
+
+def test_an_entry_stays_held_back_while_an_earlier_hole_is_filled() -> None:
+    """Only its own predecessor lets it through."""
+    leader = proposer()
+    leader.add([entry(3), entry(1), entry(2)])
+    assert numbers(leader.next_proposal()) == [1, 2, 3]
+
+
+def test_entries_held_back_from_before_a_restart_of_their_origin_take_no_room_afterwards() -> None:
+    """Their predecessors never arrive."""
+    leader = proposer(dataclasses.replace(SETTINGS, own_entries_max=1))
+    first = first_number(1)
+    leader.add([entry(5), entry(first), entry(first + 2), entry(first + 1)])
+    assert numbers(leader.next_proposal()) == [first, first + 1, first + 2]

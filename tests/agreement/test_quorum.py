@@ -112,3 +112,17 @@ def test_a_decision_that_the_leader_announces_counts_for_its_ballot() -> None:
     tally.record_decided(HIGH, 4)
     tally.record_decided(HIGH, 3)
     assert tally.decided_through(RULE, -1) == 4
+
+
+def test_a_new_tally_has_no_votes_and_no_decided_slot() -> None:
+    """A server may count before any vote has arrived."""
+    tally = Tally()
+    assert (tally.voted_through(S0), tally.decided_through(RULE, -1)) == (-1, -1)
+
+
+def test_a_decision_announced_in_one_ballot_does_not_count_in_the_next() -> None:
+    """It would make the server deliver its votes of the new ballot without a quorum for them."""
+    tally = Tally()
+    tally.record_decided(LOW, 3)
+    tally.record_votes(S0, HIGH, 0, 3)
+    assert tally.decided_through(RULE, -1) == -1
