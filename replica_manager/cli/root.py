@@ -15,6 +15,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import OutputFailed
+from replica_manager.system.release import release
 from replica_manager.system.signals import end_signals
 
 if TYPE_CHECKING:
@@ -188,6 +189,7 @@ def _report(error: Exception) -> ExitCode:
 )
 @config_option
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
+@click.version_option(release(), message="spare %(version)s", allow_from_autoenv=False)
 @click.pass_context
 def spare(ctx: click.Context, debug: bool) -> None:
     """Byzantine fault tolerance for an existing service, at nearly the cost of crash tolerance.

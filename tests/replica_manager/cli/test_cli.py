@@ -375,4 +375,5 @@ def test_images_are_listed_and_verified(cell: FakeCell, tmp_path: Path) -> None:
 
 def test_version_and_completion(cell: FakeCell) -> None:
     assert cell.run("version").output.startswith("spare ")
+    assert cell.run("--version").output == cell.run("version").output
     assert "_SPARE_COMPLETE" in cell.run("completion", "bash").output
