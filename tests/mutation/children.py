@@ -17,6 +17,12 @@ from tests.mutation.warm import CHANNEL_VARIABLE
 
 # Make Hypothesis examples and the iteration order of sets the same for every mutant.
 _ENVIRONMENT = {"CI": "1", "PYTHONHASHSEED": "0"}
+# Start quickly: keep bytecode, and load only the plugin that the configuration of pytest needs.
+_ENVIRONMENT |= {
+    "PYTHONDONTWRITEBYTECODE": "",
+    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    "PYTEST_PLUGINS": "pytest_timeout",
+}
 START_WARM_S = 1800.0
 """Time allowed for importing everything on a busy machine."""
 
@@ -84,7 +90,7 @@ class Children:
         own, other = socket.socketpair()
         options = ["-p", "tests.mutation.warm", "-m", markers, "--basetemp", str(self._directory / "tmp")]
         command = [sys.executable, "-m", "pytest", *PYTEST_OPTIONS, *options, *files]
-        variables = {CHANNEL_VARIABLE: str(other.fileno()), "PYTHONDONTWRITEBYTECODE": "1"}
+        variables = {CHANNEL_VARIABLE: str(other.fileno())}
         with other:
             self._warm = self._start(command, log, variables, other.fileno())
         self._channel = own

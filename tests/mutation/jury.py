@@ -15,7 +15,7 @@ from tests.mutation.trial import SIMULATORS, Attempt
 SEEDS = 50
 """The default number of seeds of each simulator."""
 TESTS = ("tests/agreement", "tests/replica_manager/byzantine", "tests/replica_manager/core", "tests/scenarios")
-"""The tests of the cores. They do not wait for real timeouts, so a busy machine cannot make one fail and kill a mutant."""
+"""The tests of the cores. None waits for a real timeout, so a busy machine does not make one kill a mutant."""
 TESTS_COST_MAX = 10.0
 """Budget for the tests of one mutant, in `Reached.cost`. The simulator may kill what these tests miss."""
 CPU_S_MIN = 4.0

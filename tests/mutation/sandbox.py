@@ -16,7 +16,7 @@ from tests.mutation.mutants import Mutant
 from tests.mutation.reach import FILE_VARIABLE, Reached
 from tests.mutation.trial import SIMULATORS, Attempt, Request
 
-_LEFT_OUT = (".git", ".venv", "var", "*_cache", ".hypothesis", "__pycache__", "*.egg-info")
+_LEFT_OUT = (".git", ".venv", "var", "*_cache", ".hypothesis", "*-pytest-*.pyc", "*.egg-info")
 FAST_MARKERS = "not vm and not netns and not db and not browser and not disk and not slow"
 MEASURING_S = 5400.0
 TRIAL_S_MAX = 1800.0
@@ -142,7 +142,7 @@ class Sandbox:
         path = self._directory / "trial-request"
         path.write_text(request)
         command = [sys.executable, "-m", "tests.mutation.trial", str(path)]
-        return self._children.run(command, self._log, limit_s + TRIAL_S_MAX, {"PYTHONDONTWRITEBYTECODE": "1"})
+        return self._children.run(command, self._log, limit_s + TRIAL_S_MAX, {})
 
     def _killer(self, mutant: Mutant, result: Path, code: int) -> str | None:
         """Return the test or seed that killed the mutant, from the trial's result file and exit code."""
