@@ -66,12 +66,9 @@ number in its key `schema`, which changes when a key is removed or changes its m
 `spare events -f` have no such number.
 - Commands with `[-y]` show a plan and ask for confirmation, unless you pass `-y`. Most of them also have \
 `--dry-run`, which shows the plan and changes nothing.
-- `-d DIR` names the image catalog.
-- An option that a usage line shows only in brackets, such as `[--timeout]`, is described under an earlier command.
-- `[DEPLOY OPTIONS]` stands for `--package` and the options that follow it in the entry for `spare deploy`."""
-COMMON_OPTIONS = {"-c": "", "-o": "[-o wide|json]", "-y": "[-y]", "--dry-run": "", "-d": "[-d DIR]"}
+- `-d CATALOG` names the directory of the image catalog."""
+COMMON_OPTIONS = {"-c": "", "-o": "[-o wide|json]", "-y": "[-y]", "--dry-run": "", "-d": "[-d CATALOG]"}
 """Options that the introduction explains, as a usage line shows them."""
-DEPLOY_OPTIONS = "[--package] [--images] [--ssh-user] [--ssh-config] [--ask-sudo-password] [--wait]"
 
 EVENTS = """\
 # Events
@@ -153,16 +150,15 @@ def commands() -> Iterator[str]:
     """Yield the blocks of the command reference."""
     yield COMMANDS
     top = dict(_subcommands(spare))
-    seen: set[str] = set()
     yield "## General"
     for name, command in top.items():
         if not isinstance(command, click.Group):
-            yield from _command(f"spare {name}", command, seen)
+            yield from _command(f"spare {name}", command)
     for name, group in top.items():
         if isinstance(group, click.Group):
             yield f"## spare {name}"
             for verb, command in _subcommands(group):
-                yield from _command(f"spare {name} {verb}", command, seen)
+                yield from _command(f"spare {name} {verb}", command)
 
 
 def _subcommands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
@@ -174,8 +170,8 @@ def _subcommands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
             yield name, command
 
 
-def _command(path: str, command: click.Command, seen: set[str]) -> Iterator[str]:
-    """Yield usage, summary and options. Options in `seen` are only named; those of benchmarks are left to --help."""
+def _command(path: str, command: click.Command) -> Iterator[str]:
+    """Yield usage, summary and options. The options of benchmarks are left to --help."""
     context = click.Context(command)
     is_benchmark = getattr(command.callback, "__module__", "").startswith("benchmarks.")
     usage, described = [path], []
@@ -185,14 +181,9 @@ def _command(path: str, command: click.Command, seen: set[str]) -> Iterator[str]
             usage += parameter.get_usage_pieces(context)
         elif first in COMMON_OPTIONS:
             usage.append(COMMON_OPTIONS[first])
-        elif is_benchmark:
-            continue
-        elif _option(parameter) in seen:
-            usage.append(f"[{first}]")
-        elif not parameter.hidden:
+        elif not (is_benchmark or parameter.hidden):
             described.append(_option(parameter))
-    seen.update(described)
-    line = " ".join(filter(None, usage + ["[OPTIONS]"] * is_benchmark)).replace(DEPLOY_OPTIONS, "[DEPLOY OPTIONS]")
+    line = " ".join(filter(None, usage + ["[OPTIONS from --help]"] * is_benchmark))
     yield f"**`{line}`** {_first_sentence(command.help)}"
     if described:
         yield "\n".join(described)
@@ -203,7 +194,9 @@ def _option(option: click.Option) -> str:
     value = "" if option.is_flag else " " + (option.metavar or _metavar(option.type))
     notes = ["required"] * option.required + ["repeatable"] * option.multiple
     if type(option.default) in (int, float, str) and option.default != "":
-        notes.append(f"default {option.default}")
+        notes.append(f"default: {option.default}")
+    elif described := re.search(r"\[default: (.+)\]", option.help or ""):
+        notes.append(f"default: {described[1]}")
     return f"- `{names}{value}`{_in_parentheses(notes)}: {_first_sentence(option.help)}"
 
 

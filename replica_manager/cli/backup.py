@@ -32,13 +32,13 @@ _POSITIVE = click.IntRange(1, SETTING_MAX)
 @click.command()
 @click.argument("directory", type=click.Path(file_okay=False), required=False)
 @click.option("--keep-last", type=_POSITIVE, metavar="N", help="Keep the newest N backups.")
-@click.option("--keep-daily", type=_COUNT, metavar="N", help="Also keep the last one of N days.")
-@click.option("--keep-weekly", type=_COUNT, metavar="N", help="Also keep the last one of N weeks.")
+@click.option("--keep-daily", type=_COUNT, metavar="N", help="Also keep each day's last backup, for N days.")
+@click.option("--keep-weekly", type=_COUNT, metavar="N", help="Also keep each week's last backup, for N weeks.")
 @click.option("--interval", "interval_s", type=_POSITIVE, metavar="SECONDS", help="Time between scheduled backups.")
 @click.option("--if-due", is_flag=True, help="For timers: write a backup only if this interval has none.")
 @click.option("--schedule", is_flag=True, help="Keep running, and write a backup in every interval.")
 @click.option("--list", "is_listing", is_flag=True, help="List the backups, and why each is kept.")
-@click.option("--verify", is_flag=True, help="List them and load each. The exit code is 1 if one fails.")
+@click.option("--verify", is_flag=True, help="List and load each backup. The exit code is 1 if one fails.")
 @load_option
 @config_option
 @output_option

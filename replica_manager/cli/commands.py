@@ -239,8 +239,8 @@ def replace_command(kind: str) -> click.Command:
     @click.command("replace", help=f"Move {kind} N from a lost host to a new one, while the cell serves.")
     @click.argument("number", metavar="N", type=click.IntRange(0, 255))
     @click.option("--host", required=True, metavar="[USER@]HOST", help="The new host.")
-    @click.option("--private-address", default="", metavar="HOST", help="Its address for members.  [default: --host]")
-    @click.option("--public-address", default="", metavar="HOST", hidden=kind != "server", help="And for clients.")
+    @click.option("--private-address", default="", metavar="HOST", help="Address for members.  [default: --host]")
+    @click.option("--public-address", default="", metavar="HOST", hidden=kind != "server", help="Address for clients.")
     @host_options
     @config_option
     @plan_options

@@ -23,15 +23,19 @@ if TYPE_CHECKING:
 
 _FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 _HOST_OPTIONS = (
-    click.option("--package", type=_FILE, help="Debian package.  [default: the newest in dist or by the cell file]"),
     click.option(
-        "--images", type=click.Path(path_type=Path, file_okay=False), help="Local catalog.  [default: image_dir]"
+        "--package", type=_FILE, help="SPARE's Debian package.  [default: the newest in dist/ or next to the cell file]"
+    ),
+    click.option(
+        "--images",
+        type=click.Path(path_type=Path, file_okay=False),
+        help="Image catalog to copy.  [default: image_dir]",
     ),
     click.option("--ssh-user", default="", metavar="USER", help="Log in as root, or as a user who may use sudo."),
-    click.option("--ssh-config", type=_FILE, help="SSH configuration.  [default: ~/.ssh/config]"),
+    click.option("--ssh-config", type=_FILE, help="SSH configuration file.  [default: ~/.ssh/config]"),
     click.option("--ask-sudo-password", "asks_sudo_password", is_flag=True, help="Prompt for the sudo password."),
     click.option(
-        "--wait", "wait_s", type=click.IntRange(min=1), help="Seconds for each wait.  [default: twice boot_ms]"
+        "--wait", "wait_s", type=click.IntRange(min=1), help="Seconds to wait at each step.  [default: twice boot_ms]"
     ),
 )
 

@@ -215,8 +215,8 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     """`libvirt` runs virtual machines; `lxc` runs the same images as containers, at native speed but sharing the host's
     kernel. `subprocess` runs child processes without isolation, for development and measurements."""
     uri: str = ""
-    """libvirt URI, ignored with `driver = "lxc"`. The default is `qemu:///embed`, a private hypervisor per server
-    without a daemon; `qemu:///system` uses the host's libvirtd and needs root."""
+    """URI of the libvirt hypervisor, ignored with `driver = "lxc"`. The default is `qemu:///embed`, a private
+    hypervisor per server without a daemon; `qemu:///system` uses the host's libvirtd and needs root."""
     acceleration: Literal["auto", "kvm", "tcg"] = "auto"
     """`auto` uses KVM if a probe (up to 20 s) succeeds, and otherwise emulation, with a health warning. A failed probe
     is repeated when later domains boot: the first time without delay, and then after pauses of at least 1, 10 and from
@@ -238,8 +238,8 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     """User that QEMU runs as with the embedded driver; `root` disables the confinement. `auto` gives each machine its
     own unprivileged user id, or uses the server's user, with a warning, if the host does not allow that."""
     cpu_weight_recovery: Share = 0.02
-    """Replaces `cpu_weight_background` in a proactive recovery or roll-out while no replica is missing. If the file
-    sets `cpu_weight_background` but not this key, that value applies to both."""
+    """CPU share of background work, in place of `cpu_weight_background`, in a proactive recovery or roll-out while no
+    replica is missing. If the file sets `cpu_weight_background` but not this key, that value applies to both."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -260,14 +260,15 @@ class AlarmSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Minimum time between notifications for the same alarm and server. Alarms within this time are suppressed. At its
     end, the newest of them is sent, with a count of those suppressed."""
     limit_ms: Milliseconds = 30_000
-    """Time limit of the command. A slower command is killed, and the failure is logged as an event."""
+    """Time limit of the alarm command. A slower command is killed, and the failure is logged as an event."""
 
 
 class DrillsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[drills]`: real faults that an operator causes with `spare drill`."""
 
     enabled: bool = False
-    """Allows drills. Until a drill ends, the cell tolerates one fault fewer."""
+    """Allows `spare drill`, which makes a domain fail on purpose. Until a drill ends, the cell tolerates one fault
+    fewer."""
     probe_path: ProbePath = "/"
     """With `listen = "http"`, a drill on an idle cell requests this path with `GET`. If the path is empty, the drill
     waits for a client's request instead."""
@@ -282,7 +283,7 @@ class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     interval_s: Count = 86_400
     """Time between scheduled backups. The packaged timer checks once an hour."""
     keep_last: Count = 3
-    """Keep this many newest backups."""
+    """Number of newest backups to keep."""
     keep_daily: Span = 7
     """Also keep the last backup of each day (UTC), for this many days. Days without a backup do not count."""
     keep_weekly: Span = 4
@@ -298,19 +299,20 @@ class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omi
     """Host name, required with `kind = "hosts"`. Two members on one host cause a warning, because they fail
     together."""
     public_address: str = ""
-    """`address:port` for clients, required on hosts. One-machine cells use 10.77.0.(10 + id):7700 with namespaces, and
-    by default 127.0.0.1:(7100 + id) on loopback."""
+    """`address:port` for clients, required on hosts. A one-machine cell with `network = "namespaces"` always uses
+    10.77.0.(10 + id):7700. With `network = "loopback"`, the default is 127.0.0.1:(7100 + id)."""
     framed_address: str = ""
     """With `listen = "http"`: `address:port` for `spare proxy` and framed clients; on hosts, set it on all servers or
-    none. One-machine cells use port 7701 with namespaces, and by default 7400 + id on loopback."""
+    none. A one-machine cell with `network = "namespaces"` always uses port 7701. With `network = "loopback"`, the
+    default is port 7400 + id."""
     private_address: str = ""
-    """`address:port` for the other members, required on hosts. One-machine cells use 10.78.0.(10 + id):7800 with
-    namespaces, and by default port 7200 + id on loopback."""
+    """`address:port` for the other members, required on hosts. A one-machine cell with `network = "namespaces"` always
+    uses 10.78.0.(10 + id):7800. With `network = "loopback"`, the default is 127.0.0.1:(7200 + id)."""
     publish: str = ""
     """For one-machine cells: an extra `address:port` on the machine itself, for clients outside the cell's networks."""
     admin_address: str = ""
-    """`address:port` for `/metrics` and `/healthz`, inside the server's namespace if it has one. By default there is
-    none, except port 7300 + id on loopback."""
+    """`address:port` for `/metrics` and `/healthz`, inside the server's network namespace if it has one. In a
+    one-machine cell with `network = "loopback"`, the default is port 7300 + id. Otherwise there is none."""
     storage: list[str] = []
     """Two directories for the disks of the server's domains, ideally on different devices, so that one failure does not
     destroy both domains. The default is `sN/a` and `sN/b` below `state_dir`. Do not share them between cells: servers
@@ -337,30 +339,33 @@ class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     host: str = ""
     """Host name, required with `kind = "hosts"`. Prefer a host that runs no server."""
     private_address: str = ""
-    """`address:port` for the servers, required on hosts. One-machine cells use 10.78.0.(110 + id):7800 with namespaces,
-    and by default port 7250 + id on loopback."""
+    """`address:port` for the servers, required on hosts. A one-machine cell with `network = "namespaces"` always uses
+    10.78.0.(110 + id):7800. With `network = "loopback"`, the default is 127.0.0.1:(7250 + id)."""
     rack: str = ""
     """Rack name. Two members in one rack cause a warning."""
     management_address: str = ""
-    """As in `[[server]]`."""
+    """`address:port` for operators' commands over mutual TLS. On hosts the default is `private_address` with a port
+    that is 100 higher; one-machine cells have none by default."""
     ssh: str = ""
-    """As in `[[server]]`."""
+    """`[user@]host` at which `spare deploy` logs in; by default `host`."""
     admin_address: str = ""
-    """As in `[[server]]`, but with no default."""
+    """`address:port` for `/metrics` and `/healthz`. By default there is none."""
 
 
 class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """`[updates]`: how passive replicas are kept nearly up to date."""
 
     refresh_updates_max: Count = 100
-    """A passive replica is refreshed when this many non-empty updates are buffered (`U_max`)."""
+    """A passive replica is refreshed, that is, resumed to apply its updates, when this many non-empty ones are
+    waiting."""
     refresh_bytes_max: Bytes = 4 * 1024 * 1024
-    """A passive replica is also refreshed when this many bytes are buffered."""
+    """A passive replica is also resumed to apply its updates when this many bytes of them are waiting."""
     buffer_entries_max: Count = 100_000
-    """Number of updates that the update buffer can hold in memory. When it is full, the server answers
-    `unavailable`."""
+    """Number of updates that may wait in memory for a server's passive replica. When this buffer is full, the server
+    answers `unavailable`."""
     buffer_bytes_max: Bytes = 256 * 1024 * 1024
-    """Capacity of the update buffer, in bytes of memory. The default grows to at least 4 times `frame_bytes_max`."""
+    """Bytes of updates that may wait in memory for a server's passive replica. The default grows to at least 4 times
+    `frame_bytes_max`."""
     applied_timeout_ms: Milliseconds = 30_000
     """A passive replica that does not confirm a batch of updates within this time is suspected."""
     buffer_disk_bytes_max: Bytes = 4 * 1024 * 1024 * 1024
@@ -374,7 +379,7 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     interval_s: Span = 0
     """Seconds from the end of one recovery to the start of the next. 0 disables this trigger."""
     updates: Span = 0
-    """Start a recovery this many stable updates after the last one (`U_recovery`). 0 disables this trigger."""
+    """Start a recovery when this many requests have changed the state since the last one. 0 disables this trigger."""
     resilient_every: Count = 10
     """One in this many recoveries is resilient: it compares the snapshots of the active replicas too, and not only
     those of the passive ones."""
@@ -405,26 +410,29 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Entries between two durable checkpoints of the cell state. The agreement log is truncated at a checkpoint once
     every domain's disk covers it, so the log holds at most about twice this many entries."""
     log_bytes_max: Bytes = 256 * 1024 * 1024
-    """Like `log_entries_max`, but in bytes. A restarting server briefly needs twice the size of its log in memory."""
+    """Bytes of log between two durable checkpoints of the cell state; see `log_entries_max`. A restarting server
+    briefly needs twice the size of its log in memory."""
     lag_requests_max: Count = 20_000
     """Number of answered requests that the cell keeps for a server that lags. A server that is further behind, and also
     `lag_ms` behind in time, is evicted and rejoins from a snapshot. If twice this number pile up, clients get
     `unavailable`."""
     lag_bytes_max: Bytes = 512 * 1024 * 1024
-    """Like `lag_requests_max`, but in bytes of requests and results. The default grows to at least 8 times
-    `frame_bytes_max`."""
+    """Bytes of requests and results that the cell keeps for a server that lags; see `lag_requests_max`. The default
+    grows to at least 8 times `frame_bytes_max`."""
     client_table_entries_max: Count = 50_000
     """Clients that the cell remembers, so that a retried request is answered without being executed again. The client
     that has been idle longest is dropped first."""
     open_requests_max: Count = 4096
-    """Maximum number of requests that are ordered but not yet stable. Further requests get `unavailable`."""
+    """Maximum number of requests that are ordered but still lack enough equal votes. Further requests get
+    `unavailable`."""
     connections_max: Count = 8192
     """Client connections per server, and as many again on `framed_address`. The connection of a vanished client is
     closed after two minutes, or about 15 if a reply was in flight (`net.ipv4.tcp_retries2`)."""
     record_bytes_max: Bytes = 1 << 30
-    """Size at which a recording stops. The server logs `recording_full` and keeps serving."""
+    """Size at which a recording of requests (`[service] record`) stops. The server logs `recording_full` and keeps
+    serving."""
     own_entries_max: Count = 8192
-    """Maximum number of entries of one server that wait to be ordered."""
+    """Maximum number of log entries, such as requests, that one server has proposed and that are not ordered yet."""
     spool_bytes_max: Bytes = 1024 * 1024 * 1024
     """Space in temporary files for requests and replies above 1 MiB, counted separately for those being received,
     queued and sent. The default grows to at least 8 times `frame_bytes_max`."""
@@ -459,8 +467,8 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     execution_limit_ms: Milliseconds = 120_000
     """A domain that needs longer for one attempt at a request is stopped."""
     state_ms: Milliseconds = 120_000
-    """A snapshot transfer that makes no progress for this long is given up and retried. A donor that sent nothing is
-    suspected."""
+    """A snapshot transfer that makes no progress for this long is given up and retried. A domain that was asked for its
+    snapshot and sent nothing is suspected."""
     progress_ms: Milliseconds = 1000
     """Longest interval between a server's progress reports to the others."""
     boot_ms: Milliseconds = 300_000
@@ -477,16 +485,17 @@ class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Voting weight of each server, in the order of their ids; by default 1. A server with weight 0 follows the log,
     but adds nothing to a quorum."""
     checkpoint_slots: CheckpointSlots = 100
-    """Slots between two checkpoints. The servers work on at most twice this many slots beyond the last agreed
-    checkpoint."""
+    """Number of slots, or batches of requests, between two checkpoints. The servers work on at most twice this many
+    slots beyond the last agreed checkpoint."""
     calm_slots: Count = 1000
-    """With `rebft`: slots without a stall after which servers become passive again."""
+    """With `rebft`: after a stall or a change of leader, all servers stay active for at least this many slots, or
+    batches of requests."""
     clients: list[str] = msgspec.field(default_factory=lambda: ["proxy"])
     """Names of the processes that may submit requests, at most 64. Each has its own key."""
     proxy_address: str = ""
     """For one-machine cells: the `address:port` of the proxy that `spare cell up` starts under the first name in
-    `clients`. The default is the first `publish` address, or else 10.77.0.200:7700 with namespaces and 127.0.0.1:7500
-    on loopback."""
+    `clients`. The default is the first `publish` address of a server. Without one, it is 10.77.0.200:7700 with `network
+    = "namespaces"`, and otherwise 127.0.0.1:7500."""
 
 
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -45,32 +45,38 @@ class _Measure(NamedTuple):
 
 _SERVER_MEASURES = (
     _Measure("spare_is_leader", "Whether this server is the leader.", ("is_leader",)),
-    _Measure("spare_configuration", "Number of the current configuration of the cell.", ("configuration",)),
+    _Measure("spare_configuration", "Counts up with each change of the cell's members.", ("configuration",)),
     _Measure("spare_faults_tolerated", "Faults that the whole cell is configured to tolerate.", ("f",)),
     _Measure(
         "spare_faults_tolerated_now", "Additional faults that the cell can tolerate now.", ("faults_tolerated_now",)
     ),
     _Measure("spare_protocol_version", "Protocol version that the cell uses.", ("version", "cell")),
-    _Measure("spare_log_write_median_seconds", "Median time of a log write.", ("counters", _MEDIAN), False, 1e-3),
+    _Measure("spare_log_write_median_seconds", "Median duration of a log write.", ("counters", _MEDIAN), False, 1e-3),
     _Measure("spare_log_write_ms_p50_total", "Deprecated: median log write time in ms.", ("counters", _MEDIAN)),
     _Measure("spare_stability_threshold", "Matching votes that make a reply stable.", ("threshold",)),
     _Measure("spare_delivered_sequence", "Newest sequence number delivered by the agreement.", ("delivered",)),
     _Measure("spare_stable_sequence", "Sequence number up to which all requests are stable.", ("stable",)),
-    _Measure("spare_clients", "Entries in the client table.", ("clients",)),
+    _Measure("spare_clients", "Clients whose last request the cell remembers.", ("clients",)),
     _Measure("spare_update_buffer_updates", "Stable updates buffered for the passive replica.", ("buffer", "updates")),
     _Measure("spare_update_buffer_bytes", "Bytes of updates buffered for the passive replica.", ("buffer", "bytes")),
     _Measure("spare_update_buffer_disk_bytes", "Bytes of buffered updates that are on disk.", ("buffer", "disk_bytes")),
     _Measure("spare_refreshes", "Times the passive replica was resumed and brought up to date.", ("refreshes",), True),
-    _Measure("spare_last_refresh_updates", "Updates applied by the last refresh.", ("last_refresh", "updates")),
+    _Measure(
+        "spare_last_refresh_updates", "Updates in the passive replica's last refresh.", ("last_refresh", "updates")
+    ),
     _Measure(
         "spare_last_refresh_duration_seconds",
-        "Duration of the last refresh.",
+        "Duration of the passive replica's last refresh.",
         ("last_refresh", "duration_ms"),
         False,
         1e-3,
     ),
     _Measure(
-        "spare_last_refresh_timestamp_seconds", "Unix time of the last refresh.", ("last_refresh", "at_us"), False, 1e-6
+        "spare_last_refresh_timestamp_seconds",
+        "Unix time of the passive replica's last refresh.",
+        ("last_refresh", "at_us"),
+        False,
+        1e-6,
     ),
     _Measure("spare_recoveries", "Proactive recoveries that the cell has started.", ("recoveries", "begun"), True),
     _Measure(
@@ -147,7 +153,9 @@ class StatusCollector(Collector):
             return
         for measure in _SERVER_MEASURES:
             yield _family(measure, (), [((), status)])
-        yield _one_of("spare_server_state", "State of the server.", ("state",), SERVER_STATES, [((), status)], "state")
+        yield _one_of(
+            "spare_server_state", "1 for the current state.", ("state",), SERVER_STATES, [((), status)], "state"
+        )
         yield from _tallies(status)
         yield _conditions(status.get("conditions", ()))
         yield _emulation(status.get("emulation_reason"))
@@ -158,7 +166,7 @@ class StatusCollector(Collector):
         labels = ("domain", "server")
         for measure in _DOMAIN_MEASURES:
             yield _family(measure, labels, domains)
-        yield _one_of("spare_domain_role", "Role of the domain.", (*labels, "role"), ROLES, domains, "role")
+        yield _one_of("spare_domain_role", "1 for the domain's role.", (*labels, "role"), ROLES, domains, "role")
         yield from _counters(status.get("counters", {}))
 
 
@@ -191,7 +199,7 @@ def _of_every_member(status: Mapping[str, Any]) -> Iterator[Metric]:
         expires = datetime.datetime.strptime(certificate["expires"], "%Y-%m-%d %H:%M UTC").replace(tzinfo=datetime.UTC)
         expiry.add_metric((), expires.timestamp())
     yield expiry
-    yield _histogram("spare_log_write_duration_seconds", "Time of a log write.", status.get("log_write_latency"))
+    yield _histogram("spare_log_write_duration_seconds", "Duration of a log write.", status.get("log_write_latency"))
     text = "Time since this member last raised each alarm, even if it has restarted since; drills excluded."
     ages = GaugeMetricFamily("spare_last_alarm_age_seconds", text, labels=("alarm",))
     for alarm, age_s in status.get("alarm_ages_s", {}).items():
