@@ -34,8 +34,8 @@ class Outcome(enum.IntEnum):
     UNDECIDED = 8
     """The outcome is unknown: the request may have been executed, may still be executed, or may never be.
 
-    The client library (`replica_manager.client`) returns this when it stops retrying. A server returns it only under
-    best-effort determinism, for a repeated request whose outcome it no longer knows.
+    The client library (`replica_manager.client`) returns this when it stops retrying. A server returns it only for a
+    repeated request whose outcome it no longer knows.
     """
     VOID = 9
     """The replicas disagreed on the request's update, or the cell restarted: it changed nothing."""

@@ -4,6 +4,7 @@ Source: docs/protocol.md, L13.
 """
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -184,6 +185,21 @@ def test_l13_a_client_that_repeats_a_skipped_request_gets_the_same_reply() -> No
     for server in (0, 1):
         poisoned.cell.submit(server, again, poisoned.client, 1, b"set poison 1")
     assert [outcome for _, _, outcome, _ in again.replies] == [Outcome.SKIPPED] * 2
+
+
+def test_l7_a_skipped_request_that_the_server_has_forgotten_is_not_reported_as_executed(monkeypatch) -> None:
+    monkeypatch.setattr("replica_manager.core.admission.admission.SKIPPED_KEPT", 1)
+    poisoned = PoisonedCell()
+    poisoned.resolve("skip")
+    later = SimpleNamespace(sequence=1_000, client=0, number=1)
+    poisoned.cell.cores[0].parts.admission.on_skipped(CoreOutput(), later)
+    again = RecordingSink()
+    poisoned.cell.submit(0, again, poisoned.client, 1, b"set poison 1")
+    for number in range(4, 124):  # until the passive domains have passed the request, and its record is deleted
+        poisoned.cell.submit(0, poisoned.other_sink, poisoned.other, number, b"append a y")
+    poisoned.cell.pass_time(1_000)
+    poisoned.cell.submit(0, again, poisoned.client, 1, b"set poison 1")
+    assert [outcome for _, _, outcome, _ in again.replies] == [Outcome.SKIPPED, Outcome.UNDECIDED]
 
 
 def test_l13_a_retried_request_is_answered_after_the_service_was_fixed() -> None:

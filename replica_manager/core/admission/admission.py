@@ -105,6 +105,7 @@ class Admission:
         self._joined_at: dict[int, int] = {}
         """Per server: the position of its latest join, if this process has seen it."""
         self._skipped: deque[int] = deque(maxlen=SKIPPED_KEPT)
+        self._last_forgotten_skip = 0
         self._failures: OrderedDict[ClientId, tuple[int, Outcome]] = OrderedDict()
         """Per client: the sequence number and outcome of its last request that ended without a reply."""
         self._failures_max = entries_max
@@ -246,6 +247,8 @@ class Admission:
 
     def on_skipped(self, output: CoreOutput, record: RequestRecord) -> None:
         """Report that a request was skipped and so has no effect, and remember this in case the client repeats it."""
+        if len(self._skipped) == self._skipped.maxlen:
+            self._last_forgotten_skip = max(self._last_forgotten_skip, self._skipped[0])
         self._skipped.append(record.sequence)
         self.on_decided(output, record.client, record.number, Outcome.SKIPPED)
 
@@ -282,7 +285,8 @@ class Admission:
         A server that joined after the original request does not have its reply. If other servers may have it
         (`has_others`), it answers `UNAVAILABLE`, so that the client tries one of them.
         """
-        if effect.first_sequence in self._skipped or effect.first_sequence in self._cell.revival.skipped:
+        is_listed = effect.first_sequence in self._skipped or effect.first_sequence in self._cell.revival.skipped
+        if is_listed or (first is not None and first.is_skipped):
             self.on_decided(output, effect.client, effect.number, Outcome.SKIPPED)
             return
         failure = self._failures.get(effect.client)
@@ -296,7 +300,7 @@ class Admission:
             self.on_decided(output, effect.client, effect.number, Outcome.ANSWERED, reply)
         elif first is None or first.is_complete or first.is_settled:
             is_elsewhere = has_others and effect.first_sequence < self.replies_from
-            # Under best-effort determinism, a request in the log may have had no effect.
-            forgotten = Outcome.UNDECIDED if self._cell.mode.is_best_effort else Outcome.REPLY_LOST
+            may_have_no_effect = self._cell.mode.is_best_effort or effect.first_sequence <= self._last_forgotten_skip
+            forgotten = Outcome.UNDECIDED if may_have_no_effect else Outcome.REPLY_LOST
             outcome = Outcome.UNAVAILABLE if is_elsewhere else forgotten
             self.on_decided(output, effect.client, effect.number, outcome)
