@@ -59,9 +59,3 @@ class SettlingBench(Workbench):
         """Deliver empty slots up to this one."""
         while self.journal.end.slot < slot:
             self.deliver()
-
-    def skip_to(self, other: Workbench) -> None:
-        """Continue at the end of another server's log, without the slots in between."""
-        self.agreement.history.skip_to(other.agreement.history.ledger.snapshot())
-        self._number = other._number
-        self.persist()

@@ -127,6 +127,12 @@ def test_the_pause_before_a_boot_grows_with_each_failure_up_to_a_limit(server):
         assert server.take("boots")
 
 
+def test_a_domain_that_is_still_booting_is_neither_stopped_nor_booted_again():
+    server = Server()
+    server.tick(10 * STATE_MS)
+    assert (len(server.take("boots")), server.take("power")) == (1, [])
+
+
 def test_a_hello_from_a_domain_that_is_not_booting_is_ignored(server):
     server.domains.on_linked(OLD, hello(cursor=9))
     assert server.domains.serving.sent == 0

@@ -183,6 +183,15 @@ def test_a_service_that_could_execute_does_not_wait_long_for_a_second_snapshot(
     assert not server.frames()
 
 
+def test_a_second_snapshot_is_not_dropped_before_the_domain_has_reached_it(server):
+    server.feed.hello = hello(is_concurrent=True)
+    server.begin("s2")
+    server.fill(1)
+    server.want("s3")
+    server.wait(STATE_MS)
+    assert (server.donor.pump(), server.donor.limit) == (False, 3)
+
+
 @pytest.mark.parametrize(
     ("client", "wished", "loaded", "taken"),
     [("s2", 1, 0, 3), ("s2", 1, 1, 1), ("s2", 0, 0, 3), (OPERATOR, 1, 0, 1), (OPERATOR, 4, 0, 3), (OPERATOR, 0, 0, 3)],

@@ -306,7 +306,7 @@ def test_the_fresh_domain_syncs_and_is_fed_up_to_the_old_one_before_it_serves(se
     assert (server.is_replaced, server.take("power")) == (False, [("s1.g2", PowerAction.SERVE)])
     assert [(type(one), one.sequence) for one in server.pump(is_donating=True)] == [(Execute, 3)]
     server.fresh.take(Executed(3, b"reply", b""))
-    assert (server.is_replaced, server.take("power")) == (False, [])
+    assert (server.pump(is_donating=True), server.is_replaced, server.take("power")) == ([], False, [])
     assert server.pump() == []
     assert (server.domains.serving, server.fresh.answers, server.has_forgotten_outcomes) == (server.fresh, {}, True)
     assert (server.domains.disks.image, server.domains.disks.loaded_format) == ("next", 1)

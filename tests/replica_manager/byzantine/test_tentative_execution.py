@@ -149,6 +149,7 @@ def test_large_operations_and_large_answers_stop_the_run_ahead(server, monkeypat
     assert server.step() == [1, 2, 3]
     server.answer(1, "xr", "xr", "xr")
     assert server.step() == []
+    assert not server.feed.try_execute(4, server.journal.inputs[4])
     server.settle(1, "xr")
     assert server.step() == [4, 5]
 
@@ -167,8 +168,8 @@ def test_a_domain_whose_updates_are_settled_is_sent_nothing_more(server):
 
 
 def test_results_are_recorded_in_runs_of_consecutive_operations_of_one_request(server):
-    first, second = server.admit(b"a", MALFORMED, b"b", b"c"), server.admit(MALFORMED, MALFORMED, b"d")
-    server.settle(1, "xr", "xr", "xr", "xr")
+    first, second = server.admit(b"a", MALFORMED, b"b", b"c"), server.admit(MALFORMED, MALFORMED, b"d", b"e", b"f")
+    server.settle(1, *["xr"] * 6)
     server.step()
     refused, answered = Result(Outcome.MALFORMED, EMPTY), Result(Outcome.ANSWERED, REPLY)
     assert server.recorded == [
@@ -176,8 +177,25 @@ def test_results_are_recorded_in_runs_of_consecutive_operations_of_one_request(s
         (second.digest, 0, [refused] * 2, 2),
         (first.digest, 0, [answered], 3),
         (first.digest, 2, [answered] * 2, 3),
-        (second.digest, 2, [answered], 3),
+        (second.digest, 2, [answered] * 3, 3),
     ]
+
+
+def test_a_vote_takes_account_of_a_settlement_that_was_delivered_just_before(server):
+    server.execute("xr", "yr")
+    server.votes()
+    server.settle(1, "xr")
+    server.feed.pump(1, is_lazy=False)
+    server.execution.speculate(server.feed, is_paused=False)
+    assert server.votes() == [server.vote(1, 2, "yr")]
+
+
+def test_a_vote_is_repeated_on_time_although_agreement_has_had_no_input(server):
+    server.execute("xr")
+    votes = server.votes()
+    server.context.now_ms += STALL_MS
+    server.execution.speculate(server.feed, is_paused=False)
+    assert server.votes() == votes == [server.vote(1, 1, "xr")]
 
 
 def test_a_refused_operation_does_not_use_up_the_result_of_an_earlier_one(server):
@@ -286,6 +304,7 @@ def test_a_domain_with_another_update_rewinds_and_applies_the_settled_one(server
     assert server.feed.take(Rewound(2))
     assert server.seen("domain_rewound") == [{"domain": DOMAIN, "cursor": 2}]
     assert server.step() == [ApplyUpdates(1, 2, ((2, b"w"),))]
+    assert server.feed.is_owing
     assert server.feed.take(Applied(2))
     assert (server.step(), server.votes(), server.feed.tentative_count) == ([3], [], 1)
 
@@ -388,6 +407,7 @@ def test_after_a_stop_the_operations_are_sent_one_by_one_and_the_deadly_one_gets
     for sent, votes in (([2], []), ([], [server.vote(1, 2, "-")])):
         server.reboot(2)
         assert (server.step(), server.votes()) == (sent, votes)
+    assert server.feed.deaths == 2
     server.settle(2, "-")
     server.admit(b"c", b"d")
     server.step()
@@ -418,6 +438,7 @@ def test_a_stop_after_the_answer_is_blamed_on_the_last_operation_only_once(serve
     assert server.feed.deaths == 0
     server.execute("xr", "yr")
     server.reboot()
+    server.reboot()
     assert (server.feed.deadly, server.feed.deaths, server.feed.tentative_count) == (2, 1, 0)
     server.settle(1, "xr", "yr")
     server.step()
@@ -426,11 +447,34 @@ def test_a_stop_after_the_answer_is_blamed_on_the_last_operation_only_once(serve
     assert server.feed.deaths == 0
 
 
+def test_a_stop_is_forgotten_when_the_operation_has_been_executed_and_settled(server):
+    server.admit(b"a")
+    server.step()
+    server.reboot()
+    server.step()
+    server.answer(1, "xr")
+    assert (server.step(), server.feed.deaths) == ([], 1)
+    server.settle(1, "xr")
+    assert (server.step(), server.feed.deaths) == ([], 0)
+
+
+def test_one_stop_at_a_settled_update_does_not_hold_it_back(server):
+    server.execute("xr")
+    server.settle(1, "yr")
+    server.step()
+    server.feed.take(Rewound(1))
+    frames = server.step()
+    server.reboot()
+    assert server.step() == frames == [ApplyUpdates(0, 1, ((1, b"y"),))]
+
+
 def test_a_rewind_ends_with_the_domain(server):
     server.execute("xr")
     server.feed.drop_tentative()
     server.frames()
-    server.reboot()
+    server.feed.on_gone()
+    assert not server.feed.is_current
+    server.boot()
     assert (server.feed.is_owing, server.feed.is_current) == (False, True)
 
 

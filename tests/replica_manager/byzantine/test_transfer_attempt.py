@@ -8,9 +8,11 @@ from exec_wrapper.protocol.wire import Ping, Pong, Rewound, SetPart, SetState, S
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import FetchState, StateFetched, StateOffer, StateWanted, StateWantedFrom
 from replica_manager.byzantine.recovery import Transfer, choose_donors
+from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import SETTLE_SESSION
 from tests.agreement.pbft.fake_signer import key_of
 from tests.replica_manager.byzantine.lockstep import SETTINGS
+from tests.replica_manager.byzantine.settling import SettlingBench
 from tests.replica_manager.byzantine.workbench import ELECTION_MS, STATE_MS, Workbench, hello, manifest_of
 
 MANIFEST = manifest_of(5, b"a", b"b")
@@ -160,6 +162,7 @@ def test_all_servers_are_asked_when_the_donors_have_had_their_time(responsive, o
     server.beat(limit_ms - 101, responsive)
     assert len(server.replica.pending) == 1
     server.beat(1, responsive)
+    assert len(server.replica.pending) == 2
     server.beat(1, responsive)
     assert server.order() == [ASK_TWO, ASK_ALL]
 
@@ -241,6 +244,16 @@ def test_the_parts_are_passed_on_in_order_and_the_domain_then_continues_after_th
     assert [transfer.on_frame(Pong(0)), transfer.on_frame(StateSet(6))] == [True, True]
     assert (fetching.feed.has_state, fetching.feed.sent) == (True, 5)
     assert (fetching.beat(2 * STATE_MS), transfer.failure) == ([], "")
+
+
+def test_a_server_that_has_skipped_slots_learns_the_unsettled_operations_from_the_manifest():
+    server, peer = Server(0, application=Application(is_best_effort=True)), SettlingBench()
+    peer.fill(4)
+    server.skip_to(peer)
+    manifest = manifest_of(4, b"a", extra=peer.journal.extra)
+    server.offer(0, 2, slot=4, digest=manifest.digest)
+    server.answer(0, digest=manifest.digest, manifest=manifest)
+    assert server.journal.extra == peer.journal.extra
 
 
 @pytest.mark.parametrize("frame", [Pong(0), StateSet(6), Rewound(6)])

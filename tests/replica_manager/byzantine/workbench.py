@@ -138,6 +138,12 @@ class Workbench:
         self.journal.drop_through(slot)
         self.persist()
 
+    def skip_to(self, other: "Workbench") -> None:
+        """Continue at the end of another server's log, without the slots in between."""
+        self.agreement.history.skip_to(other.agreement.history.ledger.snapshot())
+        self._number = other._number
+        self.persist()
+
     def persist(self) -> list[Write]:
         """Make all writes so far durable, and return them."""
         self._drain()
@@ -152,7 +158,7 @@ class Workbench:
         self._token = output.token or self._token
         for event in output.events:
             if isinstance(event, Delivery):
-                self.journal.append(event)
+                assert self.journal.append(event).delivery is event
             elif isinstance(event, SlotsSkipped):
                 self.journal.restart_at(event.state)
 
