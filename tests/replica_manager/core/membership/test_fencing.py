@@ -1,6 +1,8 @@
 """Which server fences which, and when, in a cell without witnesses."""
 
-from replica_manager.core.membership.fencing import RETRY_MS_MIN, Fencing
+import pytest
+
+from replica_manager.core.membership.fencing import RETRY_MS_MIN, STANDSTILL_MS, Fencing
 
 
 def fencing(server: int) -> Fencing:
@@ -93,3 +95,48 @@ def test_after_each_failure_the_next_attempt_waits_twice_as_long_up_to_a_minute(
         waits_ms.append(one.suspicions[0].not_before_ms - now_ms)
         now_ms += waits_ms[-1]
     assert waits_ms == [2_000, 4_000, 8_000, 16_000, 32_000, 60_000, 60_000]
+
+
+@pytest.mark.parametrize(("silent_ms", "is_kept"), [(5000, True), (5001, False)])
+def test_a_suspicion_expires_unless_it_is_renewed(silent_ms: int, is_kept: bool) -> None:
+    one = fencing(0)
+    one.on_suspected(1, 100)
+    one.take_due(100 + silent_ms, (0, 1), may_fence=False)
+    assert len(one.suspicions) == is_kept
+
+
+@pytest.mark.parametrize(("gap_ms", "due"), [(STANDSTILL_MS - 1, [1]), (STANDSTILL_MS, [])])
+def test_only_a_long_gap_between_two_checks_is_a_pause(gap_ms: int, due: list[int]) -> None:
+    one = fencing(0)
+    one.take_due(0, (0, 1), may_fence=True)
+    one.on_suspected(1, 1)
+    assert one.take_due(gap_ms, (0, 1), may_fence=True) == due
+
+
+def test_the_delay_for_a_suspicion_that_began_during_a_pause_runs_from_its_end() -> None:
+    one = fencing(1)
+    one.take_due(0, (0, 1), may_fence=True)
+    one.on_suspected(0, 3000)
+    assert one.take_due(3000, (0, 1), may_fence=True) == one.take_due(3999, (0, 1), may_fence=True) == []
+    assert one.take_due(4000, (0, 1), may_fence=True) == [0]
+
+
+@pytest.mark.parametrize(("renewed_ms", "due"), [(100, []), (101, [1])])
+def test_a_failed_attempt_is_repeated_only_if_the_server_was_silent_after_it(renewed_ms: int, due: list[int]) -> None:
+    one = fencing(0)
+    one.on_suspected(1, 0)
+    one.take_due(0, (0, 1), may_fence=True)
+    one.on_result(1, "no power", 100)
+    one.on_suspected(1, renewed_ms)
+    for now_ms in range(100, 100 + RETRY_MS_MIN, 100):
+        assert one.take_due(now_ms, (0, 1), may_fence=True) == []
+    assert one.take_due(100 + RETRY_MS_MIN, (0, 1), may_fence=True) == due
+
+
+def test_an_attempt_in_progress_is_remembered_until_its_result() -> None:
+    one = fencing(0)
+    one.on_suspected(1, 0)
+    one.take_due(0, (0, 1), may_fence=True)
+    one.on_leader()
+    one.take_due(100_000, (0,), may_fence=True)
+    assert [(suspicion.server, suspicion.is_running) for suspicion in one.suspicions] == [(1, True)]

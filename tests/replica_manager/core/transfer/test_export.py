@@ -101,6 +101,7 @@ class Bench:
 def test_an_export_asks_for_its_point_and_is_under_way() -> None:
     bench = Bench()
     assert (bench.export.is_under_way, bench.export.point, bench.export.service_time_us) == (False, 0, 0)
+    assert bench.export.filling is None
     bench.export.order(TOKEN, bench.output)
     assert (bench.export.is_under_way, bench.export.point) == (True, 0)
     assert bench.ordered() == [RecoveryPoint(EXPORT, 0, TOKEN, 0)]
@@ -413,6 +414,7 @@ def test_a_preempted_export_names_the_cause() -> None:
     assert bench.written() == [
         ExportFailed("a checkpoint, repair or recovery at position 9 takes precedence", is_displaced=True)
     ]
+    assert not bench.export.is_under_way
 
 
 def test_an_unused_snapshot_position_is_closed_repeatedly_until_that_is_delivered() -> None:
@@ -453,3 +455,20 @@ def test_points_of_others_are_left_alone() -> None:
     other = Bench()
     apply(other.cell, 1, Entry(1, 1, 1, encode_entry(RecoveryPoint(EXPORT, 0, TOKEN, 0))))
     assert other.tick() == []
+
+
+def test_the_time_for_which_an_earlier_request_was_open_does_not_extend_the_deadline_of_a_slow_donor() -> None:
+    bench, parts = Bench(), [b"part %d" % index for index in range(20)]
+    bench.tick()
+    bench.deliver(OpenClient(bytes(16), 0), is_stable=False)
+    bench.export.order(TOKEN, bench.output)
+    bench.deliver(*bench.ordered(), is_stable=False)
+    bench.tick(50 * TIMEOUT_MS)
+    bench.buffer.take_in(1, b"")
+    bench.give(P0, parts)
+    bench.tick(TIMEOUT_MS // 2)
+    for count in range(1, 6):
+        bench.give(P1, parts, count=count)
+        bench.tick(TIMEOUT_MS // 2)
+    assert bench.export.filling is not None
+    assert bench.export.filling.changes > 0, "the parts that trickle in no longer postpone the timeout"

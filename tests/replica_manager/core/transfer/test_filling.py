@@ -345,3 +345,16 @@ def test_a_part_that_its_disk_has_changed_is_reported_and_the_next_copy_asked() 
     assert filling.wanted() == [(0, FAR)]
     assert take_part(filling, Part(POINT, FAR, 0, parts[0]), output)
     assert len(output.events) == 1
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_a_domain_is_finishing_only_after_the_agreed_end_of_the_snapshot_until_it_has_loaded_it(is_whole: bool) -> None:
+    filling = filling_of(parts_of(1))
+    filling.is_whole = is_whole
+    filling.wanted()
+    assert (filling.domain, filling.is_finishing) == (FRESH, False)
+    filling.take(0, *parts_of(1))
+    filling.frames()
+    assert filling.is_finishing is is_whole
+    filling.on_set(POINT)
+    assert not filling.is_finishing

@@ -11,7 +11,15 @@ from replica_manager.core.cell.entries import Dissented, Settle, Void
 from replica_manager.core.cell.settlement import Settlement
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.voting.disputes import describe_difference, first_difference, request_line
-from replica_manager.core.voting.split_votes import DISPUTED_REPLY, VOID, judge_split_votes, split_digest, update_of
+from replica_manager.core.voting.split_votes import (
+    DISPUTED_REPLY,
+    VOID,
+    is_disputed,
+    is_write,
+    judge_split_votes,
+    split_digest,
+    update_of,
+)
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Pending, Stable
 from replica_manager.protocol.reasons import DISSENT
 
@@ -37,6 +45,8 @@ def judge(votes, active=0, passive=0, *, may_write=True, is_late=False):
         ([X, Y, Z], 0, 1, Stable(VOID, ())),
         ([X, Y], 0, 0, Stable(VOID, ())),
         ([X], 0, 0, Exceeded((X,))),
+        ([], 0, 2, Pending()),
+        ([X], 0, 1, Diverged(1)),
     ],
 )
 def test_the_table_of_cases(votes, active, passive, expected):
@@ -46,6 +56,18 @@ def test_the_table_of_cases(votes, active, passive, expected):
 def test_a_timeout_ends_a_disagreement_but_never_lowers_the_threshold():
     assert judge([X, Y], 1, 1, is_late=True) == Stable(VOID, ())
     assert judge([X], 1, 2, is_late=True) == Pending()
+
+
+def test_no_vote_is_no_result_even_if_one_vote_is_enough():
+    assert judge_split_votes([], 1, 0, 1, 1, may_write=True, is_late=True) == Pending()
+
+
+def test_a_request_waits_for_the_vote_that_lets_it_become_void():
+    assert judge_split_votes([X, Y], 3, 2, 1, 0, may_write=True, is_late=False) == Pending()
+
+
+def test_a_void_result_is_no_write_and_no_dispute():
+    assert (is_write(VOID), is_disputed(VOID), len(VOID)) == (False, False, len(READ))
 
 
 def test_an_update_that_no_server_may_propose_does_not_win():

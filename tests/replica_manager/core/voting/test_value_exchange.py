@@ -317,3 +317,12 @@ def test_a_value_that_fits_no_frame_is_a_named_limit(excess: int, is_sent: bool)
     assert len(msgspec.msgpack.encode(sent)) <= FRAME_BYTES_MAX
     limits = [event.data["limit"] for event in bench.output.events if event.kind == "limit_reached"]
     assert limits == ([] if is_sent else ["value_bytes"])
+
+
+def test_from_version_3_a_value_is_sent_even_if_it_fits_no_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(value_exchange, "VALUE_BYTES_MAX", 1)
+    bench = Bench()
+    bench.cell.version = 3
+    bench.stable().values[RIGHT] = (REPLY, UPDATE)
+    bench.values.answer(1, FetchResult(1, RIGHT), bench.output)
+    assert bench.output == CoreOutput(sends=[(1, Result(1, REPLY, UPDATE))])

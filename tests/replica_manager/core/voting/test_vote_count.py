@@ -63,3 +63,9 @@ def test_the_digest_binds_reply_and_update_and_where_one_ends() -> None:
     assert vote_digest(b"ab", b"c") == expected
     assert len(expected) == DIGEST_BYTES
     assert vote_digest(b"a", b"bc") != expected
+
+
+def test_a_large_value_has_a_digest_of_the_same_form() -> None:
+    reply = bytes(1 << 20)
+    expected = sha256(bytes(5) + b"\x10\0\0" + reply + bytes(7) + b"\x01" + b"c").digest()
+    assert vote_digest(reply, b"c") == expected

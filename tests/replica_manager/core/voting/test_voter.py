@@ -504,3 +504,73 @@ def test_with_three_servers_three_votes_are_needed() -> None:
     assert record.stable_digest is None
     bench.vote(1, s2_g1=RIGHT)
     assert record.stable_digest == RIGHT
+
+
+def test_a_request_after_a_frozen_one_is_not_decided_because_it_may_depend_on_it() -> None:
+    bench = Bench()
+    earlier, frozen, later = bench.deliver(), bench.deliver(), bench.deliver()
+    bench.requests.freeze(frozen)
+    for sequence in (1, 3):
+        bench.vote(sequence, s0_g1=RIGHT, s1_g1=RIGHT)
+        bench.voter.record_notice(sequence, RIGHT)
+    assert (earlier.stable_digest, later.stable_digest) == (RIGHT, None)
+    bench.requests.thaw(2)
+    bench.voter.recount()
+    assert later.stable_digest == RIGHT
+
+
+def test_votes_of_a_domain_that_executed_a_skipped_request_are_ignored_on_open_requests() -> None:
+    bench = Bench()
+    records = [bench.deliver() for _ in range(4)]
+    bench.vote(1, s1_g1=RIGHT)
+    bench.buffer.restart_at(1)
+    bench.vote(2, s1_g1=WRONG)
+    bench.vote(3, s0_g1=RIGHT, s1_g1=RIGHT)
+    bench.voter.set_aside([ACTIVE_1])
+    bench.vote(4, s0_g1=RIGHT, s1_g1=WRONG)
+    assert [list(record.votes) for record in records] == [[ACTIVE_1], [], [ACTIVE_0, ACTIVE_1], [ACTIVE_0]]
+
+
+@pytest.mark.parametrize(
+    ("votes", "notice", "is_kept"),
+    [
+        ({"s0_g1": RIGHT, "s1_g9": RIGHT, "s1_g1": RIGHT}, RIGHT, False),
+        ({"s0_g1": RIGHT, "s1_g1": WRONG}, None, True),
+        ({"s0_g1": RIGHT, "s1_g9": WRONG}, None, True),
+        ({"s0_g1": RIGHT, "s1_g1": RIGHT, "s1_g2": WRONG}, None, True),
+        ({"s0_g1": WRONG}, RIGHT, True),
+    ],
+)
+def test_evidence_is_kept_exactly_when_a_vote_differs(
+    votes: dict[str, bytes], notice: bytes | None, is_kept: bool
+) -> None:
+    bench = Bench()
+    bench.deliver()
+    bench.vote(1, **votes)
+    if notice is not None:
+        bench.voter.record_notice(1, notice)
+    assert list(bench.voter.evidence.kept) == [1] * is_kept
+
+
+@pytest.mark.parametrize(
+    ("version", "last_vote", "kind"), [(3, RIGHT, "short"), (2, RIGHT, "exceeded"), (3, WRONG, "exceeded")]
+)
+def test_equal_votes_that_are_too_few_because_a_server_has_no_domain_do_not_exceed_the_fault_bound(
+    version: int, last_vote: bytes, kind: str
+) -> None:
+    """From version 3 that server repairs or leaves."""
+    bench = Bench(f=2)
+    bench.cell.version = version
+    for record in (*bench.cell.domains_of(1), *bench.cell.domains_of(2)):
+        bench.cell.table.change(record, Role.RETIRED, "crashed", 1)
+    record = bench.deliver()
+    bench.vote(1, s0_g1=RIGHT, s0_g2=last_vote)
+    bench.voter.recount()
+    assert (bench.findings[-1], record.is_contested) == (Verdict(1, kind), kind == "exceeded")
+
+
+def test_an_empty_batch_of_votes_is_ignored() -> None:
+    bench = Bench()
+    record = bench.deliver()
+    bench.voter.record_votes(ACTIVE_1, [], b"")
+    assert record.votes == {}
