@@ -6,11 +6,13 @@ These modes have no drills. Instead, the replica manager of a backup is frozen u
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from agreement.pbft.voting import OPEN_SLOTS_MAX
 from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones, Scenario, sentence_of
 from benchmarks.demo.settings import RUBIS, DemoSettings
+from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
 from benchmarks.harness.report import Report
 from replica_manager.lab.cell import LocalCell, NotInTime, config_text, wait_for
@@ -47,7 +49,8 @@ def cell_text(settings: DemoSettings, image: str) -> str:
 
 def show_freeze(cell: LocalCell, milestones: Milestones, report: Report) -> dict[str, Any]:
     """Freeze an active backup under load, and wait until it has caught up and the cell is in the normal case again."""
-    await_normal_case(cell)
+    with waiting_for("the normal case", partial(cell_progress, cell), report):
+        await_normal_case(cell)
     leader = cell.leader()
     victim = next(one for one in cell.servers if one != leader and one not in cell.status(leader)["passive"])
     report(f"freezing server {victim}; the others must go on without it")
@@ -55,17 +58,23 @@ def show_freeze(cell: LocalCell, milestones: Milestones, report: Report) -> dict
     cell.kill(f"server {victim}", number=signal.SIGSTOP)
     try:
         slot = cell.status(leader)["slot"] + SLOTS_WITHOUT
-        _await(lambda: cell.status(leader)["slot"] >= slot, "the other servers go on")
+        with waiting_for(f"the other servers to reach slot {slot}", partial(_slot_text, cell, leader), report):
+            _await(lambda: cell.status(leader)["slot"] >= slot, "the other servers go on")
         time.sleep(max(0.0, began_s + FROZEN_S_MIN - time.monotonic()))
         sequence = cell.status(leader)["delivered"]
     finally:
         cell.kill(f"server {victim}", number=signal.SIGCONT)
     frozen_s = time.monotonic() - began_s
     report(f"they did; server {victim} continues after {frozen_s:.0f} s, and catches up")
-    _await(lambda: cell.status(victim)["stable"] >= sequence, f"server {victim} catches up")
-    await_normal_case(cell)
+    with waiting_for(f"server {victim} to catch up, and the normal case", partial(cell_progress, cell), report):
+        _await(lambda: cell.status(victim)["stable"] >= sequence, f"server {victim} catches up")
+        await_normal_case(cell)
     milestones.note("restored")
     return {"freeze": {"server": victim, "frozen_s": round(frozen_s, 1)}}
+
+
+def _slot_text(cell: LocalCell, leader: int) -> str:
+    return f"they are at slot {cell.ask(leader).get('slot', '?')}"
 
 
 def await_normal_case(cell: LocalCell) -> None:

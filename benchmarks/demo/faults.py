@@ -2,11 +2,13 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
 
 from benchmarks.demo.settings import RUBIS, DemoSettings
+from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.report import Report
 from benchmarks.sites import demo_site
@@ -117,16 +119,17 @@ def show_lie(cell: LocalCell, milestones: Milestones, report: Report) -> dict[st
     shown: list[dict[str, Any]] = []
 
     def on_progress(line: str) -> None:
-        report(line)
+        tell(line)
         if not shown and (dispute := _outvoted_lie(cell)) is not None:
             milestones.note("lie_visible")
             shown.append({"sequence": dispute.summary.sequence, "lines": list(difference_lines(dispute))})
             for text in shown[0]["lines"]:
                 report(f"  {text}")
 
-    await_redundancy(cell)
-    report("drill: one replica will now lie to a client")
-    drill = run_drill(cell.config, "lie", None, on_progress, wait_s=REQUEST_WAIT_S)
+    with waiting_for("the end of the drill", partial(cell_progress, cell), report) as tell:
+        await_redundancy(cell)
+        tell("drill: one replica will now lie to a client")
+        drill = run_drill(cell.config, "lie", None, on_progress, wait_s=REQUEST_WAIT_S)
     for line in summary_lines(drill):
         if line.lstrip().startswith(("requests", "slowest")):
             report(line)
@@ -156,11 +159,12 @@ def difference_lines(dispute: Dispute) -> Iterator[str]:
 
 def show_recovery(cell: LocalCell, milestones: Milestones, report: Report) -> dict[str, Any]:
     """Run a proactive recovery, and wait until the cell is at rest again."""
-    await_redundancy(cell)
-    report("proactive recovery: each server replaces its oldest domain")
-    outcome = recover_and_wait(cell.config, is_resilient=False, report=report, limit_s=_boot_s(cell), is_fixed=False)
-    report("waiting until the new passive replicas are at rest")
-    await_redundancy(cell)
+    with waiting_for("the end of the recovery", partial(cell_progress, cell), report) as tell:
+        await_redundancy(cell)
+        tell("proactive recovery: each server replaces its oldest domain")
+        outcome = recover_and_wait(cell.config, is_resilient=False, report=tell, limit_s=_boot_s(cell), is_fixed=False)
+        tell("waiting until the new passive replicas are at rest")
+        await_redundancy(cell)
     milestones.note("recovered")
     return {"recovery": dict(outcome)}
 

@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -29,8 +30,9 @@ from benchmarks.demo.faults import CELL_FILE, IMAGE, Milestones
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes, scenario_of
+from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.cell import build_image
-from benchmarks.harness.environment import environment
+from benchmarks.harness.environment import environment, now_us
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
@@ -91,7 +93,8 @@ def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Rep
             site_url = f"http://{settings.publish}/"
             urls = [f"site:      {site_url}", f"dashboard: {how_to_open}"]
             report(urls[1])
-            cell.up(report)
+            with waiting_for("the cell to serve", partial(cell_progress, cell), report) as tell:
+                cell.up(tell)
             milestones.note("serving")
             document = _serve(settings, cell, milestones, urls, report)
     finally:
@@ -154,7 +157,14 @@ def _serve(
 
 def _compare_states(cell: LocalCell, report: Report) -> Checkpoint:
     report("comparing the states of all domains")
-    found = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
+    began_us = now_us()
+
+    def how_far() -> str:
+        senders = {event["data"]["domain"] for event in cell.events("state_given") if event["at_us"] >= began_us}
+        return f"{len(senders)} of 4 have arrived"
+
+    with waiting_for("the domains' snapshots", how_far, report):
+        found = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at position {found.point}: {'all states are identical' if found.is_equal else 'STATES DIFFER'}")
     return found
 
@@ -203,7 +213,8 @@ def _run_session(settings: DemoSettings, cell: LocalCell, report: Report) -> tup
                 raise
             is_interrupted = True
         ended = look_now(cell)
-        users = load.result(stop=is_interrupted)
+        with waiting_for("the users' last replies", partial(cell_progress, cell), report):
+            users = load.result(stop=is_interrupted)
     # A visitor may cut the session short, or replace domains from the dashboard. It is then not representative.
     is_disturbed = settings.stays_up and (is_interrupted or began.domains.keys() != ended.domains.keys())
     return users | window_figures(began, ended) | {"is_session_disturbed": is_disturbed}, is_interrupted
@@ -218,7 +229,8 @@ def _stay_up(settings: DemoSettings, cell: LocalCell, urls: list[str], report: R
                     report(line)
                 with silence():
                     await_event(threading.Event())
-        scenario_of(settings.mode).await_rest(cell)
+        with waiting_for("the cell to come to rest", partial(cell_progress, cell), report):
+            scenario_of(settings.mode).await_rest(cell)
         return failure_figures(load.result(stop=True))
 
 
