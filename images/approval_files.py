@@ -20,7 +20,7 @@ from images.approvals import (
 )
 from images.catalog import Catalog, Image
 from images.errors import ImageNotApproved, ImageUnknown
-from images.image_names import stored_image_name
+from images.manifest import stored_image_name
 from images.whole_files import write_whole
 
 APPROVALS = "approvals"

@@ -22,8 +22,7 @@ import msgspec
 
 from images.approval_key import is_signed_by
 from images.errors import ImageNotApproved
-from images.image_names import stored_image_name
-from images.manifest import DIGEST_CHARACTERS, Sha256
+from images.manifest import DIGEST_CHARACTERS, Sha256, stored_image_name
 
 STATEMENT_FORMAT = 1
 APPROVAL_BYTES_MAX = 64 * 1024

@@ -37,8 +37,7 @@ from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.child_process import run
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
-from images.layers import LayerStore, shared_cache
-from images.locking import exclusive
+from images.layers import LayerStore, exclusive, shared_cache
 from images.manifest import (
     DISK_FILE,
     IMAGE_FILES,
@@ -136,13 +135,10 @@ def check_tools() -> None:
 
 def _reuse(catalog: Catalog, definition: ImageDefinition, inputs: BuildInputs) -> Image | None:
     image = catalog.find_by_input(definition.name, inputs.digest)
-    if image is None:
-        return None
-    intact = _intact_image(catalog, image.directory)
-    if intact is None:
-        return None
-    # A name resolves to its newest image, so mark the one that was just requested as the newest.
-    os.utime(image.directory)
+    intact = image and _intact_image(catalog, image.directory)
+    if intact is not None:
+        # A name resolves to its newest image, so mark the one that was just requested as the newest.
+        os.utime(intact.directory)
     return intact
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
-from images.image_names import stored_image_name
 from images.manifest import (
     BOOT_FILES,
     DIGEST_CHARACTERS,
@@ -24,6 +23,7 @@ from images.manifest import (
     Manifest,
     file_digest,
     read_manifest,
+    stored_image_name,
 )
 
 if TYPE_CHECKING:  # A server that boots images does not load it.

@@ -128,7 +128,8 @@ def _read_modules(
             continue
         if name not in paths:
             raise BuildFailed(f"The kernel has no module {name!r}.", "Check modules in the recipe.")
-        modules[name] = _uncompressed(paths[name], _content(tar, members[paths[name]]))
+        content = _content(tar, members[paths[name]])
+        modules[name] = lzma.decompress(content) if paths[name].endswith(".xz") else content
         pending += module_dependencies(modules[name])
     return modules, builtin
 
@@ -145,10 +146,6 @@ def _content(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
     file = tar.extractfile(member)
     assert file is not None, member.name
     return file.read()
-
-
-def _uncompressed(name: str, content: bytes) -> bytes:
-    return lzma.decompress(content) if name.endswith(".xz") else content
 
 
 def _module_name(name: str) -> str:

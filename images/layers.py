@@ -7,18 +7,20 @@ The catalogs of one machine also share their layers through a cache. A catalog a
 that a new site does not start with packages that lack security updates.
 """
 
+import fcntl
 import hashlib
 import os
 import shutil
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim
-from images.locking import exclusive
 from images.manifest import file_digest
+from images.progress import ProgressLog
 from images.recipe import Recipe
 
 CACHE_VARIABLE: Final = "SPARE_CACHE_DIR"
@@ -57,10 +59,7 @@ class LayerStore:
             BuildFailed: the layer cannot be built.
             DiskFull: no space left.
         """
-
-        def make(target: Path) -> None:
-            bootstrap_kernel(recipe.release, recipe.kernel_package, target, workshop)
-
+        make = partial(bootstrap_kernel, recipe.release, recipe.kernel_package, workshop=workshop)
         return self._get("kernel", (recipe.release, recipe.kernel_package), make, workshop)
 
     def base(self, recipe: Recipe, workshop: Workshop) -> Path:
@@ -70,10 +69,7 @@ class LayerStore:
             BuildFailed: the layer cannot be built.
             DiskFull: no space left.
         """
-
-        def make(target: Path) -> None:
-            bootstrap_base(recipe.release, recipe.packages, target, workshop)
-
+        make = partial(bootstrap_base, recipe.release, recipe.packages, workshop=workshop)
         return self._get("base", (recipe.release, *recipe.packages), make, workshop)
 
     def shim(self, release: str, source: bytes, workshop: Workshop) -> Path:
@@ -91,10 +87,7 @@ class LayerStore:
 
     def compiler(self, release: str, workshop: Workshop) -> Path:
         """Return a root file system with the C compiler of `release`; errors as for `shim`."""
-
-        def make(target: Path) -> None:
-            bootstrap_base(release, _COMPILER_PACKAGES, target, workshop)
-
+        make = partial(bootstrap_base, release, _COMPILER_PACKAGES, workshop=workshop)
         return self._get("compiler", (release, *_COMPILER_PACKAGES), make, workshop)
 
     def _get(
@@ -149,15 +142,15 @@ def _is_recent(path: Path) -> bool:
 def _link(layer: Path, target: Path) -> None:
     """Make `target` a hard link to a layer, or a copy with its time on another file system. So too for its digest."""
     for source, path in ((layer, target), (layer.with_suffix(_DIGEST_SUFFIX), target.with_suffix(_DIGEST_SUFFIX))):
-        partial = path.with_name(f".{os.getpid()}-{path.name}")
+        unfinished = path.with_name(f".{os.getpid()}-{path.name}")
         try:
             try:
-                os.link(source, partial)
+                os.link(source, unfinished)
             except OSError:
-                shutil.copy2(source, partial)
-            os.replace(partial, path)
+                shutil.copy2(source, unfinished)
+            os.replace(unfinished, path)
         finally:
-            partial.unlink(missing_ok=True)
+            unfinished.unlink(missing_ok=True)
 
 
 def _publish(fresh: Path, layer: Path) -> None:
@@ -175,3 +168,33 @@ def _is_intact(layer: Path) -> bool:
         return file_digest(layer) == expected
     except FileNotFoundError:
         return False
+
+
+# -- locks ---------------------------------------------------------------------------------------------------
+# File locks that serialize builds. The kernel releases them when the process exits, even after a crash.
+
+RETRY_S: Final = 0.5
+
+
+@contextmanager
+def exclusive(path: Path, progress: ProgressLog, what: str) -> Iterator[None]:
+    """Hold the lock `path` during the block, and report progress while waiting for it.
+
+    Args:
+        path: the lock file; it is not deleted afterwards.
+        progress: shows that the build is waiting.
+        what: what the other build is working on, for display.
+
+    Raises:
+        OSError: the lock file cannot be created.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("w") as file:
+        while True:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                progress.tick(f"waiting for another build of {what}")
+                time.sleep(RETRY_S)
+        yield

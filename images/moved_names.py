@@ -3,7 +3,11 @@
 MODULES = {
     ".cpio": ".initrd",
     ".disk": ".build",
+    ".image_names": ".manifest",
+    ".locking": ".layers",
     ".provenance": ".build",
+    ".recipes.fault_injection.treacherous.order_file": ".recipes.fault_injection.treacherous.service_faults",
+    ".services.templates": ".services.schema",
 }
 
 NAMES: dict[str, str] = {}

@@ -15,8 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from images.errors import ImageCorrupt, ImageRefused, ImageUnknown
-from images.image_names import stored_image_name
-from images.manifest import DIGEST_CHARACTERS, KERNEL_FILE, file_digest, read_manifest
+from images.manifest import DIGEST_CHARACTERS, KERNEL_FILE, file_digest, read_manifest, stored_image_name
 
 NAME_PATTERN = re.compile(r"[a-z][a-z0-9+-]{0,63}")
 FILES_MAX = 10_000

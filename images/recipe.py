@@ -14,7 +14,7 @@ import msgspec
 
 from images.apt_sources import DEBIAN_RELEASES
 from images.errors import RecipeInvalid, RecipeUnknown
-from images.image_names import primary_variant, stored_variant
+from images.manifest import primary_variant, stored_variant
 from images.typed_text import NotText, character_hint, decode_text
 
 RECIPES: Final = Path(__file__).parent / "recipes"

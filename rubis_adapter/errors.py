@@ -1,4 +1,4 @@
-"""Errors between the wrapper and the auction site, grouped by who is at fault."""
+"""The errors of the adapter, the auction site and the client emulator, grouped by who is at fault."""
 
 
 class RubisError(Exception):
@@ -43,3 +43,24 @@ class UnsupportedStatement(RubisError):
 
     This is a bug in the application. The statement was not executed, or its transaction is rolled back.
     """
+
+
+# -- usage errors of the client emulator ---------------------------------------------------------------------
+# Errors that prevent an emulation from running. All of them are usage errors.
+#
+# A failed request is a measurement rather than an error; see `client_emulator.replies.Failure`.
+
+
+class EmulatorError(RubisError):
+    """The base class of the client emulator's errors."""
+
+
+class InvalidTransitionTable(EmulatorError):
+    """Raised when a transition table has an unknown name, lacks a row, or has a value that is not a probability.
+
+    Problems outside the tables raise `InvalidSettings`.
+    """
+
+
+class InvalidSettings(EmulatorError):
+    """Raised when a setting is out of range, or the open file limit is too low. No request has been sent."""

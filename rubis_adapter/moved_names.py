@@ -11,11 +11,13 @@ MODULES = {
     ".auction.pages.selling": ".auction.servlets",
     ".auction.pages.viewing": ".auction.servlets",
     ".auction.reporting": ".auction.application",
+    ".client_emulator.errors": ".errors",
     ".client_emulator.expected": ".client_emulator.transitions",
     ".client_emulator.histogram": ".client_emulator.statistics",
     ".client_emulator.walk": ".client_emulator.transitions",
     ".population.errors": ".population.data_sets",
     ".population.shares": ".population.auctions",
+    ".update_manager.reporter": ".update_manager.channel",
     ".warm_up": ".guest",
 }
 

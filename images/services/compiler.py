@@ -12,10 +12,9 @@ from exec_wrapper.adapters import description as guest
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from images.overlay import WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
-from images.services.presets.nginx import nginx_process
 from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
 from images.services.secrets import SALT, ensure_secrets
-from images.services.web_presets import setting_text, socket_address, web_tier
+from images.services.web_presets import nginx_process, setting_text, socket_address, web_tier
 
 READ_METHODS: Final = ("GET", "HEAD")
 _SCRATCH: Final = ("/tmp", "/var/tmp")  # noqa: S108 - in the guest

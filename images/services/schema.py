@@ -4,6 +4,7 @@ Field names are the keys of the file. Rules that involve several keys are in
 `replica_manager.admin.services.description_check`.
 """
 
+from pathlib import Path
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
@@ -244,3 +245,14 @@ class ServiceDescription(Struct, frozen=True):
     replies: Replies = Replies()
     restart_after: Literal["never", "write", "request"] = "never"
     """After these requests the application starts again, so that its counters and caches do not affect the next."""
+
+
+# -- the shipped descriptions --------------------------------------------------------------------------------
+# The service descriptions that ship with SPARE, one per subdirectory of this package.
+
+TEMPLATES: Final = Path(__file__).parent
+
+
+def template_names() -> tuple[str, ...]:
+    """Return the names of the shipped descriptions, sorted."""
+    return tuple(sorted(path.parent.name for path in TEMPLATES.glob(f"*/{DESCRIPTION_FILE}")))

@@ -63,7 +63,7 @@ def build(
     """
     from images.build import build as build_image
     from images.recipe import recipe_names
-    from images.services.templates import template_names
+    from images.services.schema import template_names
 
     if recipe is None:
         click.echo("recipes: " + ", ".join(recipe_names()))
@@ -181,8 +181,7 @@ class ProgressLine:
 def _service_place(word: str) -> Path | str | None:
     """Return the description path or example name that `word` refers to, or `None` if it is a recipe name."""
     from images.recipe import VARIANT_SEPARATOR, recipe_names
-    from images.services.schema import DESCRIPTION_FILE
-    from images.services.templates import template_names
+    from images.services.schema import DESCRIPTION_FILE, template_names
 
     if word.partition(VARIANT_SEPARATOR)[0] in recipe_names():
         return None

@@ -202,7 +202,7 @@ def _report_missed(missed: Mapping[int, Exception], *, is_urgent: bool) -> int:
 
 
 def _approved_before(ledger: "Ledger", image: str) -> tuple[str, str]:
-    from images.image_names import stored_image_name
+    from images.manifest import stored_image_name
 
     image_id = stored_image_name(image)
     found = {
@@ -235,7 +235,7 @@ def _newest(ledger: "Ledger", config: "Config", server: int) -> "list[Statement]
 
     If the configuration has an image name, that is the newest approval for the name.
     """
-    from images.image_names import stored_image_name
+    from images.manifest import stored_image_name
 
     wanted = stored_image_name(next(one.image for one in config.server if one.id == server))
     is_name = any(one.image_name == wanted for one in ledger.statements)

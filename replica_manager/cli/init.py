@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from images.recipe import recipe_names
-from images.services.templates import template_names
+from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import choice_option, driver_option
 

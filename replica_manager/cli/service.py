@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from images.services.templates import template_names
+from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, driver_option, output_option
 from replica_manager.cli.output import print_json, print_service_output

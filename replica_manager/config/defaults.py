@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
-from images.image_names import stored_image_name
+from images.manifest import stored_image_name
 from replica_manager.config.address_plan import plan_addresses
 from replica_manager.config.findings import Report
 from replica_manager.config.schema import CellSection, Config, HypervisorSection, ServerSection, WitnessSection

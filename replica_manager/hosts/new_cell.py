@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from images.services.templates import template_names
+from images.services.schema import template_names
 from replica_manager.admin.services.description_check import CELL_FILE
 from replica_manager.admin.services.new_site import cell_name, create_site
 from replica_manager.hosts.cell_file import Host, spread

@@ -17,8 +17,7 @@ from images.manifest import file_digest
 from images.programs import resolve_program, verify_program
 from images.progress import BuildProgress
 from images.recipe import VARIANT_SEPARATOR, recipe_names
-from images.services.schema import DESCRIPTION_FILE
-from images.services.templates import template_names
+from images.services.schema import DESCRIPTION_FILE, template_names
 from replica_manager.admin.services.site import open_site
 from replica_manager.config.loader import read_text
 from replica_manager.config.schema import Config

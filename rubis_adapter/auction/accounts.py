@@ -6,7 +6,7 @@ from typing import Final
 from sqlalchemy import Connection, bindparam, select
 
 from rubis_adapter.auction.form import Form
-from rubis_adapter.auction.page import LoginFailed, Record, Sorry
+from rubis_adapter.auction.page import LoginFailed, Record, found
 from rubis_adapter.schema import comments, regions, users
 
 NICKNAME_CHARACTERS_MAX: Final = 20
@@ -28,18 +28,12 @@ _COMMENTS_ABOUT = (
 
 def find_user(connection: Connection, user_id: int) -> Record:
     """Return the user with this id. Raises `Sorry` if there is none."""
-    user = connection.execute(_BY_ID, {"user_id": user_id}).one_or_none()
-    if user is None:
-        raise Sorry("this user does not exist.")
-    return user
+    return found(connection.execute(_BY_ID, {"user_id": user_id}).one_or_none(), "this user")
 
 
 def lock_user(connection: Connection, user_id: int) -> Record:
     """Return the user with this id, locked until the transaction ends. Raises `Sorry` if there is none."""
-    user = connection.execute(_BY_ID.with_for_update(), {"user_id": user_id}).one_or_none()
-    if user is None:
-        raise Sorry("this user does not exist.")
-    return user
+    return found(connection.execute(_BY_ID.with_for_update(), {"user_id": user_id}).one_or_none(), "this user")
 
 
 def has_nickname(connection: Connection, nickname: str) -> bool:

@@ -27,7 +27,7 @@ from rubis_adapter.auction.agreed_context import (
     read_context,
 )
 from rubis_adapter.auction.form import Form, FormError
-from rubis_adapter.auction.page import InvalidInput, Page, PageRefused, PageRequest, UnknownPage
+from rubis_adapter.auction.page import InvalidInput, PageRefused, PageRequest, UnknownPage
 from rubis_adapter.auction.presentation import page_environment
 from rubis_adapter.auction.servlets import PAGES
 
@@ -138,7 +138,9 @@ class AuctionSite:
                 raise UnknownPage("There is no such page.")
             form = _read_form()
             with self._engine.begin() as connection:
-                page = _call(function, PageRequest(form, context, connection))
+                page = function(PageRequest(form, context, connection))
+        except FormError as error:
+            return InvalidInput.status, self._render(name, InvalidInput.template, {"message": f"{error}."})
         except PageRefused as refusal:
             return refusal.status, self._render(name, refusal.template, {"message": str(refusal)})
         return HTTPStatus.OK, self._render(name, page.template, page.values)
@@ -155,19 +157,8 @@ def _response(rendered: _Rendered | None, outcome: str, outcome_without_page: st
     return Response(rendered[1], rendered[0], headers, content_type="text/html; charset=utf-8")
 
 
-def _call(function: Any, page_request: PageRequest) -> Page:
-    try:
-        page: Page = function(page_request)
-    except FormError as error:
-        raise InvalidInput(f"{error}.") from error
-    return page
-
-
 def _read_form() -> Form:
     body = request.get_data(cache=False)
     if body and request.mimetype not in ("", FORM_TYPE):
         raise InvalidInput("A form must be sent URL-encoded.")
-    try:
-        return Form(request.query_string, body)
-    except FormError as error:
-        raise InvalidInput(f"{error}.") from error
+    return Form(request.query_string, body)

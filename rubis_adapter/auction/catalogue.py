@@ -7,7 +7,7 @@ from typing import Final
 
 from sqlalchemy import Connection, Table, bindparam, select
 
-from rubis_adapter.auction.page import Record, Sorry
+from rubis_adapter.auction.page import Record, Sorry, found
 from rubis_adapter.schema import bids, categories, items, old_items, regions, users
 
 BID_STEP: Final = Decimal("1.00")
@@ -50,17 +50,17 @@ def all_regions(connection: Connection) -> Sequence[Record]:
 
 def find_category(connection: Connection, category_id: int) -> Record:
     """Return the category with this id. Raises `Sorry` if there is none."""
-    return _found(connection.execute(_CATEGORY, {"category_id": category_id}).one_or_none(), "this category")
+    return found(connection.execute(_CATEGORY, {"category_id": category_id}).one_or_none(), "this category")
 
 
 def find_region(connection: Connection, region_id: int) -> Record:
     """Return the region with this id. Raises `Sorry` if there is none."""
-    return _found(connection.execute(_REGION, {"region_id": region_id}).one_or_none(), "this region")
+    return found(connection.execute(_REGION, {"region_id": region_id}).one_or_none(), "this region")
 
 
 def find_region_by_name(connection: Connection, name: str) -> Record:
     """Return the region with this name. Raises `Sorry` if there is none."""
-    return _found(connection.execute(_REGION_BY_NAME, {"region_name": name}).one_or_none(), "this region")
+    return found(connection.execute(_REGION_BY_NAME, {"region_name": name}).one_or_none(), "this region")
 
 
 def running_items(
@@ -76,13 +76,13 @@ def running_items(
 def find_item(connection: Connection, item_id: int) -> Record:
     """Return the item with this id, even if its auction has ended. Raises `Sorry` if there is none."""
     item = _read_item(connection, items, item_id) or _read_item(connection, old_items, item_id)
-    return _found(item, "this item")
+    return found(item, "this item")
 
 
 def lock_running_item(connection: Connection, item_id: int, now: datetime) -> Record:
     """Return an item, locked until the transaction ends. Raises `Sorry` if it is missing or its auction has ended."""
     item = connection.execute(_LOCKED_ITEM, {"item_id": item_id}).one_or_none()
-    return require_running(_found(item or _read_item(connection, old_items, item_id), "this item"), now)
+    return require_running(found(item or _read_item(connection, old_items, item_id), "this item"), now)
 
 
 def require_running(item: Record, now: datetime) -> Record:
@@ -116,9 +116,3 @@ def purchase_price(item: Record) -> Decimal:
 
 def _read_item(connection: Connection, table: Table, item_id: int) -> Record | None:
     return connection.execute(_ITEM[table], {"item_id": item_id}).one_or_none()
-
-
-def _found(row: Record | None, what: str) -> Record:
-    if row is None:
-        raise Sorry(f"{what} does not exist.")
-    return row

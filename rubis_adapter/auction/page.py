@@ -67,3 +67,10 @@ class Sorry(PageRefused):
 
     status = HTTPStatus.OK
     template = "sorry.html"
+
+
+def found(row: Record | None, what: str) -> Record:
+    """Return the row of a query, or raise `Sorry` if there is none."""
+    if row is None:
+        raise Sorry(f"{what} does not exist.")
+    return row

@@ -288,7 +288,6 @@ def register_item(request: PageRequest) -> Page:
 
 _NAME_CHARACTERS_MAX: Final = 20
 _EMAIL_CHARACTERS_MAX: Final = 50
-_REGION_CHARACTERS_MAX: Final = 25
 
 
 def register_user(request: PageRequest) -> Page:
@@ -296,7 +295,7 @@ def register_user(request: PageRequest) -> Page:
     form, connection = request.form, request.connection
     names = {name: form.text(name, _NAME_CHARACTERS_MAX) for name in ("firstname", "lastname", "nickname", "password")}
     email = form.text("email", _EMAIL_CHARACTERS_MAX)
-    region = catalogue.find_region_by_name(connection, form.text("region", _REGION_CHARACTERS_MAX))
+    region = catalogue.find_region_by_name(connection, form.text("region", _REGION_NAME_CHARACTERS_MAX))
     if accounts.has_nickname(connection, names["nickname"]):
         raise NicknameTaken(f"The nickname {names['nickname']} is taken, please choose another one.")
     row = names | {"email": email, "rating": 0, "balance": Decimal("0.00"), "region": region.id}

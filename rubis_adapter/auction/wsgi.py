@@ -10,9 +10,8 @@ from pathlib import Path
 
 from rubis_adapter.auction.application import Unreported, UpdateReporter, create_application
 from rubis_adapter.databases import open_engine
-from rubis_adapter.update_manager.channel import UpdateSender
+from rubis_adapter.update_manager.channel import SocketReporter, UpdateSender
 from rubis_adapter.update_manager.manager import UpdateManager
-from rubis_adapter.update_manager.reporter import SocketReporter
 
 # waitress logs a queue warning whenever a request arrives before its only thread is idle, which would be one line per
 # request.

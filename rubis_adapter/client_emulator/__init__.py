@@ -11,9 +11,9 @@ perform the I/O.
 """
 
 from rubis_adapter.client_emulator.emulation import run_emulation
-from rubis_adapter.client_emulator.errors import EmulatorError, InvalidSettings, InvalidTransitionTable
 from rubis_adapter.client_emulator.report import EmulationReport
 from rubis_adapter.client_emulator.settings import EmulatorSettings, Phase, Progress
+from rubis_adapter.errors import EmulatorError, InvalidSettings, InvalidTransitionTable
 
 __all__ = [
     "EmulationReport",

@@ -4,14 +4,15 @@ import asyncio
 import json
 import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
 from rubis_adapter.client_emulator.emulation import run_emulation
-from rubis_adapter.client_emulator.errors import EmulatorError
 from rubis_adapter.client_emulator.report import EmulationReport
 from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings, Progress
 from rubis_adapter.client_emulator.transitions import MIX_NAMES
+from rubis_adapter.errors import EmulatorError
 from rubis_adapter.population.data_sets import DATA_SETS
 
 
@@ -34,46 +35,33 @@ def _address(text: str) -> tuple[str, int]:
     show_default=True,
     help="Multiplier for the think time, whose mean is 7 s.",
 )
-@click.option("--up-ramp", type=float, default=60.0, show_default=True, help="Seconds.")
+@click.option("--up-ramp", "up_ramp_s", type=float, default=60.0, show_default=True, help="Seconds.")
 @click.option(
-    "--session", type=float, default=240.0, show_default=True, help="Length of the measured phase, in seconds."
+    "--session",
+    "session_s",
+    type=float,
+    default=240.0,
+    show_default=True,
+    help="Length of the measured phase, in seconds.",
 )
-@click.option("--down-ramp", type=float, default=60.0, show_default=True, help="Seconds.")
+@click.option("--down-ramp", "down_ramp_s", type=float, default=60.0, show_default=True, help="Seconds.")
 @click.option("--seed", type=int, default=1, show_default=True, help="Use a new seed for each run on one database.")
-@click.option("--timeout", type=float, default=DEFAULT_TIMEOUT_S, show_default=True, help="Request timeout in seconds.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=float,
+    default=DEFAULT_TIMEOUT_S,
+    show_default=True,
+    help="Request timeout in seconds.",
+)
 @click.option("--images/--no-images", "loads_images", default=False, show_default=True, help="Fetch images too.")
 @click.option(
     "--report", type=click.Path(dir_okay=False, path_type=Path), help="Write the full report to this JSON file."
 )
-def main(
-    addresses: tuple[str, ...],
-    clients: int,
-    mix: str,
-    data_set: str,
-    think_time_scale: float,
-    up_ramp: float,
-    session: float,
-    down_ramp: float,
-    seed: int,
-    timeout: float,
-    loads_images: bool,
-    report: Path | None,
-) -> None:
+def main(addresses: tuple[str, ...], data_set: str, report: Path | None, **choices: Any) -> None:
     """Emulate users of the auction site at HOST:PORT, and print the results of the measured phase."""
     try:
-        settings = EmulatorSettings(
-            addresses=tuple(_address(text) for text in addresses),
-            clients=clients,
-            mix=mix,
-            users=DATA_SETS[data_set].users,
-            think_time_scale=think_time_scale,
-            up_ramp_s=up_ramp,
-            session_s=session,
-            down_ramp_s=down_ramp,
-            seed=seed,
-            timeout_s=timeout,
-            loads_images=loads_images,
-        )
+        settings = EmulatorSettings(tuple(map(_address, addresses)), users=DATA_SETS[data_set].users, **choices)
         result = asyncio.run(run_emulation(settings, _show))
     except EmulatorError as error:
         raise click.ClickException(str(error)) from error

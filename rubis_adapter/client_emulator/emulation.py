@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Final
 
 from rubis_adapter.client_emulator.emulated_client import EmulatedClient
-from rubis_adapter.client_emulator.errors import InvalidSettings
 from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.report import EmulationReport
 from rubis_adapter.client_emulator.settings import EmulatorSettings, EndSession, Phase, Progress
 from rubis_adapter.client_emulator.statistics import SessionStatistics
 from rubis_adapter.client_emulator.transitions import load_mix
 from rubis_adapter.client_emulator.visitor import Visitor
+from rubis_adapter.errors import InvalidSettings
 
 PROGRESS_INTERVAL_S: Final = 1.0
 FINISHING_POLL_S: Final = 0.05

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from rubis_adapter.client_emulator.errors import InvalidSettings
 from rubis_adapter.client_emulator.transitions import MIX_NAMES
+from rubis_adapter.errors import InvalidSettings
 from rubis_adapter.population.data_sets import DATA_SETS
 
 CLIENTS_MAX: Final = 50_000

@@ -9,8 +9,8 @@ from importlib import resources
 from random import Random
 from typing import Any, Final
 
-from rubis_adapter.client_emulator.errors import InvalidTransitionTable
 from rubis_adapter.client_emulator.interactions import BACK, END_OF_SESSION, Interaction
+from rubis_adapter.errors import InvalidTransitionTable
 
 MIX_NAMES: Final = ("bidding", "browsing")
 COLUMNS: Final[tuple[str, ...]] = (*Interaction, BACK, END_OF_SESSION)

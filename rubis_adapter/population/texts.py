@@ -34,17 +34,11 @@ def _words(section: str, key: str) -> Sequence[str]:
     return words
 
 
-@cache
-def _extras() -> Sequence[str]:
-    extras: Sequence[str] = tuple(_vocabulary()["extras"])
-    return extras
-
-
 def item_name(random: Random, category: str) -> str:
     """Generate a name of at most 100 characters for an item in `category`."""
     qualifier = random.choice(_words("qualifiers", category))
     thing = random.choice(_words("things", category))
-    extra = random.choice(_extras())
+    extra = random.choice(_vocabulary()["extras"])
     return f"{qualifier} {thing}, {extra}" if extra else f"{qualifier} {thing}"
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlalchemy import URL
 
-from rubis_adapter.tiers.tier_process import Account, TierProcess, accepts_connections
+from rubis_adapter.tiers.tier_process import Account, TierProcess, TierServer, accepts_connections
 
 APPLICATION: Final = "rubis_adapter.auction.wsgi:application"
 START_TIMEOUT_SECONDS: Final = 180.0
@@ -24,7 +24,7 @@ def lane_sockets(socket: Path, lanes: int) -> Sequence[Path]:
     return [socket, *(socket.with_stem(f"lane-{lane}") for lane in range(1, lanes))]
 
 
-class ApplicationServer(ABC):
+class ApplicationServer(TierServer, ABC):
     """Runs the auction site behind a Unix socket."""
 
     def __init__(
@@ -35,7 +35,7 @@ class ApplicationServer(ABC):
         self._run_dir = run_dir
         self.socket = run_dir / "application.sock"
         self._sockets = lane_sockets(self.socket, lanes)
-        environment = {
+        self._environment = {
             "PATH": os.environ.get("PATH", "/usr/bin:/bin"),
             "PYTHONPATH": os.pathsep.join(path for path in (str(_code_root()), *sys.path) if path),
             "PYTHONDONTWRITEBYTECODE": "1",
@@ -44,39 +44,16 @@ class ApplicationServer(ABC):
             "RUBIS_DATABASE_URL": database.render_as_string(hide_password=False),
             "RUBIS_UPDATE_SOCKET": str(update_socket or ""),
         }
-        command = (sys.executable, "-m", *self._module_and_options())
-        self._process = TierProcess(command, run_dir / "application.log", account, environment)
 
     def start(self) -> None:
         """Start the server and wait until it accepts connections. Raises `ProcessFailed`."""
         self._account.own_directory(self._run_dir)
-        self._process.start()
-        self._process.wait_until(
-            lambda: all(map(accepts_connections, self._sockets)), START_TIMEOUT_SECONDS, "accepted connections"
-        )
-
-    def stop(self) -> None:
-        """Stop the server. No request may be in progress."""
-        self._process.stop(self._stop_signal())
-
-    def kill(self) -> None:
-        """Kill the server."""
-        self._process.kill()
-
-    def is_running(self) -> bool:
-        """Return whether the server is running."""
-        return self._process.is_running()
-
-    @property
-    def pid(self) -> int:
-        """The server's process id. Workers are its children."""
-        return self._process.pid
+        command = (sys.executable, "-m", *self._module_and_options())
+        process = TierProcess(command, self._run_dir / "application.log", self._account, self._environment)
+        self._run(process, lambda: all(map(accepts_connections, self._sockets)), START_TIMEOUT_SECONDS)
 
     @abstractmethod
     def _module_and_options(self) -> Sequence[str]: ...
-
-    @abstractmethod
-    def _stop_signal(self) -> int: ...
 
 
 def _code_root() -> Path:

@@ -49,14 +49,7 @@ class DatabaseServer(TierServer, ABC):
         """Start the server and wait until it accepts connections. Raises `MissingProgram` or `ProcessFailed`."""
         self._account.own_directory(self._run_dir)
         process = TierProcess(self._command(), self._run_dir / "database.log", self._account)
-        process.start()
-        process.wait_until(self._answers, START_TIMEOUT_SECONDS, "accepted connections")
-        self._process = process
-
-    def stop(self) -> None:
-        """Shut the server down cleanly. Afterwards, all commits are on disk."""
-        if self._process is not None:
-            self._process.stop(self._stop_signal())
+        self._run(process, self._answers, START_TIMEOUT_SECONDS)
 
     def create_tables(self) -> None:
         """Create the database, its empty tables and the application's user. Rows come from a data set or a snapshot."""
@@ -90,6 +83,3 @@ class DatabaseServer(TierServer, ABC):
 
     @abstractmethod
     def _grants(self) -> Sequence[str]: ...
-
-    @abstractmethod
-    def _stop_signal(self) -> int: ...

@@ -26,14 +26,13 @@ _LANE_OPTIONS: Final = ("--preload", f"--config=python:{__name__}")
 class Gunicorn(ApplicationServer):
     """`gunicorn` with synchronous workers; it speaks the uwsgi protocol, not HTTP."""
 
+    _stop_signal = signal.SIGQUIT  # SIGTERM would wait for an idle worker
+
     def _module_and_options(self) -> Sequence[str]:
         places = (*(f"--bind=unix:{socket}" for socket in self._sockets), f"--worker-tmp-dir={self._run_dir}")
         lanes = len(self._sockets)
         workers = (f"--workers={lanes}", *(_LANE_OPTIONS if lanes > 1 else ()))
         return ("gunicorn", *places, *workers, *_OPTIONS, APPLICATION)
-
-    def _stop_signal(self) -> int:
-        return signal.SIGQUIT  # SIGTERM would wait for an idle worker
 
 
 def pre_fork(master: Any, worker: Any) -> None:

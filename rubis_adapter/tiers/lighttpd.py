@@ -55,8 +55,7 @@ _LANE: Final = """\
 class Lighttpd(WebServer):
     """`lighttpd` in one process."""
 
-    def _configuration_name(self) -> str:
-        return "lighttpd.conf"
+    _configuration_name = "lighttpd.conf"
 
     def _configuration(self, root: Path) -> str:
         further_lanes = enumerate(self._lane_sockets[1:], 1)

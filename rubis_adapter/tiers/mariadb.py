@@ -1,6 +1,5 @@
 """MariaDB as the database tier."""
 
-import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -110,6 +109,3 @@ class MariaDbServer(DatabaseServer):
     def _grants(self) -> Sequence[str]:
         user = f"'{APPLICATION_USER}'@'localhost'"
         return (f"CREATE USER {user}", f"GRANT SELECT, INSERT, UPDATE, DELETE ON {DATABASE}.* TO {user}")
-
-    def _stop_signal(self) -> int:
-        return signal.SIGTERM

@@ -78,8 +78,7 @@ _UPSTREAM: Final = "  upstream application{lane} {{ server unix:{socket} max_fai
 class Nginx(WebServer):
     """`nginx` with one worker."""
 
-    def _configuration_name(self) -> str:
-        return "nginx.conf"
+    _configuration_name = "nginx.conf"
 
     def _configuration(self, root: Path) -> str:
         sockets = [("", self._application_socket), *enumerate(self._lane_sockets)]

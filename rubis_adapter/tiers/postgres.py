@@ -41,6 +41,8 @@ _SETTINGS: Final = {
 class PostgresServer(DatabaseServer):
     """`postgres` with all settings on its command line."""
 
+    _stop_signal = signal.SIGINT  # "Fast shutdown". SIGTERM would wait for all clients to disconnect.
+
     def administrator_url(self) -> URL:
         """See `DatabaseServer`."""
         return self._url(ADMINISTRATOR)
@@ -92,10 +94,6 @@ class PostgresServer(DatabaseServer):
             f"CREATE ROLE {APPLICATION_USER} LOGIN",
             f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {APPLICATION_USER}",
         )
-
-    def _stop_signal(self) -> int:
-        # SIGINT selects "fast shutdown". SIGTERM would wait for all clients to disconnect.
-        return signal.SIGINT
 
 
 def _program(name: str) -> str:

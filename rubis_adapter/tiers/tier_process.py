@@ -223,7 +223,19 @@ def log_tail(log: Path) -> str:
 class TierServer:
     """A server that runs as one `TierProcess`, which its `start` creates."""
 
+    _stop_signal = signal.SIGTERM
+    """The signal that shuts the server down cleanly."""
     _process: TierProcess | None = None
+
+    def _run(self, process: TierProcess, is_ready: Callable[[], bool], timeout_seconds: float) -> None:
+        process.start()
+        self._process = process
+        process.wait_until(is_ready, timeout_seconds, "accepted connections")
+
+    def stop(self) -> None:
+        """Shut the server down cleanly. No request may be in progress. A database then has all commits on disk."""
+        if self._process is not None:
+            self._process.stop(self._stop_signal)
 
     def kill(self) -> None:
         """Kill the server, as in a crash."""

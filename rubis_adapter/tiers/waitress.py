@@ -29,13 +29,12 @@ _OPTIONS: Final = (
 class Waitress(ApplicationServer):
     """`waitress` with one executing thread in each process."""
 
+    _stop_signal = signal.SIGINT
+
     def _module_and_options(self) -> Sequence[str]:
         if len(self._sockets) > 1:
             return (__name__, *map(str, self._sockets))
         return _command(str(self.socket))
-
-    def _stop_signal(self) -> int:
-        return signal.SIGINT
 
 
 def _command(socket: str) -> list[str]:

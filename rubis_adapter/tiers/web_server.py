@@ -22,6 +22,8 @@ CACHE_CONTROL: Final = "public, max-age=3600"
 class WebServer(TierServer, ABC):
     """A web server with a generated configuration. It writes only to the run directory."""
 
+    _configuration_name: str
+
     def __init__(self, run_dir: Path, account: Account, application_socket: Path, lanes: int = 1) -> None:
         """`application_socket` is where the application server listens for requests without a lane, and for lane 0."""
         self._run_dir = run_dir
@@ -36,18 +38,11 @@ class WebServer(TierServer, ABC):
         # A killed nginx leaves its socket behind, and a new nginx does not replace it.
         self.socket.unlink(missing_ok=True)
         root = self._copy_static_pages()
-        configuration = self._run_dir / self._configuration_name()
+        configuration = self._run_dir / self._configuration_name
         configuration.write_text(self._configuration(root), encoding="utf-8")
         self._account.own(configuration)
         process = TierProcess(self._command(configuration), self._run_dir / "web.log", self._account)
-        process.start()
-        process.wait_until(lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS, "accepted connections")
-        self._process = process
-
-    def stop(self) -> None:
-        """Stop the server."""
-        if self._process is not None:
-            self._process.stop()
+        self._run(process, lambda: accepts_connections(self.socket), START_TIMEOUT_SECONDS)
 
     def _copy_static_pages(self) -> Path:
         """Copy the static pages to the run directory, because the server's account may be unable to read the
@@ -58,9 +53,6 @@ class WebServer(TierServer, ABC):
         for path in (root, *root.rglob("*")):
             self._account.own(path)
         return root
-
-    @abstractmethod
-    def _configuration_name(self) -> str: ...
 
     @abstractmethod
     def _configuration(self, root: Path) -> str: ...

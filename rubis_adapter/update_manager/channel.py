@@ -11,11 +11,12 @@ import select
 import selectors
 import socket
 import struct
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from rubis_adapter.errors import ServiceFailed
-from rubis_adapter.update_manager.manager import UPDATE_BYTES_MAX
+from rubis_adapter.update_manager.manager import UPDATE_BYTES_MAX, Result, UpdateManager
 
 _FRAME: Final = struct.Struct(">IQ")
 _SEQUENCE_BYTES: Final = 8
@@ -51,6 +52,30 @@ class UpdateSender:
             self._connection = socket.socket(socket.AF_UNIX)
             self._connection.connect(str(self._path))
         return self._connection
+
+
+class SocketReporter:
+    """Sends each request's update, if it has one, to the adapter. The site calls it before and after every request."""
+
+    def __init__(self, manager: UpdateManager, sender: UpdateSender) -> None:
+        """`manager` must observe the engine that the site uses."""
+        self._manager = manager
+        self._sender = sender
+
+    def begin(self, sequence: int, *, wants_update: bool) -> None:
+        """Start a request. Unless `wants_update` is set, no rows are read back."""
+        self._manager.begin(sequence, wants_update=wants_update)
+
+    def finish(self, sequence: int) -> bool:
+        """End a request and return whether an update was sent. Raises `OSError` if the adapter is unreachable."""
+        update = self._manager.finish()
+        if update:
+            self._sender.send(sequence, update)
+        return bool(update)
+
+    def run_read_only(self, request: Callable[[], Result]) -> Result | None:
+        """See `UpdateManager.run_read_only`."""
+        return self._manager.run_read_only(request)
 
 
 class UpdateReceiver:

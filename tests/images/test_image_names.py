@@ -9,7 +9,7 @@ from images.approval_key import make_key
 from images.approvals import newest_approved
 from images.catalog import Catalog
 from images.errors import ImageNotApproved, ImageRefused, ImageUnknown, RecipeUnknown
-from images.image_names import stored_image_name
+from images.manifest import stored_image_name
 from images.programs import add_program, resolve_program
 from images.recipe import RECIPES, define_image
 from tests.images.image_directories import put_image

@@ -9,9 +9,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from images.services.compiler import source_files
-from images.services.schema import DESCRIPTION_FILE
+from images.services.schema import DESCRIPTION_FILE, TEMPLATES
 from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
-from images.services.templates import TEMPLATES
 from replica_manager.admin.services.description_check import CELL_FILE, load_description
 from replica_manager.admin.services.errors import ServiceError
 

@@ -7,9 +7,8 @@ from images.build import build_definition
 from images.catalog import Catalog, Image
 from images.progress import Report
 from images.services.compiler import define_service
-from images.services.schema import DESCRIPTION_FILE, ServiceDescription
+from images.services.schema import DESCRIPTION_FILE, TEMPLATES, ServiceDescription, template_names
 from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
-from images.services.templates import TEMPLATES, template_names
 from replica_manager.admin.services.description_check import load_description
 
 

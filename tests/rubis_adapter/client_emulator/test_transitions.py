@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rubis_adapter.client_emulator.errors import InvalidTransitionTable
 from rubis_adapter.client_emulator.interactions import BACK, END_OF_SESSION, MODIFYING, STATIC, Interaction
 from rubis_adapter.client_emulator.transitions import (
     COLUMNS,
@@ -20,6 +19,7 @@ from rubis_adapter.client_emulator.transitions import (
     load_mix,
     parse_mix,
 )
+from rubis_adapter.errors import InvalidTransitionTable
 
 SESSIONS = 30_000
 """Mean session length is then known to 0.3 interactions, shares to 0.1 points."""

@@ -19,8 +19,7 @@ from exec_wrapper.main import USAGE_EXIT_CODE, load_adapter
 from exec_wrapper.service_adapter import ServiceAdapter
 
 from .channel_faults import FaultyLink
-from .order_file import OrderFile
-from .service_faults import FaultyAdapter
+from .service_faults import FaultyAdapter, OrderFile
 from .treachery import FaultInjector
 
 Serve = Callable[[ServiceAdapter, str, str], int]

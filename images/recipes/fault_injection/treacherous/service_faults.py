@@ -4,12 +4,12 @@ import logging
 import os
 import threading
 import time
+from pathlib import Path
 from typing import Any, Callable, Iterator, Optional, Sequence, cast
 
 from exec_wrapper.service_adapter import ConcurrentReader, Outcome, RequestContext, SequencedUpdate, ServiceAdapter
 
-from .order_file import OrderFile
-from .orders import FaultKind, find_orders
+from .orders import FaultKind, FaultOrder, encode_order, find_orders
 from .treachery import FaultInjector
 
 CRASH_EXIT_CODE = 86
@@ -21,6 +21,32 @@ _REQUEST_KINDS = (
 """The kinds for which a request that changes nothing is an occasion."""
 
 _logger = logging.getLogger("treacherous")
+
+
+class OrderFile:
+    """The file in which a domain stores its fault commands, one per line, so that they survive a restart.
+
+    Occasions are not stored, so their counts restart with each process.
+    """
+
+    def __init__(self, path: Optional[Path]) -> None:
+        """`path` need not exist yet. With `None`, the commands are lost when the process exits."""
+        self._path = path
+
+    def read(self) -> bytes:
+        """Return the stored commands in their text form."""
+        if self._path is None or not self._path.exists():
+            return b""
+        return self._path.read_bytes()
+
+    def append(self, order: FaultOrder) -> None:
+        """Append a command and sync the file."""
+        if self._path is None:
+            return
+        with self._path.open("ab") as file:
+            file.write(encode_order(order) + b"\n")
+            file.flush()
+            os.fsync(file.fileno())
 
 
 class FaultyAdapter:

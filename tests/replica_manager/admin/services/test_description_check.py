@@ -7,8 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from images.services.schema import ServiceDescription
-from images.services.templates import TEMPLATES, template_names
+from images.services.schema import TEMPLATES, ServiceDescription, template_names
 from replica_manager.admin.services.description_check import check_description, load_description
 from replica_manager.config.decode import section_type
 from replica_manager.config.findings import ConfigError

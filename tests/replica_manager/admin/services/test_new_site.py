@@ -13,8 +13,8 @@ from images.errors import RecipeInvalid
 from images.overlay import WHEELS_ROOT, collect_inputs
 from images.recipe import ImageDefinition, canonical_recipe
 from images.services.compiler import compile_description, define_service
+from images.services.schema import TEMPLATES, template_names
 from images.services.secrets import ensure_secrets
-from images.services.templates import TEMPLATES, template_names
 from replica_manager.admin.services.errors import ServiceError
 from replica_manager.admin.services.new_site import create_site
 from replica_manager.admin.services.site import Site, open_site
