@@ -63,5 +63,6 @@ def _steps(server: int, status: Mapping[str, Any]) -> Iterator[str]:
         parts = f", {repair['parts']} of {repair['parts_total']} parts" if repair["parts_total"] else ""
         yield step_text(repair["domain"], repair["step"] + parts)
     else:
-        starting = [row["domain"] for row in status["domains"] if "starting" in (row["role"], row.get("power"))]
-        yield from (step_text(domain, "boots") for domain in starting)
+        for row in status["domains"]:
+            if row["server"] == server and "starting" in (row["role"], row.get("power")):
+                yield step_text(row["domain"], "boots")
