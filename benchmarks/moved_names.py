@@ -14,7 +14,9 @@ MODULES = {
     ".evaluation.cell_system": ".evaluation.systems",
     ".evaluation.footprint_plot": ".evaluation.plots",
     ".evaluation.growth_plot": ".evaluation.plots",
+    ".evaluation.growth_run": ".evaluation.load_run",
     ".evaluation.least_squares": ".evaluation.growth_figures",
+    ".evaluation.native_speed": ".evaluation.run",
     ".evaluation.panels": ".evaluation.plots",
     ".evaluation.part_figures": ".evaluation.figures",
     ".evaluation.parts": ".evaluation.bench",
@@ -30,10 +32,13 @@ MODULES = {
     ".linearizability.operation": ".linearizability.model",
     ".null.release": ".null.run",
     ".null_cell": ".harness.cell",
+    ".recovery.data_set": ".recovery.session",
+    ".recovery.growth": ".recovery.large_state",
     ".replicated_logs.errors": ".replicated_logs.systems",
     ".replicated_logs.member_front": ".replicated_logs.member_protocol",
     ".replicated_logs.member_processes": ".replicated_logs.systems",
     ".request_profile.rows": ".request_profile.benchmark",
+    ".sites.article": ".sites.flows",
 }
 
 NAMES: dict[str, str] = {}

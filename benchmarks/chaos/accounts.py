@@ -1,15 +1,17 @@
-"""The bookkeeping of a chaos run's load, and the interface of that load. Pure.
+"""The bookkeeping of a chaos run's load, which is pure, and the base class of that load.
 
 `Tally` counts replies and failures. `Ledger` tracks writes: each carries a unique token, and at the end every
 acknowledged token must be in every database exactly once.
 """
 
+import time
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Protocol
 
+from benchmarks.harness.load.thread import LoadThread
 from images.fault_orders import FaultOrder
 
 
@@ -102,40 +104,43 @@ class Tally:
         self.per_second += [0] * (second + 1 - len(self.per_second))
 
 
-class Load(Protocol):
+class Load(ABC):
     """Clients that keep sending requests to the cell during all faults."""
 
-    tally: Tally
-    ledger: Ledger
+    def __init__(self, thread: LoadThread, quiet_timeout_s: float) -> None:
+        self.tally = Tally(time.monotonic())
+        self.ledger = Ledger()
+        self._thread = thread
+        self._quiet_timeout_s = quiet_timeout_s
 
     def start(self) -> None:
         """Start the clients; return just before they send their first requests."""
-        ...
+        self._thread.start()
 
+    @abstractmethod
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
         """Send a request that commands a domain to misbehave, and wait for the reply.
 
         Raises:
             LoadFailed: the request was not answered.
         """
-        ...
 
     def require_running(self) -> None:
         """Raise `LoadFailed` if the load has stopped."""
-        ...
+        self._thread.require_running()
 
+    @abstractmethod
     def write_once(self) -> None:
         """Send one write without a token. This causes refreshes when the clients write rarely or have stopped.
 
         Raises:
             LoadFailed: the request was not answered.
         """
-        ...
 
     def become_quiet(self) -> None:
         """Stop sending new requests and wait for those in flight. Idempotent."""
-        ...
+        self._thread.become_quiet(self._quiet_timeout_s)
 
     def stop(self, timeout_s: float) -> None:
         """Stop the load, abandoning requests that take longer than `timeout_s`. Idempotent."""
-        ...
+        self._thread.stop(timeout_s)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
-from benchmarks.chaos.accounts import Ledger, Tally
+from benchmarks.chaos.accounts import Load
 from benchmarks.chaos.auction_tokens import DATA_SET, Marker
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
@@ -98,36 +98,26 @@ class FailoverProxyProcess:
                 self._process.wait()
 
 
-class AuctionLoad:
+class AuctionLoad(Load):
     """A `Load` of emulated RUBiS users."""
 
     def __init__(self, settings: AuctionSettings) -> None:
         """Prepare the load; `start` runs it."""
         require_descriptors(settings.clients)
-        self.tally = Tally(time.monotonic())
-        self.ledger = Ledger()
+        super().__init__(LoadThread(self._work), QUIET_TIMEOUT_S)
         self._settings = settings
         self.marker = Marker()
         self._proxy = FailoverProxyProcess(settings.config, settings.log)
-        self._thread = LoadThread(self._work)
 
     def start(self) -> None:
         """See `Load.start`."""
         self._proxy.start()
         self.tally.began_s = time.monotonic()
-        self._thread.start()
-
-    def require_running(self) -> None:
-        """See `Load.require_running`."""
-        self._thread.require_running()
-
-    def become_quiet(self) -> None:
-        """See `Load.become_quiet`."""
-        self._thread.become_quiet(QUIET_TIMEOUT_S)
+        super().start()
 
     def stop(self, timeout_s: float) -> None:
         """See `Load.stop`."""
-        self._thread.stop(timeout_s)
+        super().stop(timeout_s)
         self._proxy.stop(timeout_s)
 
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.chaos.accounts import Ledger, Tally
+from benchmarks.chaos.accounts import Load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.load.thread import LoadThread, Phases
 from benchmarks.linearizability.recorded import HistoryWriter
@@ -44,32 +44,14 @@ class KeyValueSettings:
     history: Path
 
 
-class KeyValueLoad:
+class KeyValueLoad(Load):
     """A `Load` of key-value clients with failover."""
 
-    def __init__(self, settings: KeyValueSettings, on_note: Callable[[Noted], None]) -> None:
+    def __init__(self, settings: KeyValueSettings, on_note: Callable[[Noted], None] = lambda _: None) -> None:
         """Prepare the load. `on_note` is called in the load's thread when a connection to a server changes."""
-        self.tally = Tally(time.monotonic())
-        self.ledger = Ledger()
+        super().__init__(LoadThread(self._work, settings.namespace), QUIET_TIMEOUT_S)
         self.settings = settings
         self._on_note = on_note
-        self._thread = LoadThread(self._work, settings.namespace)
-
-    def start(self) -> None:
-        """See `Load.start`."""
-        self._thread.start()
-
-    def require_running(self) -> None:
-        """See `Load.require_running`."""
-        self._thread.require_running()
-
-    def become_quiet(self) -> None:
-        """See `Load.become_quiet`."""
-        self._thread.become_quiet(QUIET_TIMEOUT_S)
-
-    def stop(self, timeout_s: float) -> None:
-        """See `Load.stop`."""
-        self._thread.stop(timeout_s)
 
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
         """See `Load.inject_fault`."""

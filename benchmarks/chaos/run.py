@@ -31,7 +31,6 @@ from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
 from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.client.failover_values import Noted
 from replica_manager.config.member_addresses import framed_address
 from replica_manager.lab.cell import wait_for
 from replica_manager.protocol.control_errors import ControlError
@@ -162,7 +161,7 @@ class _Run:
             self._schedule.seed,
             directory / "history.jsonl",
         )
-        return KeyValueLoad(settings, _ignore_note)
+        return KeyValueLoad(settings)
 
     def execute(self) -> dict[str, Any]:
         """Run the schedule and return the report."""
@@ -410,10 +409,6 @@ class _Run:
             "redundancy_restored_s": injected.restored_s,
             "throughput_rps": tally.per_second[max(0, math.floor(at_s)) : end],
         }
-
-
-def _ignore_note(_note: Noted) -> None:
-    """Ignore a client's notice about its connections; the run does not check them."""
 
 
 # -- resuming a series of schedules ----------------------------------------------------------------------------

@@ -30,6 +30,15 @@ def bench() -> None:
     """Run a benchmark and write a report."""
 
 
+def _chosen(options: dict[str, Any]) -> dict[str, Any]:
+    """Drop the duplicates from repeatable options, and omit those that were not given, so that defaults apply."""
+    return {
+        name: tuple(dict.fromkeys(value)) if isinstance(value, tuple) else value
+        for name, value in options.items()
+        if value != ()
+    }
+
+
 # -- the evaluation, the null service, replicated logs and the profile -----------------------------------------
 
 
@@ -87,7 +96,7 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
             f"images contain only the data set {IMAGES_DATA_SET}; use --driver subprocess for another one"
         )
     if choices["driver"] == "native":
-        from benchmarks.evaluation.native_speed import native_driver
+        from benchmarks.evaluation.run import native_driver
 
         choices["driver"] = native_driver(images.absolute(), progress())
     place = (directory or data_directory() / "bench" / name).absolute()
@@ -131,16 +140,7 @@ def run_command(output: str, name: str, directory: Path | None, images: Path, fr
     show_default=True,
     help="Cell mode; repeatable. crash and appbft are baselines.",
 )
-def null_command(
-    directory: Path,
-    session_s: float,
-    rounds: int,
-    release: bool,
-    memory_requests: int,
-    durabilities: tuple[Literal["sync", "async", "none"], ...],
-    modes: tuple[Literal["spare", "crash", "appbft"], ...],
-    output: str,
-) -> None:
+def null_command(directory: Path, release: bool, output: str, **options: Any) -> None:
     """Measure the cost of replication with a service that does no work.
 
     Runs the key-value service in child processes with f = 1 and 128-byte reads and writes. In turn, the same client
@@ -148,15 +148,7 @@ def null_command(
     """
     from benchmarks.null.run import NullSettings, run_null_benchmark, summary_lines
 
-    settings = NullSettings(
-        directory.absolute(),
-        session_s,
-        rounds=rounds,
-        memory_requests=memory_requests,
-        durabilities=tuple(dict.fromkeys(durabilities)),
-        modes=tuple(dict.fromkeys(modes)),
-        has_release=release,
-    )
+    settings = NullSettings(directory.absolute(), has_release=release, **_chosen(options))
     document = run_null_benchmark(settings, progress())
     show(document, output, summary_lines(document), directory)
 
@@ -191,17 +183,7 @@ def null_command(
 @rounds_option()
 @session_option(default_s=4, least_s=0.5)
 @number_option("--warm-up-s", click.FloatRange(0.1, 60), default=1, help="Warm-up before each.")
-def agreement_command(
-    directory: Path,
-    systems: tuple[Literal["spare", "etcd", "pysyncobj"], ...],
-    durabilities: tuple[Literal["sync", "none"], ...],
-    outstanding: tuple[int, ...],
-    payload_bytes: tuple[int, ...],
-    rounds: int,
-    session_s: float,
-    warm_up_s: float,
-    output: str,
-) -> None:
+def agreement_command(directory: Path, output: str, **options: Any) -> None:
     """Compare the agreement stage alone with etcd and PySyncObj.
 
     Each system runs three members on loopback. Figures have 95 % confidence intervals, and ratios are taken within each
@@ -210,37 +192,21 @@ def agreement_command(
     """
     from benchmarks.replicated_logs.benchmark import LogSettings, run_log_benchmark
 
-    settings = LogSettings(
-        directory.absolute(),
-        tuple(dict.fromkeys(systems)),
-        tuple(dict.fromkeys(durabilities)) or LogSettings.durabilities,
-        tuple(dict.fromkeys(outstanding)) or LogSettings.outstanding,
-        tuple(dict.fromkeys(payload_bytes)) or LogSettings.payload_bytes,
-        rounds,
-        warm_up_s,
-        session_s,
-    )
-    document = run_log_benchmark(settings, progress())
+    document = run_log_benchmark(LogSettings(directory.absolute(), **_chosen(options)), progress())
     _show_logs(document, output, directory)
 
 
 @bench.command("etcd")
 @output_option
 @directory_option("bench/etcd")
-@click.option("--clients", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True)
+@click.option(
+    "--clients", "outstanding", type=click.IntRange(1, 512), multiple=True, default=(1, 64), show_default=True
+)
 @number_option("--payload-bytes", click.IntRange(1, 512 * 1024), default=128, help="Value size.")
 @click.option("--shared-connection", is_flag=True, help="Use one connection for all clients, instead of one each.")
 @judged_rounds_option
 @session_option(default_s=2, least_s=0.5)
-def etcd_command(
-    directory: Path,
-    clients: tuple[int, ...],
-    payload_bytes: int,
-    shared_connection: bool,
-    rounds: int,
-    session_s: float,
-    output: str,
-) -> None:
+def etcd_command(directory: Path, payload_bytes: int, shared_connection: bool, output: str, **options: Any) -> None:
     """Compare a whole cell of the key-value service with etcd.
 
     Both run on loopback, tolerate one fault, and sync their logs before they acknowledge a write. Each client writes
@@ -256,12 +222,10 @@ def etcd_command(
         directory.absolute(),
         systems=("cell", "etcd"),
         durabilities=("sync",),
-        outstanding=tuple(dict.fromkeys(clients)),
         payload_bytes=(payload_bytes,),
-        rounds=rounds,
         warm_up_s=0.5,
-        session_s=session_s,
         shares_connection=shared_connection,
+        **_chosen(options),
     )
     document = run_log_benchmark(settings, progress())
     figures = list(etcd_figures(Sample(**sample) for sample in document["samples"]))
@@ -326,19 +290,7 @@ def profile_command(directory: Path, ordered: bool, output: str, **load: Any) ->
 @choices_option("--fault", "faults", ["lie", "kill"], "Fault to inject.  [default: both]")
 @number_option("--samples", click.IntRange(1, 1000), default=5, help="Faults per point.")
 @click.option("--quick", is_flag=True, help="A smoke test: one batch size, two samples, one round.")
-def faults_command(
-    directory: Path,
-    images: Path,
-    driver: Literal["libvirt", "lxc", "subprocess"],
-    parts: tuple[Literal["wake-up", "latency", "throughput", "outage"], ...],
-    sizes: tuple[int, ...],
-    services: tuple[Literal["key-value", "rubis"], ...],
-    modes: tuple[Literal["suspended", "running"], ...],
-    faults: tuple[Literal["lie", "kill"], ...],
-    samples: int,
-    quick: bool,
-    output: str,
-) -> int:
+def faults_command(directory: Path, images: Path, quick: bool, output: str, **options: Any) -> int:
     """Measure how long clients wait when something fails.
 
     The parts are: the time to pause and resume a domain; the worst-case latency of fault handling (the passive replica
@@ -346,22 +298,15 @@ def faults_command(
     replica crashes; and the outage when a server is killed, frozen or partitioned. Virtual machines and containers need
     root; virtual machines take one to two hours. The exit code is 1 if a target is missed.
     """
-    from benchmarks.faults.run import PARTS, FaultBenchmark, FaultSettings, summary_lines
+    from benchmarks.faults.run import FaultBenchmark, FaultSettings, summary_lines
     from benchmarks.faults.throughput import ThroughputSettings
 
-    settings = FaultSettings(
-        directory.absolute(),
-        images.absolute(),
-        driver,
-        parts or PARTS,
-        services or (("key-value",) if quick else FaultSettings.services),
-        sizes or ((100,) if quick else FaultSettings.sizes),
-        modes or (("suspended",) if quick else FaultSettings.modes),
-        faults or FaultSettings.faults,
-        2 if quick else samples,
-        ThroughputSettings(saturation_s=2, before_s=2, after_s=3, rounds=1) if quick else ThroughputSettings(),
-        ("killed",) if quick else FaultSettings.outages,
-    )
+    options = {name: value for name, value in options.items() if value != ()}
+    if quick:
+        options = {"services": ("key-value",), "sizes": (100,), "modes": ("suspended",), **options, "samples": 2}
+        options["throughput"] = ThroughputSettings(saturation_s=2, before_s=2, after_s=3, rounds=1)
+        options["outages"] = ("killed",)
+    settings = FaultSettings(directory.absolute(), images.absolute(), **options)
     document = FaultBenchmark(settings, progress()).run()
     return _conclude(document, summary_lines(document), directory, output)
 
@@ -417,11 +362,9 @@ def recovery_command(
     memory; both always use child processes. Virtual machines and containers need root and take one to two hours. The
     same command resumes an interrupted run. The exit code is 1 if a target is missed.
     """
-    from benchmarks.recovery.data_set import DataSetSettings
-    from benchmarks.recovery.growth import GrowthSettings
-    from benchmarks.recovery.large_state import StateSettings
+    from benchmarks.recovery.large_state import GrowthSettings, StateSettings
     from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
-    from benchmarks.recovery.session import SessionSettings
+    from benchmarks.recovery.session import DataSetSettings, SessionSettings
 
     settings = RecoverySettings(
         directory.absolute(),

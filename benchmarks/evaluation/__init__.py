@@ -13,7 +13,7 @@ result. A *stage* is a sequence of points that share running systems. A *figure*
 
 `run` connects the steps: `profile` → `matrix` (the points and their order) → `measurement` (the points that the journal
 lacks) → `figures` → `tables` and `plots`. `measurement` takes each sample through `bench`, which uses `systems`,
-`load_run`, `growth_run`, `update_cost` and `meter`.
+`load_run`, `update_cost` and `meter`.
 
 All systems run together and take turns, and figures are medians of per-round ratios, so that drift of the machine
 cancels out. Bursty costs are compared as sums. CPU time comes from the kernel. Cost formulas use the encoders'

@@ -9,8 +9,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.evaluation.growth_run import fill_state, measure_growth, measure_recovery
-from benchmarks.evaluation.load_run import measure
+from benchmarks.evaluation.load_run import fill_state, measure, measure_growth, measure_recovery
 from benchmarks.evaluation.matrix import (
     CrashWork,
     GrowthWork,

@@ -27,6 +27,7 @@ from benchmarks.evaluation.growth_model import (
     syncs_at_most,
 )
 from benchmarks.evaluation.samples import GrowthSample, StateSample
+from benchmarks.harness.statistics import grouped
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -89,17 +90,13 @@ def _of_growth(samples: Mapping[str, Any]) -> Iterator[Any]:
 
 def growth_points(samples: Mapping[str, Any]) -> list[GrowthPoint]:
     """Return one point per shape, in ascending order. Rounds are pooled, so each is weighted by its requests."""
-    groups: dict[tuple[int, int, int], list[GrowthSample]] = {}
-    for sample in growth_samples(samples):
-        groups.setdefault(sample.shape, []).append(sample)
+    groups = grouped(growth_samples(samples), lambda sample: sample.shape)
     return [_point(group) for _, group in sorted(groups.items())]
 
 
 def state_points(samples: Mapping[str, Any]) -> list[StatePoint]:
     """Return one point per state size, in ascending order, with the medians over the rounds."""
-    groups: dict[int, list[StateSample]] = {}
-    for sample in state_samples(samples):
-        groups.setdefault(sample.state_bytes, []).append(sample)
+    groups = grouped(state_samples(samples), lambda sample: sample.state_bytes)
     return [_state_point(group) for _, group in sorted(groups.items())]
 
 

@@ -35,7 +35,7 @@ from benchmarks.evaluation.samples import LoadSample
 from benchmarks.evaluation.tables import groups
 from benchmarks.faults import plots as fault_plots
 from benchmarks.harness.report import PRINT_DOTS_PER_INCH, pyplot, save_figure
-from benchmarks.harness.statistics import median_interval
+from benchmarks.harness.statistics import Interval, median_interval
 from benchmarks.recovery import plots as recovery_plots
 
 # -- names, colors and layout ----------------------------------------------------------------------------------
@@ -226,11 +226,30 @@ def _of_other_benchmarks(samples: Mapping[str, Any], directory: Path) -> list[Pa
     return files
 
 
-def _errors(axes: Axes, x: Sequence[float], groups: Sequence[Sequence[float]], **style: Any) -> None:
-    """Draw the median of each group, with its confidence interval as an error bar."""
-    rows = [median_interval(group) for group in groups]
-    below, above = ([row.value - row.low for row in rows], [row.high - row.value for row in rows])
-    axes.errorbar(x, [row.value for row in rows], yerr=(below, above), capsize=2, lw=1.2, ms=4, **style)
+def _mode_lines(
+    axes: Axes,
+    samples: Sequence[LoadSample],
+    place: Callable[[LoadSample], int],
+    value: Callable[[LoadSample], float | None],
+) -> None:
+    """Draw a line per mode through the median at each place, with its confidence interval as an error bar."""
+    for mode in modes_in(samples):
+        measured = [(place(one), y) for one in samples if one.mode == mode and (y := value(one)) is not None]
+        if x := sorted({at for at, _ in measured}):
+            rows = [median_interval([y for at, y in measured if at == here]) for here in x]
+            errors = ([row.value - row.low for row in rows], [row.high - row.value for row in rows])
+            style = {"label": NAMES[mode], "color": COLORS[mode], "marker": MARKERS[mode]}
+            axes.errorbar(x, [row.value for row in rows], yerr=errors, capsize=2, lw=1.2, ms=4, **style)
+
+
+def _median_bars(axes: Axes, bars: Sequence[tuple[str, Sequence[float], str]], width: float) -> list[Interval]:
+    """Draw the median of each `(label, values, color)` with its confidence interval, and return the intervals."""
+    rows = [median_interval(values) for _, values, _ in bars]
+    for number, (row, (_, _, color)) in enumerate(zip(rows, bars, strict=True)):
+        axes.bar(number, row.value, width, yerr=([row.value - row.low], [row.high - row.value]), capsize=2, color=color)
+    axes.set_xticks(range(len(bars)), [label for label, _, _ in bars])
+    axes.grid(visible=False, axis="x")
+    return rows
 
 
 # -- throughput ------------------------------------------------------------------------------------------------
@@ -241,34 +260,18 @@ def _throughput(samples: Sequence[LoadSample], file: Path) -> None:
     paused = [sample for sample in samples if sample.think_time_scale > 0]
     saturated = [sample for sample in samples if sample.think_time_scale == 0]
     with panels(file, 3) as (rate, latency, full):
-        for mode in modes_in(samples):
-            by_clients: dict[int, list[LoadSample]] = {}
-            for sample in paused:
-                if sample.mode == mode:
-                    by_clients.setdefault(sample.clients, []).append(sample)
-            clients = sorted(by_clients)
-            style = {"label": NAMES[mode], "color": COLORS[mode], "marker": MARKERS[mode]}
-            if clients:
-                _errors(rate, clients, [[s.throughput_rps for s in by_clients[n]] for n in clients], **style)
-                _errors(latency, clients, [[s.p50_ms for s in by_clients[n]] for n in clients], **style)
+        _mode_lines(rate, paused, lambda sample: sample.clients, lambda sample: sample.throughput_rps)
+        _mode_lines(latency, paused, lambda sample: sample.clients, lambda sample: sample.p50_ms)
         pause_s = 7 * max((sample.think_time_scale for sample in paused), default=0.0)
         for axes, label in ((rate, "throughput [requests/s]"), (latency, "median latency [ms]")):
             axes.set(xlabel=f"clients, mean think time {pause_s:.1f} s", ylabel=label)
             axes.set(xlim=(0, 1.06 * axes.get_xlim()[1]), ylim=(0, 1.06 * axes.get_ylim()[1]))
         if rate.lines:
             rate.legend()
-        _mode_bars(full, saturated, lambda sample: sample.throughput_rps)
+        rates = {mode: [one.throughput_rps for one in saturated if one.mode == mode] for mode in modes_in(saturated)}
+        _median_bars(full, [(NAMES[mode].split()[-1], rates[mode], COLORS[mode]) for mode in rates], 0.65)
         most = max((sample.clients for sample in saturated), default=0)
         full.set(ylabel="throughput [requests/s]", xlabel=f"{most} clients without think time")
-
-
-def _mode_bars(axes: Axes, samples: Sequence[LoadSample], value: Callable[[LoadSample], float]) -> None:
-    for number, mode in enumerate(modes_in(samples)):
-        row = median_interval([value(sample) for sample in samples if sample.mode == mode])
-        error = ([row.value - row.low], [row.high - row.value])
-        axes.bar(number, row.value, 0.65, yerr=error, capsize=2, color=COLORS[mode])
-    axes.set_xticks(range(len(modes_in(samples))), [NAMES[mode].split()[-1] for mode in modes_in(samples)])
-    axes.grid(visible=False, axis="x")
 
 
 # -- requests and updates --------------------------------------------------------------------------------------
@@ -283,15 +286,11 @@ def _update_cost(rounds: Sequence[Mapping[str, float]], file: Path) -> None:
         (f"update applied\nin a batch of {size}", "batch_update_ms", "#117733"),
     )
     with panels(file, 1, 4.2) as (axes,):
-        for number, (_, key, color) in enumerate(bars):
-            row = median_interval([one[key] for one in rounds])
-            error = ([row.value - row.low], [row.high - row.value])
-            axes.bar(number, row.value, 0.6, yerr=error, capsize=2, color=color)
+        rows = _median_bars(axes, [(label, [one[key] for one in rounds], color) for label, key, color in bars], 0.6)
+        for number, row in enumerate(rows):
             axes.annotate(f"{row.value:.3g} ms", (number, row.high), (0, 3), textcoords="offset points", ha="center")
-        axes.set_xticks(range(len(bars)), [label for label, _, _ in bars])
         axes.set(ylabel="time per request or update [ms]")
         axes.margins(y=0.15)
-        axes.grid(visible=False, axis="x")
 
 
 # -- CPU over time ---------------------------------------------------------------------------------------------
@@ -336,23 +335,10 @@ def _scaling(samples: Sequence[LoadSample], file: Path) -> None:
     )
     with panels(file, len(values)) as row:
         for axes, (title, value) in zip(row, values, strict=True):
-            for mode in modes_in(samples):
-                points = _by_faults([sample for sample in samples if sample.mode == mode], value)
-                if points:
-                    style = {"label": NAMES[mode], "color": COLORS[mode], "marker": MARKERS[mode]}
-                    _errors(axes, list(points), list(points.values()), **style)
+            _mode_lines(axes, samples, lambda sample: sample.f, value)
             axes.set(xlabel="faults tolerated, f", ylabel=title, ylim=(0, None))
             axes.set_xticks(sorted({sample.f for sample in samples}))
         row[0].legend()
-
-
-def _by_faults(samples: Sequence[LoadSample], value: Callable[[LoadSample], float | None]) -> dict[int, list[float]]:
-    found: dict[int, list[float]] = {}
-    for sample in samples:
-        one = value(sample)
-        if one is not None:
-            found.setdefault(sample.f, []).append(one)
-    return dict(sorted(found.items()))
 
 
 def _divided(value: float | None, by: float) -> float | None:

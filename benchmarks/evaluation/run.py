@@ -1,5 +1,6 @@
 """`spare bench run`: measures the points that the journal lacks, then writes the results, tables and plots."""
 
+import asyncio
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -14,10 +15,14 @@ from benchmarks.evaluation.profile import Profile
 from benchmarks.evaluation.samples import RUN
 from benchmarks.evaluation.systems import Place, may_make_networks, remove_all_systems
 from benchmarks.evaluation.tables import report_text
+from benchmarks.harness.cell import KEY_VALUE, Driver, build_image
 from benchmarks.harness.environment import commit, environment, require_real_disk
 from benchmarks.harness.journal import Journal
 from benchmarks.harness.report import Report, can_plot, write_report
 from benchmarks.harness.run_directory import DATABASES
+from images.catalog import Catalog
+from replica_manager.hypervisor.libvirt_selection import acceleration_chooser
+from replica_manager.hypervisor.qemu.acceleration import AccelerationChoice
 
 
 @dataclass(frozen=True)
@@ -123,3 +128,25 @@ class Evaluation:
         if not can_plot(self._report):
             return []
         return [str(file) for file in plot_all(self._settings.profile, journal.samples, directory)]
+
+
+# -- the native driver ---------------------------------------------------------------------------------------
+# `--driver native`: chooses the driver that runs isolated domains at native speed on this host.
+
+
+def native_driver(images: Path, report: Report) -> Driver:
+    """Return `libvirt` if a test guest runs successfully with KVM, otherwise `lxc`. Servers use the same probe.
+
+    Raises:
+        ImageError: the image that provides the test guest's kernel cannot be built.
+    """
+    image = Catalog(images).resolve(build_image(KEY_VALUE.image, images, report))
+    choice = asyncio.run(acceleration_chooser("auto", images).explain(image.kernel))
+    driver = driver_for(choice)
+    report(f"driver {driver}: {choice.reason}")
+    return driver
+
+
+def driver_for(choice: AccelerationChoice) -> Driver:
+    """Return the driver that avoids emulation, given the result of the probe."""
+    return "libvirt" if choice.acceleration == "kvm" else "lxc"

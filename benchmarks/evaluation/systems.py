@@ -187,47 +187,42 @@ READY_TIMEOUT_S = 600.0
 _CARD_SUFFIX = "-card"
 
 
+@dataclass(frozen=True)
 class CellSystem:
-    """A cell of any mode. Implements `System`."""
+    """A running cell of any mode. Implements `System`."""
 
-    def __init__(self, key: SystemKey, cell: MeasuredCell) -> None:
-        """Wrap a running cell."""
-        self.key = key
-        self._cell = cell
-
-    @property
-    def cell(self) -> MeasuredCell:
-        """The underlying cell, for operations that `System` does not offer."""
-        return self._cell
+    key: SystemKey
+    cell: MeasuredCell
+    """For operations that `System` does not offer."""
 
     @property
     def addresses(self) -> list[Address]:
         """See `System`."""
-        return self._cell.client_addresses
+        return self.cell.client_addresses
 
     def among_clients(self, action: Callable[[], ResultT]) -> ResultT:
         """See `System`."""
-        return self._cell.among_clients(action)
+        return self.cell.among_clients(action)
 
     def components(self) -> list[Component]:
         """See `System`."""
-        found = [_member(record) for record in self._cell.records()]
-        for name, row in sorted(self._cell.rows().items()):
+        found = [_member(record) for record in self.cell.records()]
+        for name, row in sorted(self.cell.rows().items()):
             # A domain without a process has just exited or is about to boot.
             with suppress(LookupError):
                 if row["role"] != "retired":
-                    pid = self._cell.domain_process(name).pid
+                    pid = self.cell.domain_process(name).pid
                     found.append(Component(name, row["role"], row["server"], pid, is_family=True))
         return found
 
     def carried(self) -> Bytes:
         """See `System`. Loopback counters mix all traffic, so on loopback this returns the managers' own counters."""
-        if self._cell.config.cell.network == "loopback":
-            sent = {f"manager {s['server']}": int(s["counters"]["peer_bytes_sent"]) for s in self._cell.statuses()}
+        if self.cell.config.cell.network == "loopback":
+            sent = {f"manager {s['server']}": int(s["counters"]["peer_bytes_sent"]) for s in self.cell.statuses()}
             return Bytes(None, sent)
         public: dict[str, int] = {}
         private: dict[str, int] = {}
-        for record in self._cell.records():
+        for record in self.cell.records():
             name = _member(record).name
             cards = {card.removesuffix(_CARD_SUFFIX): both for card, both in _cards(record).items()}
             if PRIVATE in cards:
@@ -238,7 +233,7 @@ class CellSystem:
 
     def refreshes(self, since_us: int) -> list[Refresh]:
         """See `System`."""
-        found = ((s["server"], s.get("last_refresh")) for s in self._cell.statuses())
+        found = ((s["server"], s.get("last_refresh")) for s in self.cell.statuses())
         return [
             Refresh(server, last["updates"], round(last["duration_ms"], 3))
             for server, last in found
@@ -247,11 +242,11 @@ class CellSystem:
 
     def is_done(self) -> bool:
         """See `System`."""
-        return self._cell.is_done()
+        return self.cell.is_done()
 
     def wait_until_ready(self) -> None:
         """See `System`."""
-        wait_until(self._cell.is_whole, f"{self.key.key} serves with all its domains", READY_TIMEOUT_S)
+        wait_until(self.cell.is_whole, f"{self.key.key} serves with all its domains", READY_TIMEOUT_S)
 
 
 def _member(record: ProcessRecord) -> Component:

@@ -9,6 +9,7 @@ from benchmarks.evaluation.figures import load_samples
 from benchmarks.evaluation.growth_figures import growth_lines
 from benchmarks.evaluation.load_figures import scaling_samples
 from benchmarks.evaluation.samples import LoadSample
+from benchmarks.harness.statistics import grouped
 
 MIB = 1 << 20
 KIB = 1 << 10
@@ -33,10 +34,7 @@ _HEAD = (
 
 def groups(samples: Sequence[LoadSample]) -> Sequence[Sequence[LoadSample]]:
     """Group the samples by system and load, in order of first appearance."""
-    found: dict[tuple[str, int, float], list[LoadSample]] = {}
-    for sample in samples:
-        found.setdefault((sample.system, *sample.load_key), []).append(sample)
-    return list(found.values())
+    return list(grouped(samples, lambda sample: (sample.system, *sample.load_key)).values())
 
 
 def _row(group: Sequence[LoadSample]) -> str:

@@ -205,23 +205,18 @@ def time_left_s(done: int, total: int, elapsed_s: float) -> float:
 
 def targets(document: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the timing targets of the measured parts, each with its measured value and whether it is met."""
-    found = []
-    for row in document.get("wake_up", ()):
-        value = row["median_ms"]
-        found.append(
-            _target(f"{row['action']}: median ms", value, TARGET_WAKE_UP_MS, is_met=value <= TARGET_WAKE_UP_MS)
-        )
+    found = [
+        _target(f"{row['action']}: median ms", row["median_ms"], TARGET_WAKE_UP_MS)
+        for row in document.get("wake_up", ())
+    ]
     for (service, fault, size, mode), value in worst_medians(document["latency"]).items():
         if service == "key-value" and size == TARGET_UPDATES:
-            target = LATENCY_TARGETS_MS[mode]
-            is_met = value is not None and value <= target
-            found.append(_target(f"{fault}, batch {size}, {mode}: median ms", value, target, is_met=is_met))
+            found.append(_target(f"{fault}, batch {size}, {mode}: median ms", value, LATENCY_TARGETS_MS[mode]))
     half = [run for run in document.get("throughput", {}).get("runs", ()) if run["load"] == "half"]
     if half:
         late_ms = [TARGET_RECOVERED_MS + 1 if run["recovered_ms"] is None else run["recovered_ms"] for run in half]
-        value = median(late_ms)
         name = f"half load: ms to regain {SHARE_WANTED:.0%} of the throughput"
-        found.append(_target(name, value, TARGET_RECOVERED_MS, is_met=value <= TARGET_RECOVERED_MS))
+        found.append(_target(name, median(late_ms), TARGET_RECOVERED_MS))
     return found
 
 
@@ -232,11 +227,11 @@ def client_targets(document: dict[str, Any]) -> list[dict[str, Any]]:
         "failed requests": sum(row.get("failed_requests", 0) for row in rows),
         "failures after which redundancy was not restored in time": sum("void" in row for row in rows),
     }
-    return [_target(name, count, 0, is_met=not count) for name, count in counts.items()] if rows else []
+    return [_target(name, count, 0) for name, count in counts.items()] if rows else []
 
 
-def _target(name: str, value: float | None, target: float, *, is_met: bool) -> dict[str, Any]:
-    return {"name": name, "value": value, "bar": target, "is_met": is_met}
+def _target(name: str, value: float | None, target: float) -> dict[str, Any]:
+    return {"name": name, "value": value, "bar": target, "is_met": value is not None and value <= target}
 
 
 def summary_lines(document: dict[str, Any]) -> Sequence[str]:

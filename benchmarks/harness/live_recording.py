@@ -1,6 +1,5 @@
 """Records the agreed log of a cell under the RUBiS bidding mix, as input for `benchmarks.replay`."""
 
-import asyncio
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +17,7 @@ from replica_manager.lab.cell import LocalCell, config_text, loopback_members, w
 from replica_manager.server.storage.recorder import recording_path
 from replica_manager.system.event_loop import run as run_event_loop
 from rubis_adapter.client_emulator.emulation import run_emulation
-from rubis_adapter.client_emulator.settings import EmulatorSettings, Progress
+from rubis_adapter.client_emulator.settings import EmulatorSettings, EndSession, Progress
 
 CHECKPOINT_TIMEOUT_S = 600.0
 DISAGREEMENTS = (
@@ -226,7 +225,6 @@ class _Users:
             self.wanted_part.set()
 
     async def _emulate(self) -> None:
-        enough = asyncio.Event()
         emulator = EmulatorSettings(
             addresses=tuple(self._cell.client_addresses),
             clients=self._settings.clients,
@@ -236,15 +234,9 @@ class _Users:
             down_ramp_s=0.0,
             seed=self._settings.seed,
         )
-        emulation = asyncio.create_task(run_emulation(emulator, lambda progress: self._on_progress(progress, enough)))
-        stop = asyncio.create_task(enough.wait())
-        await asyncio.wait((emulation, stop), return_when=asyncio.FIRST_COMPLETED)
-        stop.cancel()
-        if not emulation.cancel():
-            emulation.result()
-        await asyncio.wait((emulation, stop))
+        await run_emulation(emulator, self._on_progress)
 
-    def _on_progress(self, progress: Progress, enough: asyncio.Event) -> None:
+    def _on_progress(self, progress: Progress) -> None:
         self.requests, self.failed_requests = progress.requests, progress.failed_requests
         self.session_s = progress.elapsed_s
         if progress.elapsed_s - self._reported_s >= PROGRESS_INTERVAL_S:
@@ -258,4 +250,4 @@ class _Users:
         if progress.requests >= self._settings.requests:
             self.wanted_part.set()
         if self._may_end.is_set() and progress.requests >= self._requests_before_end:
-            enough.set()
+            raise EndSession

@@ -6,14 +6,16 @@ statistics that covers 95 %.
 """
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import comb
 from statistics import median
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 RESAMPLES = 2000
 SEED = 1
 CONFIDENCE = 0.95
+ItemT = TypeVar("ItemT")
+KeyT = TypeVar("KeyT")
 
 
 class Interval(NamedTuple):
@@ -34,6 +36,14 @@ def percentile(values: Sequence[float], quantile: float) -> float:
     ascending = sorted(values)
     rank = max(1, -(-int(quantile * 1000) * len(ascending) // 1000))
     return ascending[rank - 1]
+
+
+def grouped(items: Iterable[ItemT], key: Callable[[ItemT], KeyT]) -> dict[KeyT, list[ItemT]]:
+    """Return the items by key. Keys and items keep the order in which they appear."""
+    groups: dict[KeyT, list[ItemT]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups
 
 
 def paired_ratios(numerators: Sequence[float], denominators: Sequence[float]) -> list[float]:

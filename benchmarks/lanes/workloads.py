@@ -9,9 +9,8 @@ from benchmarks.harness.environment import now_us, python_command
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import databases_of
 from benchmarks.harness.single_domain import DomainFailed, DomainSource, MachineSource, ProcessSource
-from benchmarks.sites.article import Article
 from benchmarks.sites.client import Client, Send
-from benchmarks.sites.flows import visit
+from benchmarks.sites.flows import Article, visit
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site

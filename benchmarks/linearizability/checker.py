@@ -261,6 +261,3 @@ class _Search(Generic[State]):
 def _shortened(state: object) -> str:
     text = repr(state)
     return text if len(text) <= 80 else f"{text[:60]}…"
-
-
-__all__ = ["Linearizable", "NotLinearizable", "POSITIONS_MAX", "Unknown", "Verdict", "check", "check_key"]

@@ -198,6 +198,3 @@ def _stamp(reply: bytes | None) -> tuple[bytes, Value]:
 def _text(field: bytes) -> str:
     text = repr(field)[1:]
     return text if len(text) <= 80 else f"{text[:60]}… ({len(field)} bytes)"
-
-
-__all__ = ["KeyValueModel", "Model", "Refusal", "State", "Value"]

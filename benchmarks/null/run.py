@@ -15,12 +15,12 @@ import os
 import shutil
 import statistics
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from itertools import product
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_lines, figure_of
 from benchmarks.evaluation.matrix import interleaved
@@ -80,17 +80,13 @@ class Sample(NamedTuple):
 Samples = Mapping[Series, list[Sample]]
 
 
-class _Target(Protocol):
+class _Target(NamedTuple):
     """A cell, or the unreplicated service."""
 
-    @property
-    def address(self) -> str: ...
-
-    def cpu_seconds(self) -> Sums: ...
-
-    def counters(self) -> Sums: ...
-
-    def is_done(self) -> bool: ...
+    address: Callable[[], str]
+    cpu_seconds: Callable[[], Sums]
+    counters: Callable[[], Sums] = dict
+    is_done: Callable[[], bool] = lambda: True
 
 
 def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]:
@@ -113,10 +109,10 @@ def run_null_benchmark(settings: NullSettings, report: Report) -> dict[str, Any]
             for mode in settings.modes
             for durability in settings.durabilities
         }
-        targets: dict[str, _Target] = {system: _Cell(cell) for system, cell in cells.items()}
-        targets[UNREPLICATED] = stack.enter_context(_BareService())
+        targets = {system: _at_leader(cell) for system, cell in cells.items()}
+        targets[UNREPLICATED] = stack.enter_context(_bare_service())
         if settings.has_release and RECORDED.exists():
-            targets[RELEASE] = _Cell(stack.enter_context(release_cell(settings.directory / RELEASE, report)))
+            targets[RELEASE] = _at_leader(stack.enter_context(release_cell(settings.directory / RELEASE, report)))
         samples = _interleaved_rounds(settings, targets, report)
         memory = _memory_run(settings, next(iter(cells.values())), report) if settings.memory_requests else None
     document = {**before, "settings": _plain(settings), "memory": memory}
@@ -176,47 +172,28 @@ def _system(mode: ModeName, durability: Durability) -> str:
     return mode if durability == SYNC else f"{mode}-{durability}"
 
 
-class _BareService:
-    """The unreplicated service in a process of its own."""
-
-    def __enter__(self) -> "_BareService":
-        self._process = subprocess.Popen(
-            python_command("benchmarks.harness.bare_service"), stdout=subprocess.PIPE, text=True
-        )
-        assert self._process.stdout is not None
-        self.address = f"127.0.0.1:{int(self._process.stdout.readline())}"
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._process.terminate()
-        self._process.communicate()
-
-    def cpu_seconds(self) -> Sums:
-        return {"service": process_cpu_seconds(self._process.pid)}
-
-    def counters(self) -> Sums:
-        return {}
-
-    def is_done(self) -> bool:
-        return True
+@contextmanager
+def _bare_service() -> Iterator[_Target]:
+    """Run the unreplicated service in a process of its own."""
+    process = subprocess.Popen(python_command("benchmarks.harness.bare_service"), stdout=subprocess.PIPE, text=True)
+    assert process.stdout is not None
+    address = f"127.0.0.1:{int(process.stdout.readline())}"
+    try:
+        yield _Target(lambda: address, lambda: {"service": process_cpu_seconds(process.pid)})
+    finally:
+        process.terminate()
+        process.communicate()
 
 
-class _Cell:
-    """A cell whose clients connect to the leader."""
+def _at_leader(cell: MeasuredCell) -> _Target:
+    return _Target(lambda: cell.addresses[cell.leader()], lambda: _cpu_seconds(cell), cell.counters, cell.is_done)
 
-    def __init__(self, cell: MeasuredCell) -> None:
-        self._cell = cell
-        self.counters, self.is_done = cell.counters, cell.is_done
 
-    @property
-    def address(self) -> str:
-        return self._cell.addresses[self._cell.leader()]
-
-    def cpu_seconds(self) -> Sums:
-        """Ask the kernel for the domains' times too, because those in a server's status may be a second old."""
-        rows = self._cell.rows().items()
-        pids = {f"{row['role']} {name}": self._cell.domain_pid(name) for name, row in rows if row["role"] != "retired"}
-        return self._cell.cpu_seconds() | {name: process_cpu_seconds(pid) for name, pid in pids.items()}
+def _cpu_seconds(cell: MeasuredCell) -> Sums:
+    """Ask the kernel for the domains' times too, because those in a server's status may be a second old."""
+    rows = cell.rows().items()
+    pids = {f"{row['role']} {name}": cell.domain_pid(name) for name, row in rows if row["role"] != "retired"}
+    return cell.cpu_seconds() | {name: process_cpu_seconds(pid) for name, pid in pids.items()}
 
 
 def _interleaved_rounds(settings: NullSettings, targets: Mapping[str, _Target], report: Report) -> Samples:
@@ -236,7 +213,7 @@ def _interleaved_rounds(settings: NullSettings, targets: Mapping[str, _Target], 
 def _session(settings: NullSettings, target: _Target, series: Series) -> Sample:
     times = {"warm_up_s": settings.warm_up_s, "session_s": settings.session_s}
     command = load_command(
-        FRAMED, [target.address], clients=series.clients, **times, update_bytes=UPDATE_BYTES[series.kind], wait=True
+        FRAMED, [target.address()], clients=series.clients, **times, update_bytes=UPDATE_BYTES[series.kind], wait=True
     )
     os.sync()  # Otherwise this session would pay for the previous system's unflushed writes.
     with LoadProcess(command, tells_ready=True) as process:

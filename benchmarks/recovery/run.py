@@ -33,11 +33,15 @@ from benchmarks.harness.native_rubis import native_rubis
 from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
 from benchmarks.harness.run_directory import databases_of, remove_cell
 from benchmarks.recovery import generated_store
-from benchmarks.recovery.data_set import DataSetSettings, measure_data_set
-from benchmarks.recovery.growth import GrowthSettings, measure_growth, require_room
-from benchmarks.recovery.large_state import StateSettings, measure_large_state
+from benchmarks.recovery.large_state import (
+    GrowthSettings,
+    StateSettings,
+    measure_growth,
+    measure_large_state,
+    require_room,
+)
 from benchmarks.recovery.plots import plot_report
-from benchmarks.recovery.session import RecoverySession, SessionSettings
+from benchmarks.recovery.session import DataSetSettings, RecoverySession, SessionSettings, measure_data_set
 from benchmarks.recovery.targets import MIB, headline, targets
 from replica_manager.lab.cell import config_text, write_config
 from rubis_adapter.tiers.service_processes import DatabaseKind

@@ -81,10 +81,7 @@ def _of_recoveries(rows: Sequence[Mapping[str, Any]], wanted: int) -> Iterator[d
 
 def _of_end(load: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     digests, initial, left = load["checkpoint"]["digests"], load["served_at_start"], load["left_of_them"]
-    states = len(set(digests.values()))
-    has_all = states == 1 and len(digests) == len(initial)
-    words = f"{len(digests)} domains had {states} distinct states at the end (target: {len(initial)} domains, 1 state)"
-    yield _target("states", states, 1, has_all, words)
+    yield _of_states("states", digests, len(initial), "at the end")
     what = ", ".join(left) or "nothing"
     words = f"left of the {len(initial)} initial domains, including disks: {what} (target: nothing)"
     yield _target("left_of_first_domains", len(left), 0, not left, words)
@@ -130,9 +127,9 @@ def _of_growth(growth: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     yield _of_states("growth_states", growth["checkpoint"]["digests"], growth["domain_count"])
 
 
-def _of_states(name: str, digests: Mapping[str, str], domain_count: int) -> dict[str, Any]:
+def _of_states(name: str, digests: Mapping[str, str], domain_count: int, when: str = "afterwards") -> dict[str, Any]:
     states = len(set(digests.values()))
-    words = f"{len(digests)} domains had {states} distinct states afterwards (target: {domain_count} domains, 1 state)"
+    words = f"{len(digests)} domains had {states} distinct states {when} (target: {domain_count} domains, 1 state)"
     return _target(name, states, 1, states == 1 and len(digests) == domain_count, words)
 
 

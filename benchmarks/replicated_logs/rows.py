@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from benchmarks.evaluation.figure import Figure, at_least, figure_of
-from benchmarks.harness.statistics import Interval, median_interval, paired_ratios
+from benchmarks.harness.statistics import Interval, grouped, median_interval, paired_ratios
 from benchmarks.replicated_logs.plan import Plan, Point, Sample
 from benchmarks.replicated_logs.systems import Durability, SystemName
 
@@ -17,10 +17,7 @@ Groups = Mapping[tuple[Durability, SystemName, Point], Sequence[Sample]]
 
 def group(samples: Iterable[Sample]) -> Groups:
     """Group the samples by durability, system and load. Each group is sorted by round."""
-    groups: dict[tuple[Durability, SystemName, Point], list[Sample]] = {}
-    for sample in sorted(samples, key=lambda s: s.round):
-        groups.setdefault((sample.durability, sample.system, sample.point), []).append(sample)
-    return groups
+    return grouped(sorted(samples, key=lambda s: s.round), lambda s: (s.durability, s.system, s.point))
 
 
 def system_rows(plan: Plan, samples: Iterable[Sample]) -> list[dict[str, Any]]:

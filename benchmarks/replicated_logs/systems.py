@@ -31,7 +31,7 @@ from typing import Any, Literal, Protocol, Self, TypeVar
 from agreement.identifiers import MemberId
 from benchmarks.harness.cell import KEY_VALUE, MeasuredCell, MeasuredPlan, measured_cell
 from benchmarks.harness.environment import commit, python_command
-from benchmarks.harness.usage import family_of, look_at_processes, process_cpu_seconds
+from benchmarks.harness.usage import Sums, added, family_of, look_at_processes, process_cpu_seconds
 from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, encode
 from benchmarks.replicated_logs.spare_member import CELL
 from replica_manager.admin.pki import keys
@@ -155,7 +155,7 @@ class RunningLog:
     """The client protocol; see `load`."""
     find_leader: Callable[[], str] = field(repr=False)
     """Returns the `host:port` of the current leader, and waits for an election if necessary."""
-    counters: Callable[[], dict[str, float]] = field(repr=False)
+    counters: Callable[[], Sums] = field(repr=False)
     """Returns the totals of `syncs` and `peer_bytes` over all members. Empty if the system has no counters."""
 
 
@@ -353,7 +353,7 @@ def _running(processes: MemberProcesses, ports: list[int]) -> RunningLog:
         return f"127.0.0.1:{processes.await_answer(lambda: next(filter(_is_leader, ports), None))}"
 
     find_leader()
-    return RunningLog(processes, "member", find_leader, lambda: _sums(map(_counters, ports)))
+    return RunningLog(processes, "member", find_leader, lambda: added(_status(port)["counters"] for port in ports))
 
 
 def _is_leader(port: int) -> bool:
@@ -361,11 +361,6 @@ def _is_leader(port: int) -> bool:
         return bool(_status(port)["is_leader"])
     except OSError:
         return False
-
-
-def _counters(port: int) -> dict[str, float]:
-    counters: dict[str, float] = _status(port)["counters"]
-    return counters
 
 
 def _status(port: int) -> dict[str, Any]:
@@ -393,7 +388,7 @@ def _etcd_leader(clients: list[str]) -> str | None:
 
 def _etcd_counters(clients: list[str]) -> dict[str, float]:
     """Return the syncs of log and store, and the bytes sent to peers. Source: etcd 3.4, "Metrics"."""
-    found = _sums(_etcd_metrics(url) for url in clients)
+    found = added(_etcd_metrics(url) for url in clients)
     syncs = (
         found["etcd_disk_wal_fsync_duration_seconds_count"] + found["etcd_disk_backend_commit_duration_seconds_count"]
     )
@@ -413,14 +408,6 @@ def _etcd_metrics(url: str) -> dict[str, float]:
 
 
 # -- both -------------------------------------------------------------------------------------------------------
-
-
-def _sums(several: Any) -> dict[str, float]:
-    sums: dict[str, float] = {}
-    for figures in several:
-        for name, value in figures.items():
-            sums[name] = sums.get(name, 0.0) + value
-    return sums
 
 
 def _python(module: str, *words: str) -> list[str]:

@@ -24,10 +24,9 @@ from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.harness.statistics import paired_ratios
-from benchmarks.sites.article import Article
 from benchmarks.sites.client import Client, Send, send_to
 from benchmarks.sites.demo_site import PASSWORD_SECRET
-from benchmarks.sites.flows import visit
+from benchmarks.sites.flows import Article, visit
 from benchmarks.sites.overhead import running_alone
 from images.catalog import Catalog, Image
 from images.services.compiler import compile_description

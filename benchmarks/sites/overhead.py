@@ -21,9 +21,8 @@ from typing import Any, Final, NamedTuple
 from benchmarks.harness.environment import environment
 from benchmarks.harness.report import write_report
 from benchmarks.sites import alone
-from benchmarks.sites.article import UPLOAD_BYTES
 from benchmarks.sites.client import FlowFailed
-from benchmarks.sites.flows import run_flow
+from benchmarks.sites.flows import UPLOAD_BYTES, run_flow
 from exec_wrapper.adapters.description import Description, Request
 from exec_wrapper.adapters.http_exchange import await_close, exchange
 from exec_wrapper.adapters.http_messages import canonical_reply, parse_request

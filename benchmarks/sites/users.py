@@ -8,9 +8,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
-from benchmarks.sites.article import UPLOAD_BYTES, Article
 from benchmarks.sites.client import Client, FlowFailed, send_to
-from benchmarks.sites.flows import visit
+from benchmarks.sites.flows import UPLOAD_BYTES, Article, visit
 from rubis_adapter.client_emulator.report import latency_summary
 from rubis_adapter.client_emulator.settings import EndSession, Phase, Progress
 from rubis_adapter.client_emulator.statistics import LatencyHistogram

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.recovery.growth import GrowthSettings, require_room
+from benchmarks.recovery.large_state import GrowthSettings, require_room
 from benchmarks.recovery.targets import MIB, targets
 
 ROW = {"is_complete": True, "requests": 9, "refused_requests": 0, "failed_requests": 0, "unsent_requests": 0}

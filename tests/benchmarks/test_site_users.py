@@ -8,9 +8,8 @@ import pytest
 from PIL import Image
 
 from benchmarks.sites import demo_site
-from benchmarks.sites.article import PICTURE_SIZE, UPLOAD_BYTES, Article
 from benchmarks.sites.client import Client, FlowFailed
-from benchmarks.sites.flows import FLOWS, run_flow
+from benchmarks.sites.flows import FLOWS, PICTURE_SIZE, UPLOAD_BYTES, Article, run_flow
 from benchmarks.sites.users import UserSettings, run_users
 
 EXAMPLES = Path(__file__).parents[2] / "images" / "services"

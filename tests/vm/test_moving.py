@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.sites.article import Article
 from benchmarks.sites.client import Client, FlowFailed, send_to
-from benchmarks.sites.flows import Django, run_flow
+from benchmarks.sites.flows import Article, Django, run_flow
 from images.catalog import Catalog, Image
 from replica_manager.admin.services.instance import Instance
 from replica_manager.admin.services.new_site import create_site

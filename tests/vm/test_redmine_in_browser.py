@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from benchmarks.sites.article import Article
+from benchmarks.sites.flows import Article
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import open_site

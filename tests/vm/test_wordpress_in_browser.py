@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
 
 from benchmarks.sites import demo_site
-from benchmarks.sites.article import PICTURE_SIZE, Article
+from benchmarks.sites.flows import PICTURE_SIZE, Article
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import open_site

@@ -36,7 +36,7 @@ from benchmarks.evaluation.growth_model import (
     syncs_at_most,
     vote_bytes,
 )
-from benchmarks.evaluation.growth_run import fill_state, measure_growth, measure_recovery
+from benchmarks.evaluation.load_run import fill_state, measure_growth, measure_recovery
 from benchmarks.evaluation.matrix import GrowthWork, StateWork, SystemKey, plan
 from benchmarks.evaluation.plots import plot_all
 from benchmarks.evaluation.profile import QUICK, Profile

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.evaluation.native_speed import driver_for, native_driver
+from benchmarks.evaluation.run import driver_for, native_driver
 from benchmarks.harness.environment import PROJECT
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.root import spare

@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks.sites.article import Article
 from benchmarks.sites.client import Client
-from benchmarks.sites.flows import FLOWS, run_flow
+from benchmarks.sites.flows import FLOWS, Article, run_flow
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
 from replica_manager.admin.services.errors import InstanceStartFailed
