@@ -3,7 +3,7 @@
 import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from exec_wrapper.examples.key_value_commands import encode_append, encode_echo,
 from images.fault_orders import FaultOrder, key_value_read, key_value_write
 from replica_manager.client.errors import CellUnreachable
 from replica_manager.client.failover_client import ClientSession, FailoverClient
-from replica_manager.client.failover_values import FailoverSettings, Noted
+from replica_manager.client.failover_values import FailoverSettings
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 
@@ -47,11 +47,10 @@ class KeyValueSettings:
 class KeyValueLoad(Load):
     """A `Load` of key-value clients with failover."""
 
-    def __init__(self, settings: KeyValueSettings, on_note: Callable[[Noted], None] = lambda _: None) -> None:
-        """Prepare the load. `on_note` is called in the load's thread when a connection to a server changes."""
+    def __init__(self, settings: KeyValueSettings) -> None:
+        """Prepare the load; `start` runs it."""
         super().__init__(LoadThread(self._work, settings.namespace), QUIET_TIMEOUT_S)
         self.settings = settings
-        self._on_note = on_note
 
     def inject_fault(self, order: FaultOrder, *, is_for_passive: bool) -> None:
         """See `Load.inject_fault`."""
@@ -76,9 +75,7 @@ class KeyValueLoad(Load):
         failover = FailoverSettings(deadline_ms=DEADLINE_MS)
         generator = random.Random(self.settings.seed)
         with HistoryWriter(self.settings.history) as self.history:
-            async with FailoverClient(
-                self.settings.addresses, failover, generator=generator, on_note=self._on_note
-            ) as self._client:
+            async with FailoverClient(self.settings.addresses, failover, generator=generator) as self._client:
                 clients = [_Client(self, index, phases.stopping) for index in range(self.settings.clients)]
                 async with asyncio.TaskGroup() as group:
                     for client in clients:

@@ -78,7 +78,6 @@ def run_chaos(settings: ChaosSettings, report: Report) -> dict[str, Any]:
         DirectoryInUse: another run is using this directory.
         ControlError, ImageError, NetworkError: the cell cannot be started; nothing is left behind.
     """
-    settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
         if settings.skips_passed and (passed := passed_report(settings.report_file, settings.schedule, commit())):
             report("this schedule has already passed with the same code; skipping the run")

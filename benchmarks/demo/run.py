@@ -73,7 +73,6 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
     """
     milestones = Milestones()
     settings = replace(settings, publish=settings.publish or f"127.0.0.1:{free_port()}")
-    settings.directory.mkdir(parents=True, exist_ok=True)
     with alone_in(settings.directory):
         if settings.service == RUBIS:
             image = build_image(IMAGE, settings.images, report)

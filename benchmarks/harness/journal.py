@@ -112,7 +112,6 @@ class Journal:
             DirectoryInUse: another run is using the directory; nothing was changed.
             JournalDamaged: the journal contains an invalid record.
         """
-        self._path.parent.mkdir(parents=True, exist_ok=True)
         with ExitStack() as stack:
             stack.enter_context(alone_in(self._path.parent))
             self._find()

@@ -22,11 +22,12 @@ class DirectoryInUse(Exception):
 
 @contextmanager
 def alone_in(directory: Path) -> Iterator[None]:
-    """Lock the directory, so that a second run cannot stop this run's cell.
+    """Create and lock the directory, so that a second run cannot stop this run's cell.
 
     Raises:
         DirectoryInUse: another run holds the lock.
     """
+    directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

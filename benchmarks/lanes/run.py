@@ -56,7 +56,6 @@ def run_lanes_benchmark(settings: LanesSettings, report: Report) -> dict[str, An
     Raises:
         DomainFailed: a replica does not start, has no lanes, declines a read or gives a different reply.
     """
-    settings.directory.mkdir(parents=True, exist_ok=True)
     document: dict[str, Any] = {"environment": environment(), "settings": vars(settings), "workloads": {}}
     with alone_in(settings.directory):
         for name in settings.workloads:

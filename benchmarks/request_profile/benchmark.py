@@ -94,7 +94,6 @@ def run_profile(settings: ProfileSettings, report: Report) -> dict[str, Any]:
         ControlError: the cell does not start.
     """
     program = profiler()
-    settings.directory.mkdir(parents=True, exist_ok=True)
     before = environment()
     sessions = _Sessions()
     total = 2 * settings.rounds + 1

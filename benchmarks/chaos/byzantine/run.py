@@ -57,7 +57,6 @@ def run_byzantine_chaos(settings: ByzantineChaosSettings, report: Report) -> dic
         ControlError: the cell cannot be started; nothing is left behind.
     """
     directory, path = settings.directory, settings.directory / "report.json"
-    directory.mkdir(parents=True, exist_ok=True)
     with alone_in(directory):
         if path.exists():
             path.replace(path.with_suffix(".former.json"))
@@ -111,7 +110,7 @@ class _Run:
         self._settings, self._cell, self._report = settings, cell, report
         self._history = settings.directory / "history.jsonl"
         load = KeyValueSettings(cell.client_addresses, "", CLIENTS, PAUSE_S, settings.seed, self._history)
-        self._load, self._bystander = KeyValueLoad(load, lambda _note: None), _Bystander(cell.config)
+        self._load, self._bystander = KeyValueLoad(load), _Bystander(cell.config)
         self._tail = EventTail(cell.paths, cell.servers, settings.directory / "runner-events.jsonl")
         self._findings = Findings(len(cell.servers))
 
