@@ -130,7 +130,7 @@ def test_offers_of_different_epochs_do_not_add_up(is_epoch_between):
     assert cell[3].core.status().has_state != is_epoch_between
 
 
-@pytest.mark.parametrize(("early_count", "slot"), [(0, 2), (2, 1)])
+@pytest.mark.parametrize(("early_count", "slot"), [(0, 2), (2, 1), (3, 1)])
 def test_updates_count_only_if_they_arrive_in_the_same_epoch(early_count, slot):
     cell = Cell("rebft")
     hold_back(cell, 3, (Handover, Checkpoint, Stable, Status))
@@ -190,11 +190,11 @@ def test_two_conflicting_votes_are_reported():
 def test_a_change_of_the_passive_set_is_reported_once_and_not_again_after_a_restart():
     cell = Cell("rebft")
     cell.write(2)
+    assert cell[1].seen("passive_set_changed") == [{"slot": 1, "passive": [3]}]
     cell[1].start()
     cell.run(TICK_MS)
     cell.write(1)
-    assert cell[1].seen("passive_set_changed") == [{"slot": 1, "passive": [3]}]
-    assert cell[1].core.status().passive == (3,)
+    assert (len(cell[1].seen("passive_set_changed")), cell[1].core.status().passive) == (1, (3,))
 
 
 def test_a_snapshot_is_not_taken_again_after_a_restart():
@@ -254,6 +254,14 @@ def test_a_waiting_request_is_confirmed_by_heartbeats_and_not_by_every_tick():
     assert confirmed == [0, 0, 0, 1]
 
 
+def test_a_heartbeat_counts_the_answers_that_have_come_just_before_it():
+    cell = Cell()
+    cell.submit(b"hang")
+    cell[0].core.on_domain_frames("s0.g1", [Executed(1, b"", b"")], 0)
+    cell[0].core.on_timer(0)
+    assert {one.executed_slot for _, one in cell[0].core.take_output().sends if isinstance(one, Status)} == {1}
+
+
 def test_a_pause_of_the_process_counts_as_two_heartbeats_against_a_silent_domain():
     cell = Cell(execution_limit_ms=250)
     cell.submit(b"hang")
@@ -300,6 +308,23 @@ def test_a_frame_that_nobody_has_asked_for_stops_the_domain_and_has_it_replaced(
     assert not cell[0].core.status().has_state
     cell.run_until(lambda: cell[0].seen("domain_replaced"), limit_ms=500)
     assert [event["domain"] for event in cell[0].seen("domain_misbehaved")] == ["s0.g1"]
+
+
+def test_a_server_claims_its_new_state_in_the_output_that_replaces_its_domain():
+    cell = Cell()
+    cell.write(2)
+    cell[3].disks.clear()
+    cell[3].start()
+    step, claimed = cell[3].step, []
+
+    def watch():
+        is_busy = step()
+        claimed.extend(cell[3].core.status().executed_sequence for _ in cell[3].seen("domain_replaced"))
+        return is_busy
+
+    cell[3].step = watch
+    cell.run_until(lambda: claimed)
+    assert claimed[0] == 2
 
 
 def test_only_a_server_that_stays_a_member_keeps_its_idle_domain_running():

@@ -83,6 +83,12 @@ def test_results_leave_as_they_come_and_the_slot_counts_with_the_last_one():
     assert entry.marks == marks_of(b"a", b"b", b"a", b"b")
 
 
+def test_the_results_of_the_first_slot_after_the_base_may_come_one_by_one():
+    server = Executing()
+    entry = server.execute(b"a", b"b")
+    assert (server.work(1), server.work(2), entry.marks) == (0, 1, marks_of(b"a", b"b"))
+
+
 def test_each_request_of_a_slot_gets_its_own_results():
     server = Executing()
     first, second = server.request(b"a", b"b"), server.request(b"c", b"d", client="bob")

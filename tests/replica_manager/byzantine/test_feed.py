@@ -127,6 +127,7 @@ def test_the_size_of_unanswered_operations_is_bounded_and_starts_anew_after_a_re
     server.execute(b"x" * 9, PREFIX, b"x", b"x" * 8, b"x", b"x")
     assert (server.sent(), server.sent()) == ([1, 2, 3], [])
     server.answer(1)
+    server.feed.take(Applied(2))
     assert server.sent() == [4, 5]
     server.reboot(7)
     server.execute(b"x" * 9, b"x", b"x")
@@ -270,6 +271,12 @@ def test_a_lazy_domain_is_resumed_for_a_sync_alone():
 
 
 # -- stopping ------------------------------------------------------------------------------------------------------
+
+
+def test_a_domain_owes_the_rest_of_a_snapshot_that_it_is_sending():
+    server = Fed()
+    server.feed.is_streaming = True
+    assert server.feed.is_owing
 
 
 def test_a_domain_that_has_stopped_owes_nothing():

@@ -108,6 +108,12 @@ def test_the_schedule_is_requested_again_only_for_another_image():
     assert server.signed() == digests(asking(100))
 
 
+def test_the_schedule_is_requested_although_the_wrapper_names_no_image():
+    server = Scheduling()
+    server.feed.on_linked(hello(image=""))
+    assert server.signed() == digests(asking())
+
+
 def test_a_passive_server_asks_for_no_schedule_but_supports_a_peer_that_does():
     server = Scheduling()
     server.agreement.is_passive = True

@@ -3,6 +3,7 @@
 import pytest
 
 from agreement.pbft.messages import AgreementState, Command
+from replica_manager.byzantine.journal import Journal
 from tests.replica_manager.byzantine.lockstep import START_US
 from tests.replica_manager.byzantine.one_server import OneServer, marks_of
 
@@ -33,6 +34,11 @@ def test_a_slot_with_several_requests_ends_with_the_last_one():
     server = OneServer()
     server.decide(server.request(b"a"), server.request(b"b", client="bob"), server.request(b"c", b"d", b"e", session=1))
     assert server.journal.end == (1, 5, START_US + 4)
+
+
+def test_appending_a_slot_returns_its_entry(server):
+    journal = Journal(AgreementState(server.first))
+    assert journal.append(server.journal[1].delivery) is journal[1]
 
 
 def test_only_an_adopted_slot_has_updates_and_marks(server):

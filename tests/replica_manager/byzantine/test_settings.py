@@ -39,6 +39,10 @@ def test_a_core_that_is_given_no_settings_has_the_defaults_of_the_configuration(
     assert Application.of(membership_for(config_of())) == Application.of(membership_of()) == Application()
 
 
+def test_the_reply_cache_has_room_for_the_largest_reply():
+    assert settings_of(config_of(), is_founder=True).reply_bytes_max > Application().frame_bytes_max
+
+
 def test_a_server_does_not_accept_a_lossy_log_unless_it_is_told_to():
     assert not settings_of(config_of(), is_founder=False).accepts_loss
 

@@ -132,7 +132,13 @@ def test_only_undelivered_slots_use_up_the_allowance(monkeypatch):
     monkeypatch.setattr(passive, "UNVERIFIED_BYTES_MAX", size_of(update_of(1)))
     server = Following()
     for slot in (1, 2, 3):
-        server.hear(update_of(slot - 1), update_of(slot))
-        assert server.confirm(update_of(slot)) == slot
+        server.passive.on_update(0, bare(update_of(slot)))
+        assert server.hear(update_of(slot - 1), update_of(slot)) == slot
     server.hear(update_of(4, size=2))
     assert server.confirm(update_of(4, size=2)) == 3
+
+
+def test_a_head_uses_up_the_allowance_too(monkeypatch):
+    server, update = Following(), update_of(1)
+    monkeypatch.setattr(passive, "UNVERIFIED_BYTES_MAX", len(update.body))
+    assert server.hear(update) == server.confirm(update) == 0
