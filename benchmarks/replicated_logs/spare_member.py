@@ -52,7 +52,7 @@ class SpareMember:
         self._ended = ended
         self._awaited: dict[int, Acknowledge] = {}
         self._compacted = self._checkpoint = 0
-        self.storage = SqliteStableStorage(options.directory / "agreement.db", options.durability)
+        self.storage = SqliteStableStorage(options.directory / "agreement.db", options.durability, on_sync_failure=None)
         self.channel: PeerChannel[Message] = PeerChannel(
             Message,
             ChannelHandler(self._on_messages, lambda _: None, lambda _: None, lambda _: None),

@@ -46,11 +46,11 @@ from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.clean_stop import EMPTY, LOG, LogMarks, label_for
-from replica_manager.server.storage.member_log import open_log, require_readable
+from replica_manager.server.storage.member_log import open_member_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.errors import CellHasServed
-from replica_manager.system.event_loop import end_on_failure, raise_failure
+from replica_manager.system.event_loop import end_on_failure, from_any_thread, raise_failure
 from replica_manager.system.release import release
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
@@ -212,11 +212,10 @@ class WitnessServer:
         self.marks = LogMarks(directory, config.cell.durability)
         is_complete = self.marks.is_log_whole or is_loss_accepted
         durability = config.cell.durability
-
-        def on_sync_failure(error: Exception) -> None:
-            self.ended.get_loop().call_soon_threadsafe(self._on_failure, error)
-
-        log = loss or open_log(directory, durability, accepts_loss=is_loss_accepted, on_sync_failure=on_sync_failure)
+        on_sync_failure = from_any_thread(self._on_failure)
+        log = loss or open_member_log(
+            directory, durability, accepts_loss=is_loss_accepted, on_sync_failure=on_sync_failure
+        )
         if isinstance(log, str):
             if is_born:
                 raise CellHasServed(Path(config.cell.state_dir))

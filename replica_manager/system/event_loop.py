@@ -20,6 +20,12 @@ def run(main: Coroutine[Any, Any, ResultT]) -> ResultT:
         return runner.run(main)
 
 
+def from_any_thread(callback: Callable[[ResultT], None]) -> Callable[[ResultT], object]:
+    """Return a function with which any thread can schedule `callback` in the running event loop."""
+    loop = asyncio.get_running_loop()
+    return lambda value: loop.call_soon_threadsafe(callback, value)
+
+
 # -- uncaught exceptions ---------------------------------------------------------------------------------------
 # Makes an uncaught exception in the event loop terminate the process, and reports it as an event.
 #

@@ -28,7 +28,7 @@ def storages(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
     def open_storage() -> StableStorage:
         for storage in opened:
             storage.close()
-        opened.append(SqliteStableStorage(tmp_path / "log.db", durability))
+        opened.append(SqliteStableStorage(tmp_path / "log.db", durability, on_sync_failure=None))
         return opened[-1]
 
     yield open_storage
@@ -125,7 +125,7 @@ def test_any_batches_leave_what_a_dictionary_would_hold(
     tmp_path_factory: pytest.TempPathFactory, batches: list[list[Write]]
 ) -> None:
     """The model: a dictionary to which every write is applied in order."""
-    storage = SqliteStableStorage(tmp_path_factory.mktemp("model") / "log.db", "none")
+    storage = SqliteStableStorage(tmp_path_factory.mktemp("model") / "log.db", "none", on_sync_failure=None)
     fake = FakeStableStorage()
     model: dict[bytes, bytes] = {}
     for batch in batches:

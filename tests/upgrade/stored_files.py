@@ -174,7 +174,7 @@ def _is_cut(cell: LiveCell, server: int) -> bool:
         for path in cell.paths.state("server", server).glob("agreement.db*"):
             if not path.name.endswith("-tail"):  # it would be ahead of the files that were copied before it
                 shutil.copy(path, directory)
-        with closing(SqliteStableStorage(Path(directory) / "agreement.db")) as storage:
+        with closing(SqliteStableStorage(Path(directory) / "agreement.db", on_sync_failure=None)) as storage:
             return read_checkpoint(storage) is not None
 
 

@@ -73,7 +73,9 @@ def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
 
 def test_the_logs_begin_at_a_checkpoint_of_that_version(stored: Path, version: int) -> None:
     for server in ("s0", "s1"):
-        with closing(SqliteStableStorage(stored / "cell/state" / server / "agreement.db")) as storage:
+        with closing(
+            SqliteStableStorage(stored / "cell/state" / server / "agreement.db", on_sync_failure=None)
+        ) as storage:
             state = read_checkpoint(storage)
         assert state is not None
         assert state.version == version

@@ -6,7 +6,7 @@ Recording is cheap and never raises an error: logging an event about a full disk
 import itertools
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -95,6 +95,10 @@ class EventLog:
         if self._rate.admits(kind, now_us):
             self._append(kind, data, now_us)
         self.report_suppressed(now_us)
+
+    def report(self, kind: str, data: Mapping[str, Any]) -> None:
+        """Like `record`, with the data as a mapping."""
+        self.record(kind, **data)
 
     def report_suppressed(self, now_us: int | None = None) -> None:
         """Record how many events of each kind the rate limit suppressed, if a report is due. Call this periodically."""

@@ -11,13 +11,66 @@ from replica_manager.config.schema import Config
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.records.events.log import EventLog
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.fitting import ImportedState, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.records.state_files.state_file import StateFile
+from replica_manager.server.byzantine.log import ServerLog
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.transfer.state_import import StateImport
+
+
+class FirstImport(StateImport):
+    """Loads the state into every domain that it connects, and halts the server if that fails."""
+
+    def __init__(
+        self,
+        state: StateFile,
+        name: str,
+        connect: ConnectLink,
+        timeout_s: float,
+        events: EventLog,
+        lifecycle: Lifecycle,
+    ) -> None:
+        self._domains: set[DomainId] = set()
+        super().__init__(state, name, self._domains, connect, timeout_s, events.report)
+        self._lifecycle = lifecycle
+
+    async def connect(
+        self, spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
+    ) -> tuple[DomainLink, WrapperHello]:
+        """See `StateImport.connect`. Every failure raises `LinkError`."""
+        self._domains.add(spec.domain_id)
+        try:
+            return await super().connect(spec, on_frames, on_closed)
+        except (StateFileError, OSError) as error:
+            sys.stderr.write(f"error: {error}\n")
+            self._lifecycle.halt(str(error))
+            raise LinkError(str(error)) from error
+
+
+async def open_import(
+    config: Config,
+    log: ServerLog,
+    events: EventLog,
+    imported: ImportedState,
+    connect: ConnectLink,
+    lifecycle: Lifecycle,
+    stack: contextlib.AsyncExitStack,
+) -> FirstImport:
+    """Mark the log as importing, and verify the file, which `stack` closes.
+
+    Raises:
+        StateFileError, OSError: the file is unreadable, damaged, or does not fit the cell.
+    """
+    log.marks.begin_import()
+    file = stack.enter_context(OpenStateFile(imported.path))
+    state = await asyncio.to_thread(file.verify)
+    require_fit(state, file.name, config, time.time_ns() // 1000, imported.digest)
+    return FirstImport(state, file.name, connect, config.timeouts.state_ms / 1000, events, lifecycle)
 
 
 async def importing_connector(
@@ -28,31 +81,6 @@ async def importing_connector(
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
 ) -> ConnectLink:
-    """Verify the file, and return a `connect` that fills each domain until one holds the state.
-
-    Raises:
-        StateFileError, OSError: the file is unreadable, damaged, or does not fit the cell.
-    """
-    server.log.marks.begin_import()
-    file = stack.enter_context(OpenStateFile(imported.path))
-    state = await asyncio.to_thread(file.verify)
-    require_fit(state, file.name, config, time.time_ns() // 1000, imported.digest)
-    first: set[DomainId] = set()
-    timeout_s = config.timeouts.state_ms / 1000
-    loader = StateImport(state, file.name, first, connect, timeout_s, lambda kind, data: server.record(kind, **data))
-    server.state_import = loader
-
-    async def connect_and_fill(
-        spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
-    ) -> tuple[DomainLink, WrapperHello]:
-        if not server.awaits_import:
-            return await connect(spec, on_frames, on_closed)
-        first.add(spec.domain_id)
-        try:
-            return await loader.connect(spec, on_frames, on_closed)
-        except (StateFileError, OSError) as error:
-            sys.stderr.write(f"error: {error}\n")
-            lifecycle.halt(str(error))
-            raise LinkError(str(error)) from error
-
-    return connect_and_fill
+    """`open_import` as release 0.2.0 offered it, for a server that exists already."""
+    loader = await open_import(config, server.log, server.events, imported, connect, lifecycle, stack)
+    return lambda *arguments: (loader.connect if server.awaits_import else connect)(*arguments)

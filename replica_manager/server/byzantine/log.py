@@ -20,7 +20,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.server.storage.clean_stop import LOG, LogMarks, label_for
-from replica_manager.server.storage.member_log import open_log
+from replica_manager.server.storage.member_log import open_member_log
 from replica_manager.server.storage.stable_log import OnSyncFailure, SqliteStableStorage
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.durable_files import replace_file
@@ -47,7 +47,7 @@ class ServerLog:
         if accepts_loss:
             marks.take_up_former()
         self.has_accepted_loss = accepts_loss and not marks.is_log_whole
-        found = open_log(directory, durability, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
+        found = open_member_log(directory, durability, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
         self.loss = found if isinstance(found, str) else self._objection(found, accepts_loss=accepts_loss)
         """Why the log that the server had is not used; empty if it is."""
         if is_born and (isinstance(found, str) or marks.has_former or not _is_empty(found)):

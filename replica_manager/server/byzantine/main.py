@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -30,26 +30,28 @@ from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.state_files.fitting import ImportedState
-from replica_manager.server.byzantine.booting import Booting
 from replica_manager.server.byzantine.control import open_endpoints
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.control.control_socket import require_unserved
-from replica_manager.server.domains import unapplied_updates
 from replica_manager.server.domains.connector import wrapper_connector
 from replica_manager.server.domains.disks import make_directories
-from replica_manager.server.domains.local_domains import ConnectLink, LocalDomains
+from replica_manager.server.domains.local_domains import ConnectLink
+from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
 from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.system.clock import SystemClock, monotonic_ms
-from replica_manager.system.event_loop import end_on_failure
+from replica_manager.system.event_loop import end_on_failure, from_any_thread
 from replica_manager.system.random_bytes import RandomBytes
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
+
+if TYPE_CHECKING:
+    from replica_manager.server.transfer.state_import import StateImport
 
 OBSERVE_INTERVAL_S = 1.0
 
@@ -75,8 +77,8 @@ async def run_byzantine_server(
     make_directories(config, server_id)
     async with contextlib.AsyncExitStack() as stack:
         assembly = _Assembly(config, server_id, stack)
-        server = assembly.open_server(is_born=is_born, accepts_loss=accepts_loss)
-        await assembly.start(server, imported)
+        server = await assembly.open_server(imported, is_born=is_born, accepts_loss=accepts_loss)
+        await assembly.start(server)
         server.record("manager_stopping", reason=await assembly.lifecycle.wait())
     return 1 if assembly.lifecycle.has_failed else 0
 
@@ -96,15 +98,14 @@ class _Assembly:
             self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
         end_on_failure(self._loop, self._report, self.lifecycle.halt)
 
-    def open_server(self, *, is_born: bool, accepts_loss: bool) -> ByzantineServer:
+    async def open_server(
+        self, imported: ImportedState | None, *, is_born: bool, accepts_loss: bool
+    ) -> ByzantineServer:
         """Read the server's files, and restore its core from them."""
         config, directory = self._config, self._paths.state("server", self._id)
         keep_agreed_settings(directory, config, is_new=False)
         first = read_membership(self._paths.keys)
-
-        def on_sync_failure(error: Exception) -> None:
-            self._loop.call_soon_threadsafe(self._on_storage_failure, error)
-
+        on_sync_failure = from_any_thread(self._on_storage_failure)
         log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
         self._stack.push_async_callback(self._close_log, log)
         member_state = MemberState.SERVING if is_born else MemberState.LEARNING if log.is_new else MemberState.RETURNING
@@ -121,10 +122,26 @@ class _Assembly:
             *parts, wall_us=self._wall_us, random=random, is_wrapped=self._is_wrapped, now_ms=monotonic_ms()
         )
         audit = self._open_audit(member_state, is_loss=log.has_accepted_loss)
-        server = ByzantineServer(config, core, log, keys, self._events, audit, self._on_storage_failure)
+        self._report_differences(core.membership)
+        watch = ServiceWatch(self._events.record, on_failed_fill=None)
+        connect, state_import = await self._connector(core.membership, watch, log, imported)
+        self._server = server = ByzantineServer(
+            config,
+            core,
+            log,
+            keys,
+            self._events,
+            audit,
+            self._on_storage_failure,
+            hypervisor=open_hypervisor(config, self._id, on_acceleration=self._on_acceleration),
+            connect=connect,
+            service_watch=watch,
+            state_import=state_import,
+        )
         self._stack.callback(server.worker.close)
         self.lifecycle.on_halt.append(server.halt)
-        self._server = server
+        if self.lifecycle.has_failed:  # while the state file was verified
+            server.halt()
         return server
 
     def _open_audit(self, member_state: MemberState, *, is_loss: bool) -> AuditLog:
@@ -135,24 +152,16 @@ class _Assembly:
         self.lifecycle.repeat(SYNC_INTERVAL_S, audit.tend)
         return audit
 
-    async def start(self, server: ByzantineServer, imported: ImportedState | None) -> None:
-        """Connect to the hypervisor and open the ports."""
-        config, membership = self._config, server.core.membership
-        if names := differences(config, membership):
+    def _report_differences(self, membership: Membership) -> None:
+        if names := differences(self._config, membership):
             text = (
                 f"the file differs from the membership of epoch {membership.epoch}, which applies: {', '.join(names)}"
             )
-            server.record("settings_differ", settings=names, text=text)
-        connect = await self._connector(server, membership, imported)
-        hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
-        weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
-        unapplied = self._paths.state("server", self._id) / unapplied_updates.FILE_NAME
+            self._events.record("settings_differ", settings=names, text=text)
 
-        def background_weight() -> float:
-            return config.hypervisor.cpu_weight_recovery if server.core.status().has_state else weight
-
-        server.domains = LocalDomains(hypervisor, connect, server, background_weight, boot_s, unapplied)
-        server.booting = Booting(config, self._id, server.domains, server.log, server.record)
+    async def start(self, server: ByzantineServer) -> None:
+        """Connect to the hypervisor and open the ports."""
+        config = self._config
         await server.domains.open()
         self._stack.push_async_callback(server.domains.close)
         await open_endpoints(config, server, self.lifecycle, self._stack)
@@ -165,17 +174,17 @@ class _Assembly:
         )
 
     async def _connector(
-        self, server: ByzantineServer, membership: Membership, imported: ImportedState | None
-    ) -> ConnectLink:
+        self, membership: Membership, watch: ServiceWatch, log: ServerLog, imported: ImportedState | None
+    ) -> "tuple[ConnectLink, StateImport | None]":
         agreed = Application.of(membership)
         sizes = {"frame_bytes_max": agreed.frame_bytes_max, "state_part_bytes_max": agreed.state_part_bytes_max}
         config = replace(self._config, limits=replace(self._config.limits, **sizes))
-        connect = wrapper_connector(config, MemoryBuffer, server.service_watch)
+        connect = wrapper_connector(config, MemoryBuffer, watch)
         if imported is None:
-            return connect
-        from replica_manager.server.byzantine.importing import importing_connector
+            return connect, None
+        from replica_manager.server.byzantine.importing import open_import
 
-        return await importing_connector(config, server, imported, connect, self.lifecycle, self._stack)
+        return connect, await open_import(config, log, self._events, imported, connect, self.lifecycle, self._stack)
 
     async def _close_log(self, log: ServerLog) -> None:
         await asyncio.to_thread(log.storage.close if self.lifecycle.has_failed else log.close)

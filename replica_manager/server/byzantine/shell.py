@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.membership import Membership, client_name_of
@@ -16,14 +16,15 @@ from replica_manager.byzantine.output import Boot, Output
 from replica_manager.config.paths import CellPaths, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.core.execution.power import PowerAction
-from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.hypervisor.interface import Hypervisor, HypervisorError
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import BOOT_FAILED_PREFIX
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.byzantine.booting import Booting
 from replica_manager.server.byzantine.links import Links
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
-from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains import unapplied_updates
+from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
@@ -43,10 +44,6 @@ class ByzantineServer:
     Every input ends with `touch`, which schedules one flush for all inputs of a loop iteration.
     """
 
-    domains: LocalDomains
-    booting: Booting
-    """These call back into the server, so `main` sets them afterwards."""
-
     def __init__(
         self,
         config: Config,
@@ -56,21 +53,32 @@ class ByzantineServer:
         events: EventLog,
         audit: AuditLog,
         on_storage_failure: Callable[[Exception], None],
+        *,
+        hypervisor: Hypervisor,
+        connect: ConnectLink,
+        service_watch: ServiceWatch,
+        state_import: "StateImport | None",
     ) -> None:
-        """Start the log's worker. Nothing else happens before `begin`."""
+        """Claim the storage directories and start the log's worker. Nothing else happens before `begin`.
+
+        `connect` reaches a domain's wrapper, and passes its notices to `service_watch`. `state_import` is None unless
+        a new cell starts from a state file.
+        """
         self.config, self.core, self.log, self.keys, self.events, self.audit = config, core, log, keys, events, audit
         self.id = core.own
         self.links = Links(self.id, core.epochs, keys.signer, self, self.record)
+        self._connect, self.service_watch, self.state_import = connect, service_watch, state_import
+        unapplied = CellPaths.of(config).state("server", self.id) / unapplied_updates.FILE_NAME
+        boot_s = config.timeouts.boot_ms / 1000
+        self.domains = LocalDomains(hypervisor, self._connect_domain, self, self._background_weight, boot_s, unapplied)
+        self.booting = Booting(config, self.id, self.domains, log, self.record)
         self.worker = StorageWorker(log.storage, self._on_written, on_storage_failure)
         keys.attach(self.worker)
         self.service = ""
         """The name of the service, as the newest domain reports it."""
-        self.service_watch = ServiceWatch(self.record, on_failed_fill=None)
         self.split_count = 0
         """The requests on which replicas differed under best-effort determinism."""
         self.started_s = time.monotonic()
-        self.state_import: StateImport | None = None
-        """The import of a state file, once it has begun."""
         self.awaits_import = False
         """Whether a domain that boots must be filled from the state file."""
         self.is_running = self._is_flush_due = self._has_answered = False
@@ -209,6 +217,15 @@ class ByzantineServer:
             self.domains.spawn(self._boot(boot))
         for discard in output.discards:
             self.domains.spawn(self.booting.discard(discard))
+
+    def _connect_domain(self, *arguments: Any) -> Coroutine[Any, Any, tuple[DomainLink, WrapperHello]]:
+        if self.state_import is not None and self.awaits_import:
+            return self.state_import.connect(*arguments)
+        return self._connect(*arguments)
+
+    def _background_weight(self) -> float:
+        weights = self.config.hypervisor
+        return weights.cpu_weight_recovery if self.core.status().has_state else weights.cpu_weight_background
 
     async def _boot(self, boot: Boot) -> None:
         if (objection := await self.booting.boot(boot)) and boot.domain in self.booting.wanted:

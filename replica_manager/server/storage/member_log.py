@@ -29,8 +29,13 @@ MODE_FILE: Final = "mode"
 SETTINGS_FILE: Final = "agreed-settings"
 
 
-def open_log(
-    directory: Path, durability: Durability, *, accepts_loss: bool = False, on_sync_failure: OnSyncFailure | None = None
+def open_log(directory: Path, durability: Durability, *, accepts_loss: bool = False) -> SqliteStableStorage | str:
+    """Like `open_member_log`, for a command that reads the log of a stopped member."""
+    return open_member_log(directory, durability, accepts_loss=accepts_loss, on_sync_failure=None)
+
+
+def open_member_log(
+    directory: Path, durability: Durability, *, accepts_loss: bool, on_sync_failure: OnSyncFailure | None
 ) -> SqliteStableStorage | str:
     """Return the log in `directory`, or the reason why it is unusable. In that case the caller must set it aside.
 

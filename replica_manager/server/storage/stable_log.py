@@ -129,14 +129,14 @@ class SqliteStableStorage:
         durability: Durability = "sync",
         *,
         accepts_loss: bool = False,
-        on_sync_failure: OnSyncFailure | None = None,
+        on_sync_failure: OnSyncFailure | None,
     ) -> None:
         """Open or create the log at `path`, in an existing directory, and verify all of it.
 
         With `accepts_loss`, a missing end is ignored, and other members no longer detect the log as an older copy.
 
         If a background sync fails, every later `write` raises the error. `on_sync_failure` also receives it at once,
-        in the sync thread.
+        in the sync thread. Only a caller that takes no part in agreement may pass None.
 
         Raises:
             LogDamaged: the verification failed.

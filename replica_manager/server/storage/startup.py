@@ -13,10 +13,11 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import NOT_SYNCED
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
-from replica_manager.server.storage.member_log import keep_agreed_settings, open_log, require_readable
+from replica_manager.server.storage.member_log import keep_agreed_settings, open_member_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import StartState, read_log, recall
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
+from replica_manager.system.event_loop import from_any_thread
 
 
 class ServerLog:
@@ -108,13 +109,11 @@ class ServerLog:
     def _open_log(self) -> None:
         """Open the log. If it is damaged, set it aside and create an empty one."""
         directory, durability = self._directory, self._config.cell.durability
-        loop = asyncio.get_running_loop()
-
-        def on_sync_failure(error: Exception) -> None:
-            loop.call_soon_threadsafe(self._on_failure, error)
-
+        on_sync_failure = from_any_thread(self._on_failure)
         try:
-            log = open_log(directory, durability, accepts_loss=self._is_loss_accepted, on_sync_failure=on_sync_failure)
+            log = open_member_log(
+                directory, durability, accepts_loss=self._is_loss_accepted, on_sync_failure=on_sync_failure
+            )
             if isinstance(log, str):
                 if self.member_state is MemberState.SERVING:
                     raise CellHasServed(self._state_dir)

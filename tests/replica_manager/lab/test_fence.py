@@ -19,7 +19,7 @@ import sys, time
 from pathlib import Path
 from agreement.storage import Put
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-storage = SqliteStableStorage(Path(sys.argv[1]))
+storage = SqliteStableStorage(Path(sys.argv[1]), on_sync_failure=None)
 storage.write([Put(b"k", b"v")])
 print("open", flush=True)
 time.sleep(1000)

@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -20,10 +21,9 @@ from replica_manager.config.signing_files import read_membership
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.log import EventLog
-from replica_manager.server.byzantine.booting import Booting
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.shell import ByzantineServer
-from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
@@ -79,12 +79,20 @@ def test_the_mark_is_removed_only_after_the_record(
             now_ms=monotonic_ms(),
         )
         file = AuditFile(paths.audit_log(0), paths.audit_head(0))
-        audit = AuditLog(
-            0, SystemClock().wall_us, file, lambda kind, data: events.record(kind, **data), is_synced=False
+        audit = AuditLog(0, SystemClock().wall_us, file, events.report, is_synced=False)
+        server = ByzantineServer(
+            config,
+            core,
+            log,
+            keys,
+            events,
+            audit,
+            failures.append,
+            hypervisor=Mock(),
+            connect=Mock(),
+            service_watch=ServiceWatch(events.record, on_failed_fill=None),
+            state_import=None,
         )
-        server = ByzantineServer(config, core, log, keys, events, audit, failures.append)
-        server.domains = cast(LocalDomains, IdleDomains())
-        server.booting = Booting(config, 0, server.domains, log, server.record)
         with contextlib.closing(server.worker), contextlib.closing(audit):
             server.begin()
             if is_given_up:
@@ -94,6 +102,7 @@ def test_the_mark_is_removed_only_after_the_record(
             server.halt()
         await asyncio.sleep(0)
 
+    monkeypatch.setattr("replica_manager.server.byzantine.shell.LocalDomains", lambda *_: IdleDomains())
     monkeypatch.setattr(log.storage, "write", observed_write)
     with contextlib.closing(log.storage):
         asyncio.run(link())

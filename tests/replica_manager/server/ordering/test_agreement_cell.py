@@ -58,7 +58,7 @@ class Member:
         self.delivered: list[Delivery] = []
         self.events: list[Event] = []
         self.failures: list[Exception] = []
-        self._storage = SqliteStableStorage(place.directory / f"{own}.db")
+        self._storage = SqliteStableStorage(place.directory / f"{own}.db", on_sync_failure=None)
         recorder = Recorder().handler()
         self.channel: PeerChannel[Message] = PeerChannel(
             Message,

@@ -24,7 +24,7 @@ FRAME_BYTES = PAGE_BYTES + 24
 def crashed(tmp_path: Path, *last: Write) -> Path:
     """Return a log as `kill -9` leaves it, with `RECORDS` in its write-ahead file."""
     (tmp_path / "live").mkdir()
-    with closing(SqliteStableStorage(tmp_path / "live" / "log")) as storage:
+    with closing(SqliteStableStorage(tmp_path / "live" / "log", on_sync_failure=None)) as storage:
         for record in RECORDS:
             storage.write([Put(*record)])
         storage.write(last)
@@ -32,7 +32,7 @@ def crashed(tmp_path: Path, *last: Write) -> Path:
 
 
 def read(path: Path, *, accepts_loss: bool = False) -> list[tuple[bytes, bytes]]:
-    with closing(SqliteStableStorage(path, "none", accepts_loss=accepts_loss)) as storage:
+    with closing(SqliteStableStorage(path, "none", accepts_loss=accepts_loss, on_sync_failure=None)) as storage:
         return list(storage.scan(b"", b"\xff" * 32))
 
 
@@ -99,7 +99,7 @@ def test_deleting_the_newest_records_is_no_damage(tmp_path: Path, last: Write) -
 def test_no_flipped_bit_in_the_database_changes_what_is_read(tmp_path: Path, count: int) -> None:
     """The bit may be in the header, the schema, the index, a key or a value."""
     (tmp_path / "good").mkdir()
-    with closing(SqliteStableStorage(tmp_path / "good" / "log", "none")) as storage:
+    with closing(SqliteStableStorage(tmp_path / "good" / "log", "none", on_sync_failure=None)) as storage:
         storage.write([Put(*record) for record in RECORDS])
     used = [offset for offset, byte in enumerate((tmp_path / "good" / "log").read_bytes()) if byte]
     structure = [offset for offset in used if offset < 3 * PAGE_BYTES]
@@ -128,19 +128,19 @@ def test_the_first_release_and_this_one_may_take_turns(tmp_path: Path) -> None:
     """Neither the log itself nor a peer that remembers its progress mistakes that for a loss."""
     log = tmp_path / "log"
     write_as_first_release(log, b"a")
-    with closing(SqliteStableStorage(log)) as storage:
+    with closing(SqliteStableStorage(log, on_sync_failure=None)) as storage:
         for _ in range(5):
             storage.write([Put(b"new", b"")])
         seen = Progress(1, storage.serial, storage.runs).after(None)
     write_as_first_release(log, b"b")
-    with closing(SqliteStableStorage(log)) as storage:
+    with closing(SqliteStableStorage(log, on_sync_failure=None)) as storage:
         assert list(storage.scan(b"", b"z")) == [(b"a", b"old"), (b"b", b"old")]
         assert not Progress(1, storage.serial, storage.runs).lacks(seen)
 
 
 def test_an_older_copy_lacks_what_was_seen_however_much_it_writes(tmp_path: Path) -> None:
     copy = crashed(tmp_path)
-    with closing(SqliteStableStorage(tmp_path / "live" / "log", "none")) as storage:
+    with closing(SqliteStableStorage(tmp_path / "live" / "log", "none", on_sync_failure=None)) as storage:
         seen = Progress(1, storage.serial, storage.runs).after(None)
     for log, accepts_loss, lacks in [
         (tmp_path / "live" / "log", False, False),
@@ -148,7 +148,7 @@ def test_an_older_copy_lacks_what_was_seen_however_much_it_writes(tmp_path: Path
         (copy, False, True),
         (copy, True, False),
     ]:
-        with closing(SqliteStableStorage(log, "none", accepts_loss=accepts_loss)) as storage:
+        with closing(SqliteStableStorage(log, "none", accepts_loss=accepts_loss, on_sync_failure=None)) as storage:
             storage.write([Put(b"more", b"")])
             progress = Progress(1, storage.serial, storage.runs)
         assert progress.lacks(seen) is lacks
@@ -173,6 +173,6 @@ def test_a_failed_background_sync_is_reported_and_ends_all_writing(
 def test_an_open_that_fails_leaves_no_file_open(tmp_path: Path) -> None:
     (tmp_path / "log").write_bytes(b"no database" * 1000)
     with pytest.raises(LogDamaged, match="not a database") as kept:
-        SqliteStableStorage(tmp_path / "log")
+        SqliteStableStorage(tmp_path / "log", on_sync_failure=None)
     assert kept.traceback, "whatever the frames refer to is still alive"
     assert not [link for link in Path("/proc/self/fd").iterdir() if link.resolve().parent == tmp_path]

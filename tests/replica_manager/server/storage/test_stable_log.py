@@ -24,7 +24,7 @@ from pathlib import Path
 from agreement.errors import StorageError
 from agreement.storage import Put
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-storage = SqliteStableStorage(Path(sys.argv[1]), "sync")
+storage = SqliteStableStorage(Path(sys.argv[1]), "sync", on_sync_failure=None)
 if len(sys.argv) > 2:
     resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[2]), int(sys.argv[2])))
 for number in range(1_000_000):
@@ -38,7 +38,7 @@ for number in range(1_000_000):
 
 
 def test_the_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
-    storage = SqliteStableStorage(tmp_path / "log.db")
+    storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     storage.write([Put(b"a", b"1")])
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
     assert modes == {"log.db": 0o600, "log.db-wal": 0o600, "log.db-tail": 0o600}
@@ -46,29 +46,29 @@ def test_the_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
 
 
 def test_a_second_opener_is_refused_while_the_first_has_the_log_open(tmp_path: Path) -> None:
-    storage = SqliteStableStorage(tmp_path / "log.db")
+    storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     with pytest.raises(StorageError, match="cannot be opened: database is locked"):
-        SqliteStableStorage(tmp_path / "log.db")
+        SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     storage.write([Put(b"a", b"1")])
     storage.close()
-    SqliteStableStorage(tmp_path / "log.db").close()
+    SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None).close()
 
 
 def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
-    storage = SqliteStableStorage(path)
+    storage = SqliteStableStorage(path, on_sync_failure=None)
     storage.write([Put(number.to_bytes(4, "big"), b"v" * 900) for number in range(100)])
     storage.close()
     damaged = bytearray(path.read_bytes())
     damaged[4096 : len(damaged) // 2] = os.urandom(len(damaged) // 2 - 4096)
     path.write_bytes(damaged)
     with pytest.raises(StorageError, match=r"log\.db is damaged|log\.db cannot be opened"):
-        SqliteStableStorage(path)
+        SqliteStableStorage(path, on_sync_failure=None)
 
 
 def test_a_missing_directory_is_an_error_with_the_path(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="nowhere"):
-        SqliteStableStorage(tmp_path / "nowhere" / "log.db")
+        SqliteStableStorage(tmp_path / "nowhere" / "log.db", on_sync_failure=None)
 
 
 def test_a_full_disk_is_a_storage_error_and_keeps_what_was_acknowledged(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_a_full_disk_is_a_storage_error_and_keeps_what_was_acknowledged(tmp_path
     )
     *acknowledged, refusal = result.stdout.splitlines()
     assert refusal.startswith("refused agreement log")
-    storage = SqliteStableStorage(path)
+    storage = SqliteStableStorage(path, on_sync_failure=None)
     kept = [int.from_bytes(key, "big") for key, _ in storage.scan(b"", b"z")]
     assert kept == [int(number) for number in acknowledged]
     storage.close()
@@ -93,7 +93,7 @@ def test_a_killed_writer_keeps_every_acknowledged_batch_whole(tmp_path: Path) ->
     acknowledged += [int(line) for line in writer.stdout.read().splitlines() if line]
     writer.wait()
     writer.stdout.close()
-    storage = SqliteStableStorage(path)
+    storage = SqliteStableStorage(path, on_sync_failure=None)
     kept = [int.from_bytes(key, "big") for key, _ in storage.scan(b"", b"z")]
     assert kept == list(range(len(kept)))
     assert kept[: len(acknowledged)] == acknowledged
@@ -104,7 +104,7 @@ def test_a_killed_writer_keeps_every_acknowledged_batch_whole(tmp_path: Path) ->
 
 def test_the_write_ahead_log_has_its_full_size_from_the_start_and_keeps_it(tmp_path: Path) -> None:
     """A commit that extends the file takes 50% longer, because the file system must record the new size."""
-    storage = SqliteStableStorage(tmp_path / "log.db")
+    storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     log = tmp_path / "log.db-wal"
     size = log.stat().st_size
     assert size >= CHECKPOINT_PAGES * PAGE_BYTES
@@ -117,7 +117,7 @@ def test_the_write_ahead_log_has_its_full_size_from_the_start_and_keeps_it(tmp_p
 
 def test_what_is_discarded_is_deleted_in_pieces_between_the_votes(tmp_path: Path) -> None:
     """All servers compact their logs at the same entry, so deleting all rows at once would stop the cell."""
-    storage = SqliteStableStorage(tmp_path / "log.db")
+    storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     storage.write([Put(number.to_bytes(4, "big"), b"v") for number in range(3 * DISCARDED_ROWS)])
     storage.write([Discard(b"\0", b"\1")])
     left = []
@@ -130,7 +130,7 @@ def test_what_is_discarded_is_deleted_in_pieces_between_the_votes(tmp_path: Path
 
 def test_what_is_deleted_is_not_overwritten(tmp_path: Path) -> None:
     """Overwriting deleted rows would write the whole log two more times."""
-    storage = SqliteStableStorage(tmp_path / "log.db")
+    storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     assert storage._cursor.execute("PRAGMA secure_delete").fetchall() == [(0,)]
     storage.close()
 
@@ -139,7 +139,7 @@ def test_what_is_deleted_is_not_overwritten(tmp_path: Path) -> None:
 def test_a_new_log_has_the_settings_and_the_table_of_earlier_releases(
     tmp_path: Path, durability: Durability, synchronous: int
 ) -> None:
-    storage = SqliteStableStorage(tmp_path / "log.db", durability)
+    storage = SqliteStableStorage(tmp_path / "log.db", durability, on_sync_failure=None)
     wanted = {"locking_mode": "exclusive", "journal_mode": "wal", "synchronous": synchronous}
     wanted |= {"page_size": 1024, "wal_autocheckpoint": 4096, "cache_size": -4096}
     assert {name: storage._cursor.execute(f"PRAGMA {name}").fetchone()[0] for name in wanted} == wanted
@@ -150,7 +150,7 @@ def test_a_new_log_has_the_settings_and_the_table_of_earlier_releases(
 
 
 def test_the_counters_count_syncs_and_bytes(tmp_path: Path) -> None:
-    storage = SqliteStableStorage(tmp_path / "log.db")
+    storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     storage.write([Put(b"ab", b"cde"), Put(b"f", b"")])
     storage.write([Put(b"g", b"h")])
     assert (storage.counters.batch_count, storage.counters.sync_count, storage.counters.byte_count) == (2, 2, 8)
@@ -159,7 +159,7 @@ def test_the_counters_count_syncs_and_bytes(tmp_path: Path) -> None:
 
 
 def test_async_durability_syncs_in_the_background(tmp_path: Path) -> None:
-    storage = SqliteStableStorage(tmp_path / "log.db", "async")
+    storage = SqliteStableStorage(tmp_path / "log.db", "async", on_sync_failure=None)
     storage.write([Put(b"a", b"1")])
     storage.close()
     assert storage.counters.sync_count >= 1
@@ -167,9 +167,9 @@ def test_async_durability_syncs_in_the_background(tmp_path: Path) -> None:
 
 def test_a_log_that_has_refused_a_write_is_released_when_it_is_closed(tmp_path: Path) -> None:
     """The lock is released even though the caller still holds the object."""
-    full = SqliteStableStorage(tmp_path / "log", "none")
+    full = SqliteStableStorage(tmp_path / "log", "none", on_sync_failure=None)
     full._cursor.execute("PRAGMA max_page_count = 5").fetchall()
     with pytest.raises(StorageError, match="full"):
         full.write([Put(b"key", bytes(1_000_000))])
     full.close()
-    SqliteStableStorage(tmp_path / "log", "none").close()
+    SqliteStableStorage(tmp_path / "log", "none", on_sync_failure=None).close()

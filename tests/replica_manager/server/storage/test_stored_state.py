@@ -72,7 +72,7 @@ def test_finding_the_owner_of_a_log_does_not_read_all_of_it() -> None:
 
 
 def test_a_long_log_is_replayed_without_being_held_in_memory(tmp_path: Path) -> None:
-    storage = SqliteStableStorage(tmp_path / "log", "none")
+    storage = SqliteStableStorage(tmp_path / "log", "none", on_sync_failure=None)
     storage.write(Node.bootstrap(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
     payloads = [bytes([slot]) * (10 if slot % 4 == 0 else 1 << 20) for slot in range(64)]
     for slot, payload in enumerate(payloads):
