@@ -16,7 +16,6 @@ from replica_manager.admin.connections import connect, is_local, members_of
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.members import in_parallel, servers_of, witnesses_of
-from replica_manager.admin.wording import without_error_codes
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
@@ -30,6 +29,7 @@ from replica_manager.protocol.control_errors import (
 )
 from replica_manager.protocol.health import SERVES, Effect, Kind
 from replica_manager.protocol.identifiers import member_name
+from replica_manager.records.events.wording import without_error_codes
 from replica_manager.records.processes import ProcessRecords, find_supervisor
 from replica_manager.records.replacement import Replacement
 

@@ -14,11 +14,11 @@ from replica_manager.admin.event_reader import TEXT_LENGTH_MAX, EventQuery, newe
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.members import OnMissing, ignore_missing
-from replica_manager.admin.wording import event_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX
 from replica_manager.records.events.catalog import EVENT_KINDS
 from replica_manager.records.events.severity import STEP_KINDS, Severity, is_at_least, severity_of
+from replica_manager.records.events.wording import event_text
 
 Event = Mapping[str, Any]
 

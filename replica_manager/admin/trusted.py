@@ -14,10 +14,10 @@ from replica_manager.admin.commands import TIMEOUT_S, Checkpoint, Confirm, order
 from replica_manager.admin.connections import connect
 from replica_manager.admin.disputes import list_disputes
 from replica_manager.admin.event_reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
-from replica_manager.admin.wording import renewal_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.reasons import display_reason
+from replica_manager.records.events.wording import renewal_text
 from replica_manager.records.processes import Reporter
 from replica_manager.system.host_load import LoadTimer
 

@@ -9,7 +9,6 @@ from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
 from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.trusted import merged_recovery, roll_out_text
-from replica_manager.admin.wording import renewal_text, step_text
 from replica_manager.api.models import (
     Cell,
     Condition,
@@ -26,6 +25,7 @@ from replica_manager.protocol.drills import DrillState
 from replica_manager.protocol.health import SERVES, Effect
 from replica_manager.protocol.identifiers import generation_of, server_of
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
+from replica_manager.records.events.wording import renewal_text, step_text
 
 
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:

@@ -25,11 +25,11 @@ from replica_manager.admin.timeline import (
     member_of,
     timeline_of,
 )
-from replica_manager.admin.wording import event_text
 from replica_manager.cli.output import console, inert, paragraph, print_json, report_missing, state_text, time_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlUnavailable
 from replica_manager.records.events.severity import Severity, is_at_least, severity_of
+from replica_manager.records.events.wording import event_text
 
 Event = Mapping[str, Any]
 

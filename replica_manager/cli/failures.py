@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 import click
 
-from replica_manager.admin.wording import without_error_codes
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.output import inert
 from replica_manager.config.findings import ConfigError
@@ -25,6 +24,7 @@ from replica_manager.protocol.control_errors import (
     Unreachable,
 )
 from replica_manager.protocol.version import ReleaseTooOld
+from replica_manager.records.events.wording import without_error_codes
 from replica_manager.system.release import EXTRAS, install_command
 
 _SPACE = "free some space on that file system; `df -h` and `df -i` show what is full"

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from replica_manager.admin.wording import counted
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, is_wide, print_json, report_missing, state_text, table, time_text
 from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 from replica_manager.protocol.reasons import display_reason
+from replica_manager.records.events.wording import counted
 
 if TYPE_CHECKING:
     from replica_manager.admin.audit.changes import Change, Command, Generation

@@ -82,7 +82,7 @@ def print_service_output(data: bytes | str) -> None:
 
 def report_missing(member: object, error: Exception | str) -> None:
     """Tell on standard error that the output lacks a member."""
-    from replica_manager.admin.wording import without_error_codes
+    from replica_manager.records.events.wording import without_error_codes
 
     click.echo(inert(without_error_codes(f"{member}: unknown: {error}")), err=True)
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import click
 
-from replica_manager.admin.wording import counted
 from replica_manager.cli.cell import up
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, load_option, output_option, plan_options
 from replica_manager.cli.output import bytes_text, inert, print_json, progress, time_text
+from replica_manager.records.events.wording import counted
 
 
 @click.group()

@@ -8,11 +8,11 @@ from typing import Any
 from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.trusted import merged_recovery, recovery_text, roll_out_text
-from replica_manager.admin.wording import step_text
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
 from replica_manager.protocol.health import Kind, offset_text
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import display_reason
+from replica_manager.records.events.wording import step_text
 
 SERVER_COLUMNS = (
     *("MEMBER", "HOST", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from replica_manager.admin.wording import counted
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths
 from replica_manager.hypervisor.domain_process import QEMU_NAMES
 from replica_manager.hypervisor.interface import HypervisorError
@@ -20,6 +19,7 @@ from replica_manager.hypervisor.lxc.control_groups import Partition, thaw_contai
 from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
 from replica_manager.lab.state_disks import detach_state_disks, find_state_disks
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.events.wording import counted
 from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
 
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from replica_manager.admin.wording import counted
 from replica_manager.config.paths import OWNER_MARK, SERVED_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import end_leftovers, find_containers, find_machines, find_mounts
@@ -15,6 +14,7 @@ from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.state_disks import find_state_disks
 from replica_manager.lab.supervisor.process import stop_supervisor
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
+from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.storage.storage_marks import foreign_owner, mark_of
 from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended

@@ -8,10 +8,10 @@ from replica_manager.admin.cell_view import look
 from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.admin.wording import counted
 from replica_manager.config.paths import MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.fitting import ImportedState, clock_warning, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile

@@ -52,7 +52,7 @@ def test_a_fencing_command_that_fails_blocks_the_cell_and_alarms_until_it_succee
     assert "no power" in cell.events("fencing_failed")[0]["data"]["reason"]
     alarms = tmp_path / "alarms"
     cell.wait(
-        "the alarm", lambda: alarms.exists() and "fencing_failed 0 fencing failed: suspect 1" in alarms.read_text()
+        "the alarm", lambda: alarms.exists() and "fencing_failed 0 server 1 could not be fenced" in alarms.read_text()
     )
     assert '"alarm":"fencing_failed"' in (tmp_path / "details").read_text()
     assert "cannot be fenced" in cell.spare("status")[1]

@@ -12,11 +12,11 @@ from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.commands import Checkpoint, Confirm, UnknownDomain
-from replica_manager.admin.wording import step_text
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Kind
+from replica_manager.records.events.wording import step_text
 from replica_manager.records.processes import Reporter
 
 RETIRE_MARGIN_S = 120.0

@@ -10,7 +10,7 @@ import msgspec
 
 from replica_manager.config.schema import AlarmSection
 from replica_manager.records.events.alarms import AlarmRate, alarm_of
-from replica_manager.records.events.log import Event, EventLog
+from replica_manager.records.events.log import TEXT_CHARACTERS_MAX, Event, EventLog
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.command_run import run_command
 
@@ -28,6 +28,10 @@ class AlarmHook:
 
         The command gets the name `cell` in its environment. Its failures are recorded in `log` as `alarm_failed`.
         """
+        # Only a member with an alarm command loads the sentences. It does so now, while its disk still works.
+        from replica_manager.records.events.wording import event_text
+
+        self._event_text = event_text
         self._settings = settings
         self._cell = cell
         self._log = log
@@ -95,6 +99,8 @@ class AlarmHook:
             self._task = None
 
     async def _call(self, kind: str, event: Event, left_out: int) -> None:
+        text = self._event_text(event.kind, event.data, event.text)
+        event = msgspec.structs.replace(event, text=text[:TEXT_CHARACTERS_MAX])
         document = msgspec.json.encode(_document(self._cell, kind, event, left_out)) + b"\n"
         environment = {"SPARE_CELL_NAME": self._cell, "SPARE_ALARM": kind, "SPARE_SERVER": str(event.server)}
         arguments = alarm_words(self._settings.command, kind, event)

@@ -87,14 +87,25 @@ def test_the_command_gets_kind_server_and_sentence_and_the_event_as_json(tmp_pat
     command = script(tmp_path, f'echo "$1|$2|$3|$4|$SPARE_CELL_NAME|$SPARE_ALARM|$SPARE_SERVER" > {out}; cat >> {out}')
     play(AlarmSection(command=[command, "--urgent"]), ("request_held", {"sequence": 17}), ("refreshed", {}))
     first, second = out.read_text().splitlines()
-    assert first == "--urgent|request_held|3|request held: sequence 17|shop|request_held|3"
+    assert first == "--urgent|request_held|3|request 17 is quarantined (spare explain 17)|shop|request_held|3"
     document = json.loads(second)
+    assert document["text"] == "request 17 is quarantined (spare explain 17)"
     assert (document["schema"], document["alarm"], document["server"], document["data"]) == (
         1,
         "request_held",
         3,
         {"sequence": 17},
     )
+
+
+def test_the_message_keeps_a_remedy_and_has_a_limited_length(tmp_path: Path) -> None:
+    remedy = "this server must not vote, because its log is missing; run `spare keys refresh s3`"
+    events = (
+        ("memory_lost", {"reason": "its log is missing", "text": remedy}),
+        ("storage_failed", {"reason": "x" * 900}),
+    )
+    play(AlarmSection(command=[script(tmp_path, f'echo "$3" >> {tmp_path}/out')]), *events)
+    assert (tmp_path / "out").read_text().splitlines() == [remedy, "the agreement log failed: ".ljust(500, "x")]
 
 
 @pytest.mark.parametrize("interval_ms", [50, 3_600_000])

@@ -1,7 +1,8 @@
 """Turns what members record into sentences for operators: events, steps of a repair, and errors. No I/O.
 
 Members record data and fixed identifiers, which scripts match and which must not change. The wording is applied when
-the records are shown, so it may change freely, it also covers older members, and no server has to load it.
+the records are shown, so it may change freely, and it also covers older members. A server loads it only
+for its alarm command.
 """
 
 import os
@@ -247,13 +248,13 @@ def event_text(kind: str, data: Mapping[str, Any], recorded: str) -> str:
         return part[1] if all(name in fields for _, name, _, _ in _FORMATTER.parse(part[1]) if name) else ""
 
     try:
-        sentence = _FORMATTER.vformat(_OPTIONAL.sub(optional, _template(kind, data)), (), fields)
+        sentence = _FORMATTER.vformat(_OPTIONAL.sub(optional, _template(kind, data, recorded)), (), fields)
     except KeyError:
         return without_error_codes(recorded)
     return ("drill: " if "drill" in data else "") + without_error_codes(sentence)
 
 
-def _template(kind: str, data: Mapping[str, Any]) -> str:
+def _template(kind: str, data: Mapping[str, Any], recorded: str) -> str:
     reason = str(data.get("reason"))
     match kind, data:
         case "role_changed", {"role": "active"} if reason.startswith(("offered", "promoted")):
@@ -269,6 +270,8 @@ def _template(kind: str, data: Mapping[str, Any]) -> str:
             return who + " joined; live servers: {live_servers}; votes needed: {threshold}"
         case "leader_changed", {"leader": "none"}:
             return "there is no leader"
+        case "memory_lost", _ if "spare keys refresh" in recorded:  # with pbft and rebft, it names the remedy
+            return _OWN_TEXT
         case "member_ended", _ if "restart_in_s" not in data:
             return _OWN_TEXT
     return SENTENCES[kind]

@@ -10,10 +10,10 @@ import pytest
 
 import replica_manager
 from replica_manager.admin.trusted import recovery_text
-from replica_manager.admin.wording import SENTENCES, counted, event_text, without_error_codes
 from replica_manager.core.voting.disputes import CASES
 from replica_manager.protocol.reasons import OFFERED, display_reason
 from replica_manager.records.events.catalog import EVENT_KINDS
+from replica_manager.records.events.wording import SENTENCES, counted, event_text, without_error_codes
 
 RAW = re.compile(r"[][{}]|\b(None|True|False|Errno)\b|(?<!\w)'|[a-z]_[a-z]|\b1 \w+s\b|  |[:;,] ?$")
 RECORDED = "the recorded text"
