@@ -32,8 +32,8 @@ from benchmarks.linearizability.recorded import read_history
 from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.member_addresses import framed_address
-from replica_manager.lab.cell import wait_for
 from replica_manager.protocol.control_errors import ControlError
+from replica_manager.system.processes import wait_for
 
 POLL_S = 0.1
 LOOK_S = 0.4

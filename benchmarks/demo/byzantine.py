@@ -15,8 +15,9 @@ from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
 from benchmarks.harness.report import Report
-from replica_manager.lab.cell import LocalCell, NotInTime, config_text, wait_for
+from replica_manager.lab.cell import LocalCell, NotInTime, config_text
 from replica_manager.system.host_load import slowdown
+from replica_manager.system.processes import wait_for
 
 TIMEOUTS = {"boot_ms": 1_200_000, "stall_start_ms": 10_000, "election_ms": 30_000}
 """Four emulated machines can starve the managers for seconds, and one domain can lag as long behind the others. With

@@ -15,11 +15,12 @@ from benchmarks.sites import demo_site
 from replica_manager.admin.disputes import Dispute, list_disputes, read_dispute
 from replica_manager.admin.drills import plan_drill, run_drill, summary_lines
 from replica_manager.admin.operations import recover_and_wait
-from replica_manager.lab.cell import LocalCell, wait_for
+from replica_manager.lab.cell import LocalCell
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.records.events.wording import event_text
 from replica_manager.system.host_load import slowdown
+from replica_manager.system.processes import wait_for
 
 POLL_S = 0.5
 REQUEST_WAIT_S = 600.0

@@ -26,11 +26,11 @@ from replica_manager.lab.cell import (
     config_text,
     loopback_members,
     own_domains,
-    wait_for,
     write_config,
 )
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.system.directories import data_directory
+from replica_manager.system.processes import wait_for
 
 Driver = Literal["subprocess", "lxc", "libvirt"]
 Durability = Literal["sync", "async", "none"]

@@ -6,7 +6,7 @@
 import contextlib
 import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -20,6 +20,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.drills import WAIT_S, DrillKind, DrillOrder, DrillState
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.records.processes import Reporter
 
 __all__ = ["DrillReport", "plan_drill", "plan_lines", "run_drill", "summary_lines"]
 
@@ -32,8 +33,6 @@ OTHERS_S = 10.0
 """How long the other servers may take to see the end of the drill."""
 _ENABLE = "set `enabled = true` in [drills] on every server, and restart them one at a time"
 _FAULTS = {"lie": "falsify one reply of {}", "hang": "freeze {}", "crash": "kill {}"}
-
-Reporter = Callable[[str], None]
 
 
 def plan_drill(config: Config, kind: DrillKind, domain: str | None = None, *, wait_s: float = WAIT_S) -> DrillOrder:

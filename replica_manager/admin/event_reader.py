@@ -251,10 +251,7 @@ def _from_member(config: Config, member: MemberId, query: EventQuery) -> Sequenc
 
 
 def _local_file(config: Config, member: MemberId) -> Path | None:
-    if not is_local(config, member):
-        return None
-    paths = CellPaths.of(config)
-    return paths.event_file(member.number) if member.is_server else paths.witness_event_file(member.number)
+    return CellPaths.of(config).member_event_file(member) if is_local(config, member) else None
 
 
 def _parse(content: bytes | None, query: EventQuery) -> Sequence[Event]:

@@ -8,6 +8,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.processes import Reporter
+from replica_manager.system.processes import wait_for
 
 POLL_S = 0.3
 LEAVE_S = 60.0
@@ -29,12 +30,9 @@ def leave_from_afar(config: Config, server: int, report: Reporter, limit_s: floa
         report(f"server {server} does not respond and is already out of the cell; it rejoins when it starts")
         return
     report(f"server {server} is leaving")
-    deadline_s = time.monotonic() + limit_s
-    while not _has_left(look_at_servers(config), server):
-        if time.monotonic() > deadline_s:
-            message = f"no other server has confirmed within {limit_s:g} s that server {server} has left"
-            raise ControlTimeout(message, "see `spare status`")
-        time.sleep(POLL_S)
+    if not wait_for(lambda: _has_left(look_at_servers(config), server), limit_s, POLL_S):
+        message = f"no other server has confirmed within {limit_s:g} s that server {server} has left"
+        raise ControlTimeout(message, "see `spare status`")
 
 
 def wait_until_joined(config: Config, server: int, report: Reporter, limit_s: float) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options, require_servers
 from replica_manager.cli.output import console, print_json, progress, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.reconfigure import reconfigure
@@ -232,12 +232,9 @@ def supervise(runtime_dir: Path) -> int:
     exiting. The supervisor also renews certificates. SIGTERM stops it and leaves the members running.
     """
     from replica_manager.lab.supervisor.main import keep as run_supervisor
-    from replica_manager.lab.up import stored_config
     from replica_manager.system import event_loop
 
-    config = stored_config(runtime_dir.absolute())
-    if config is None:
-        raise click.BadParameter(f"no cell was started with {runtime_dir}", param_hint="--runtime-dir")
+    config = _config_in(runtime_dir)
     stop_heartbeat()
     return event_loop.run(run_supervisor(config))
 
@@ -277,8 +274,8 @@ def _cell_lock(config: "Config", *, dry_run: bool, is_required: bool = True) -> 
 def _require_no_recovery(config: "Config", restart: "Restart") -> None:
     """Fail if a running cell needs a manual recovery, instead of just reporting that it is already running."""
     from replica_manager.admin.cell_view import look
-    from replica_manager.lab.readiness import SERVES
     from replica_manager.lab.restart_plan import require_no_outage
+    from replica_manager.protocol.health import SERVES
 
     view = look(config)
     if (restart.without or restart.accepts_loss) and view.state not in SERVES:
@@ -296,11 +293,8 @@ def _require_restart_options(config: "Config", without: tuple[int, ...], *, fres
     """Reject invalid or conflicting restart options."""
     if fresh and (without or accept_loss):
         raise click.UsageError("--fresh deletes the state, so it cannot be combined with --without or --accept-loss")
-    known = [server.id for server in config.server]
-    for server in without:
-        if server not in known:
-            raise click.BadParameter(f"the cell has no server {server}", param_hint="--without")
-    if len(set(without)) == len(known):
+    require_servers(config, without, "--without")
+    if len(set(without)) == len(config.server):
         raise click.BadParameter("at least one server must remain", param_hint="--without")
 
 
@@ -365,6 +359,15 @@ def checked_config(path: Path) -> "Config":
     return load(path)
 
 
+def _config_in(runtime_dir: Path) -> "Config":
+    from replica_manager.lab.up import stored_config
+
+    config = stored_config(runtime_dir.absolute())
+    if config is None:
+        raise click.BadParameter(f"no cell was started with {runtime_dir}", param_hint="--runtime-dir")
+    return config
+
+
 def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool) -> "Config":
     """Return the configuration that the cell was started with, or else the one in the file.
 
@@ -377,10 +380,7 @@ def _started_config(settings: Settings, runtime_dir: Path | None, *, purge: bool
     from replica_manager.protocol.control_errors import ForeignDirectory
 
     if runtime_dir is not None:
-        stored = stored_config(runtime_dir.absolute())
-        if stored is None:
-            raise click.BadParameter(f"no cell was started with {runtime_dir}", param_hint="--runtime-dir")
-        return stored
+        return _config_in(runtime_dir)
     config = settings.load()
     _require_one_machine(config)
     require_own(config)

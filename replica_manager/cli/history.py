@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option
+from replica_manager.cli.options import Settings, config_option, output_option, require_servers
 from replica_manager.cli.output import console, inert, is_wide, print_json, report_missing, state_text, table, time_text
 from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 from replica_manager.protocol.reasons import display_reason
@@ -69,11 +69,12 @@ def events(
 
     since_us = 0 if since is None else parse_since(since, datetime.now().astimezone())
     config = settings.load()
+    require_servers(config, servers)
     is_condensed = not (is_all or kinds or output == "json")
     has_witnesses = not servers and (is_all or output != "json")
     listing = EventListing(
         config,
-        servers=_wanted_servers(config, servers),
+        servers=sorted(set(servers)) or [one.id for one in config.server],
         witnesses=[one.id for one in config.witness] if has_witnesses else [],
         kinds=list(kinds) or None,
         severity=severity or ("info" if is_condensed else "debug"),
@@ -301,11 +302,3 @@ def _show_verification(found: "Verification") -> None:
         click.echo(f"CONTRADICTION: {inert(line)}")
     if not found.logs:
         click.echo("no audit logs on this machine", err=True)
-
-
-def _wanted_servers(config: "Config", servers: tuple[int, ...]) -> list[int]:
-    known = [server.id for server in config.server]
-    for server in servers:
-        if server not in known:
-            raise click.BadParameter(f"the cell has no server {server}", param_hint="--server")
-    return sorted(set(servers)) or known

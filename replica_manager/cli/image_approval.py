@@ -9,12 +9,11 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image_roll import show_roll_outs
-from replica_manager.cli.options import FunctionT, Settings, config_option, output_option
+from replica_manager.cli.options import FunctionT, Settings, config_option, output_option, require_servers
 from replica_manager.cli.output import console, print_json, state_text, table, time_text
 
 if TYPE_CHECKING:
     from images.approvals import Ledger, Statement
-    from images.catalog import Catalog
     from replica_manager.admin.approvals import Copies
     from replica_manager.config.schema import Config
 
@@ -70,8 +69,10 @@ def approve(settings: Settings, image: str, servers: tuple[int, ...], key_file: 
     `spare image roll` deploys the most recently approved image, so approve an older image again to return to it.
     Running servers on other hosts receive the approval at once.
     """
+    from replica_manager.admin.local_catalog import local_catalog
+
     config = settings.load()
-    catalog = _catalog(config)
+    catalog = local_catalog(config)
     if config.cell.kind == "hosts" and not catalog.directory.is_dir():
         raise click.UsageError(
             f"there is no catalog {catalog.directory}, and an approval vouches for files that were verified on this "
@@ -170,7 +171,7 @@ def _sign_statement(
     from images.approval_key import read_key
 
     config = settings.load()
-    _require_servers(config, servers)
+    require_servers(config, servers)
     copies = _copies(config)
     ledger = copies.ledger
     image = find_image(ledger)
@@ -283,18 +284,5 @@ def _copies(config: "Config") -> "Copies":
     return gather_approvals(config)
 
 
-def _catalog(config: "Config") -> "Catalog":
-    from replica_manager.admin.local_catalog import local_catalog
-
-    return local_catalog(config)
-
-
 def _key_path(settings: Settings, key_file: Path | None) -> Path:
     return key_file if key_file is not None else settings.path.absolute().parent / DEFAULT_KEY
-
-
-def _require_servers(config: "Config", servers: tuple[int, ...]) -> None:
-    known = [server.id for server in config.server]
-    for server in servers:
-        if server not in known:
-            raise click.BadParameter(f"the cell has no server {server}", param_hint="--server")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options, require_servers
 from replica_manager.cli.output import console, inert, print_json, progress, state_text, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.reasons import display_reason
@@ -55,7 +55,7 @@ def roll(
     server's state then differs, it goes back, and the roll-out halts.
     """
     config = settings.load()
-    _require_servers(config, servers)
+    require_servers(config, servers)
     if halt and (wanted or servers):
         raise click.UsageError("--halt applies to the whole roll-out and cannot be combined with --image or --server")
     from replica_manager.admin.operations import images_to_roll, roll_and_wait
@@ -158,10 +158,3 @@ def _show(output: str, ended: Mapping[str, Any]) -> int:
         if _why(ended):
             click.echo(inert(_why(ended)), err=True)
     return ExitCode.OK if is_complete else ExitCode.ERROR
-
-
-def _require_servers(config: "Config", servers: tuple[int, ...]) -> None:
-    known = [one.id for one in config.server]
-    for server in servers:
-        if server not in known:
-            raise click.BadParameter(f"the cell has no server {server}", param_hint="--server")

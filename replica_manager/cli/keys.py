@@ -1,7 +1,6 @@
 """`spare keys init|issue|renew|show` and `spare keys operator add|list|revoke`."""
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -10,10 +9,10 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json, table
 from replica_manager.cli.reconfigure import refresh
+from replica_manager.config.paths import key_directory
 
 if TYPE_CHECKING:
     from replica_manager.admin.pki.distribution import Delivery
-    from replica_manager.config.schema import Config
 
 
 TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
@@ -30,12 +29,6 @@ def keys() -> None:
 keys.add_command(refresh)
 
 
-def _directory(config: "Config") -> Path:
-    from replica_manager.admin.connections import key_directory
-
-    return key_directory(config)
-
-
 @keys.command()
 @config_option
 @click.pass_obj
@@ -48,12 +41,14 @@ def init(settings: Settings) -> int:
     from replica_manager.admin.pki.cell_keys import ensure_authorities
 
     config = settings.load()
-    made = ensure_authorities(config, _directory(config))
-    click.echo(f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {_directory(config)}")
+    made = ensure_authorities(config, key_directory(config))
+    click.echo(
+        f"authority of cell {config.cell.name} {'created' if made else 'already exists'}: {key_directory(config)}"
+    )
     if fault_model(config.cell).has_membership:
         from replica_manager.admin.pki.signing_keys import ensure_membership
 
-        click.echo(f"cell id {ensure_membership(config, _directory(config)).cell_id.hex()}")
+        click.echo(f"cell id {ensure_membership(config, key_directory(config)).cell_id.hex()}")
     return ExitCode.OK
 
 
@@ -69,7 +64,7 @@ def issue(settings: Settings, always: bool) -> int:
     from replica_manager.admin.pki.cell_keys import ensure_keys
 
     config = settings.load()
-    issued = ensure_keys(config, _directory(config), always=always)
+    issued = ensure_keys(config, key_directory(config), always=always)
     click.echo(f"issued: {', '.join(issued) or 'nothing, all certificates are valid'}")
     return ExitCode.OK
 
@@ -90,7 +85,7 @@ def renew(settings: Settings, always: bool, require_all: bool) -> int:
     from replica_manager.config.key_files import OPERATORS_AUTHORITY, member_name
 
     config = settings.load()
-    directory = _directory(config)
+    directory = key_directory(config)
     renewed = [member_name(member) for member in renew_files(directory, config.cell.name, always=always)]
     renewed += renew_operator(directory, config.cell.name)
     is_managed = config.cell.kind == "hosts" and (directory / OPERATORS_AUTHORITY).exists()
@@ -116,7 +111,7 @@ def show(settings: Settings, output: str) -> int:
 
     config = settings.load()
     rows = {
-        one.name: [one.identity, one.expires.strftime(TIME_FORMAT)] for one in read_certificates(_directory(config))
+        one.name: [one.identity, one.expires.strftime(TIME_FORMAT)] for one in read_certificates(key_directory(config))
     }
     answers = expiry_in_use(config) if config.cell.kind == "hosts" else {}
     in_use = {member_name(member): one if isinstance(one, str) else None for member, one in answers.items()}
@@ -160,12 +155,14 @@ def add_operator(settings: Settings, name: str, role: str, days: int) -> int:
     from replica_manager.config.member_addresses import management_addresses
 
     config = settings.load()
-    if not management_addresses(config) and not (_directory(config) / OPERATORS_AUTHORITY).exists():
+    if not management_addresses(config) and not (key_directory(config) / OPERATORS_AUTHORITY).exists():
         raise KeysError(
             f"no member accepts operators' certificates: set management_address for each member in {config.path.name}, "
             "run 'spare keys init', and restart the members"
         )
-    one = operators.read_operator(operators.add_operator(_directory(config), config.cell.name, name, role, days=days))
+    one = operators.read_operator(
+        operators.add_operator(key_directory(config), config.cell.name, name, role, days=days)
+    )
     click.echo(f"{name} is {'an' if role == 'admin' else 'a'} {role} until {one.expires:%Y-%m-%d}: {one.file}")
     click.echo(
         f"The file contains a private key. {name} saves it as keys/operator.pem\nnext to a copy of the cell file."
@@ -181,7 +178,7 @@ def list_operators(settings: Settings, output: str) -> int:
     """List the operators."""
     from replica_manager.admin.pki import operators
 
-    directory = _directory(settings.load())
+    directory = key_directory(settings.load())
     rows = [
         (one.name, one.role, operators.state_of(one, directory), one.expires.strftime(TIME_FORMAT), one.key_id)
         for one in operators.list_operators(directory)
@@ -208,7 +205,7 @@ def revoke_operator(settings: Settings, name: str) -> int:
     from replica_manager.admin.pki.distribution import send_revocations
 
     config = settings.load()
-    operators.revoke_operator(_directory(config), config.cell.name, name, in_use=operator_file(config))
+    operators.revoke_operator(key_directory(config), config.cell.name, name, in_use=operator_file(config))
     deliveries = send_revocations(config)
     reached = sum(not one.problem for one in deliveries)
     click.echo(f"revoked {name} on {reached} of {len(deliveries)} members")

@@ -57,6 +57,13 @@ def require_applicable(mode: "ModeName") -> None:
             raise click.UsageError(f'`spare {words}` does not apply with mode = "{mode}": {refused[words]}')
 
 
+def require_servers(config: "Config", servers: Sequence[int], option: str = "--server") -> None:
+    """Raise a usage error if `option` names a server that the cell does not have."""
+    for server in servers:
+        if all(server != one.id for one in config.server):
+            raise click.BadParameter(f"the cell has no server {server}", param_hint=option)
+
+
 def config_option(function: FunctionT) -> FunctionT:
     """Add `-c FILE`."""
 

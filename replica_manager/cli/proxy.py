@@ -264,10 +264,9 @@ def _settings(
 
 def _bind(address: "Address") -> socket.socket:
     from replica_manager.protocol.control_errors import ProcessError
-    from replica_manager.system.tcp import port_failure
+    from replica_manager.system.tcp import family_of, port_failure
 
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    listening = socket.socket(family, socket.SOCK_STREAM)
+    listening = socket.socket(family_of(address.host), socket.SOCK_STREAM)
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         listening.bind(address)

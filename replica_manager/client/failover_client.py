@@ -36,6 +36,7 @@ from replica_manager.protocol.framed_messages import (
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 from replica_manager.protocol.requests import Outcome
+from replica_manager.system.event_loop import cancel_all
 
 # -- one connection to a server --------------------------------------------------------------------------------
 
@@ -196,10 +197,7 @@ class FailoverClient:
                 handle.cancel()
         for line in self._lines.values():
             line.hang_up()
-        tasks = list(self._connecting.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._connecting.values())
         for future in self._waiting:
             if not future.done():
                 future.set_exception(ClientClosed("the client was closed; the outcome of the request is unknown"))

@@ -20,6 +20,7 @@ successor.
 
 import heapq
 import random
+from dataclasses import dataclass
 
 from replica_manager.client.failover_values import (
     Action,
@@ -44,35 +45,23 @@ _Key = ClientId | int
 """Identifies an operation: the client id for a request (one at a time per id), or the token for an `OpenClient`."""
 
 
+@dataclass(slots=True, eq=False)
 class _Operation:
     """A request or an `OpenClient` that has no outcome yet."""
 
-    __slots__ = (
-        "attempts",
-        "deadline_ms",
-        "drops",
-        "due_ms",
-        "key",
-        "may_be_accepted",
-        "message",
-        "payload_bytes",
-        "server",
-    )
-
-    def __init__(self, key: _Key, message: OpenClient | Request, payload_bytes: int, deadline_ms: float) -> None:
-        self.key = key
-        self.message = message
-        self.payload_bytes = payload_bytes
-        self.deadline_ms = deadline_ms
-        self.attempts = 0
-        self.drops = 0
-        """The number of attempts that failed because the server closed the connection or violated the protocol."""
-        self.server: int | None = None
-        """The server with the latest attempt; `None` while waiting for a back-off delay or for a connection."""
-        self.may_be_accepted = False
-        """Whether a server may have accepted an attempt before the latest one."""
-        self.due_ms = deadline_ms
-        """The time of the next timeout or retry."""
+    key: _Key
+    message: OpenClient | Request
+    payload_bytes: int
+    deadline_ms: float
+    attempts: int = 0
+    drops: int = 0
+    """The number of attempts that failed because the server closed the connection or violated the protocol."""
+    server: int | None = None
+    """The server with the latest attempt; `None` while waiting for a back-off delay or for a connection."""
+    may_be_accepted: bool = False
+    """Whether a server may have accepted an attempt before the latest one."""
+    due_ms: float = 0.0
+    """The time of the next timeout or retry. The first attempt sets it."""
 
 
 class FailoverCore:

@@ -6,6 +6,7 @@ exponential back-off, so that the clients of a crashed server do not all return 
 
 import random
 from collections.abc import Iterator
+from dataclasses import dataclass
 from enum import Enum
 
 from replica_manager.client.failover_values import Action, Connect, FailoverSettings, HangUp, Noted
@@ -19,21 +20,19 @@ class Line(Enum):
     UP = 2
 
 
+@dataclass(slots=True)
 class _Server:
     """The client's view of one server."""
 
-    __slots__ = ("asked_ms", "blamed_ms", "due_ms", "failures", "line")
-
-    def __init__(self, now_ms: float) -> None:
-        self.line = Line.DOWN
-        self.due_ms = now_ms
-        """In `DOWN`, when to reconnect. In `CONNECTING`, when the attempt times out."""
-        self.failures = 0
-        """The number of consecutive connections that failed or closed before any message arrived."""
-        self.asked_ms: float | None = None
-        """When the oldest request since the server's last message was sent; `None` if there is none."""
-        self.blamed_ms = float("-inf")
-        """When the server last refused a request, timed out or lost its connection."""
+    due_ms: float
+    """In `DOWN`, when to reconnect. In `CONNECTING`, when the attempt times out."""
+    line: Line = Line.DOWN
+    failures: int = 0
+    """The number of consecutive connections that failed or closed before any message arrived."""
+    asked_ms: float | None = None
+    """When the oldest request since the server's last message was sent; `None` if there is none."""
+    blamed_ms: float = float("-inf")
+    """When the server last refused a request, timed out or lost its connection."""
 
 
 class ServerChoice:

@@ -38,6 +38,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.event_loop import cancel_all
 from replica_manager.system.tcp import drop_dead_clients
 
 OnDecided = Callable[[Outcome, bytes], None]
@@ -206,9 +207,7 @@ class VotingClient:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        for dialer in self._dialers.values():
-            dialer.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await cancel_all(self._dialers.values())
         for future in self._waiting:
             if not future.done():
                 future.set_exception(ClientClosed("the client was closed; the outcome of the request is unknown"))

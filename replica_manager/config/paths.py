@@ -88,6 +88,10 @@ class CellPaths:
         log = log if member.is_server else log.with_name(f"witness-{log.name}")
         return log, log.with_suffix(".head")
 
+    def member_event_file(self, member: MemberId) -> Path:
+        """Return the event file of a server or witness."""
+        return self.event_file(member.number) if member.is_server else self.witness_event_file(member.number)
+
     def witness_event_file(self, witness: int) -> Path:
         """Return the witness's event file."""
         return self.state_dir / "log" / f"witness-events-{witness}.jsonl"

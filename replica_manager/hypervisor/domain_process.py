@@ -6,6 +6,7 @@ Source: proc(5), sched(7), getpriority(2).
 import math
 import os
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -135,7 +136,8 @@ def set_niceness(pid: int, steps: int) -> None:
     # A thread that is created during the loop may inherit the old level, so repeat until no new thread appears.
     while new := {entry for entry in os.listdir(f"/proc/{pid}/task") if entry not in done}:
         for thread in new:
-            _set_thread_niceness(int(thread), nice)
+            with suppress(ProcessLookupError):
+                os.setpriority(os.PRIO_PROCESS, int(thread), nice)
         done |= new
     autogroup = Path(f"/proc/{pid}/autogroup")
     if autogroup.exists() and os.getsid(pid) != os.getsid(0):
@@ -154,10 +156,3 @@ def _set_autogroup(file: Path, steps: int) -> None:
         else:
             return
     file.write_text(str(steps))
-
-
-def _set_thread_niceness(thread: int, nice: int) -> None:
-    try:
-        os.setpriority(os.PRIO_PROCESS, thread, nice)
-    except ProcessLookupError:
-        return

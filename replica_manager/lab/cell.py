@@ -1,7 +1,7 @@
 """Drives a one-machine cell from Python: the one harness that benchmarks and tests build on.
 
 `config_text` and `loopback_members` produce a configuration file. `LocalCell` starts the cell, queries its servers,
-reads its events, signals its processes, and removes it. `wait_for` and `wait_until` poll for a state.
+reads its events, signals its processes, and removes it. `wait_until` polls for a state.
 """
 
 import json
@@ -37,7 +37,7 @@ from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
-from replica_manager.system.processes import ProcessIdentity, identify, send, wait_until_ended
+from replica_manager.system.processes import ProcessIdentity, identify, send, wait_for, wait_until_ended
 
 ResultT = TypeVar("ResultT")
 
@@ -379,16 +379,6 @@ def kill_and_wait(processes: Sequence[ProcessIdentity]) -> None:
 # -- waiting ---------------------------------------------------------------------------------------------------
 
 
-def wait_for(condition: Callable[[], object], timeout_s: float, poll_s: float = POLL_S) -> bool:
-    """Poll `condition` until it is true or the timeout expires; return whether it became true."""
-    deadline_s = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline_s:
-            return False
-        time.sleep(poll_s)
-    return True
-
-
 def wait_until(condition: Callable[[], object], what: str, timeout_s: float = WAIT_TIMEOUT_S) -> float:
     """Poll `condition` until it is true and return the seconds that it took.
 
@@ -396,6 +386,6 @@ def wait_until(condition: Callable[[], object], what: str, timeout_s: float = WA
         NotInTime: the timeout expired; the message contains `what`.
     """
     began_s = time.monotonic()
-    if not wait_for(condition, timeout_s):
+    if not wait_for(condition, timeout_s, POLL_S):
         raise NotInTime(f"not within {timeout_s:.0f} s: {what}")
     return time.monotonic() - began_s

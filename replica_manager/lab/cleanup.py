@@ -17,7 +17,7 @@ from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies
 from replica_manager.hypervisor.lxc.control_groups import Partition, thaw_container_of
 from replica_manager.lab.network.cell_network import CELL_MARK, CellNetwork
-from replica_manager.lab.state_disks import detach_state_disks, find_state_disks
+from replica_manager.lab.state_disks import detach_state_disks, find_state_disks, mount_points
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.events.wording import counted
 from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
@@ -133,12 +133,7 @@ def has_leftovers(paths: CellPaths, network: CellNetwork) -> bool:
 
 def find_mounts(directory: Path) -> Sequence[Path]:
     """Return the mount points below `directory`, the innermost first."""
-    mounts = []
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        # Source: proc(5). The mount point is the fifth field, with spaces and backslashes escaped in octal.
-        point = Path(line.split(" ")[4].encode().decode("unicode_escape"))
-        if point != directory and point.is_relative_to(directory):
-            mounts.append(point)
+    mounts = [point for _, point in mount_points() if point != directory and point.is_relative_to(directory)]
     return sorted(mounts, reverse=True)
 
 

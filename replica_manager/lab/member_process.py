@@ -18,7 +18,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 from replica_manager.system.processes import ProcessIdentity, identify, reap
 from replica_manager.system.system_calls import spawn_in_session
-from replica_manager.system.tcp import port_failure
+from replica_manager.system.tcp import family_of, port_failure
 
 LOG_TAIL_LINES = 15
 LOG_TAIL_BYTES = 16 * 1024
@@ -111,9 +111,8 @@ def _spawn(command: Sequence[str], environment: dict[str, str], files: list[Any]
 def _listen(publish: str) -> socket.socket:
     """Listen on a port of this machine. A member can accept connections on it from inside its own namespace."""
     address = parse_address(publish)
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
-        return socket.create_server(address, family=family, backlog=PUBLISH_BACKLOG)
+        return socket.create_server(address, family=family_of(address.host), backlog=PUBLISH_BACKLOG)
     except OSError as error:
         raise ProcessError(*port_failure(f"publish = {publish}", error)) from error
 

@@ -1,8 +1,7 @@
 """Starts and stops the processes of servers that join or leave a cell on this machine."""
 
 import contextlib
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from agreement.identifiers import MemberId
@@ -15,14 +14,14 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import claim, require_own, require_unmoved
 from replica_manager.lab.lock import at_work
-from replica_manager.lab.member_process import ending, member_command, start_member, tail_of
+from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network.cell_network import CellNetwork, network_of
 from replica_manager.lab.readiness import progress_of, require_alive
 from replica_manager.lab.state_disks import attach_state_disks
 from replica_manager.lab.up import issue_keys
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
-from replica_manager.system.processes import end_all, reap
+from replica_manager.system.processes import end_all, wait_for
 
 POLL_S = 0.2
 TIMEOUT_S = 30.0
@@ -45,7 +44,7 @@ def leave(config: Config, server: int, report: Reporter) -> None:
             records.release("server", server)
             raise
         report(f"server {server} is leaving")
-        if _await(lambda: not _runs(config, server, record), LEAVE_S):
+        if wait_for(lambda: not _runs(config, server, record), LEAVE_S, POLL_S):
             return
         view = look_at_servers(config)
         if view.answers and not set(_live_servers(view)) - {server}:
@@ -117,9 +116,7 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
 
     def serves() -> bool:
         nonlocal shown
-        if not record.is_alive:
-            how = ending(reap(record.identity.pid))
-            raise ProcessError(f"{record.name} exited{how}", tail_of(record.log_path, record.log_offset))
+        require_alive(record)
         view = look_at_servers(config)
         progress = progress_of(record.member, view.answers.get(record.member, {}))
         if progress != shown:
@@ -129,7 +126,7 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
             return is_confirmed_to_serve(view, record.member)
         return progress == "serving" or (progress == "degraded" and record.member in _live_servers(view))
 
-    if not _await(serves, limit_s):
+    if not wait_for(serves, limit_s, POLL_S):
         raise ControlTimeout(f"{record.name} is not serving after {limit_s:g} s: {shown}", "see spare events")
 
 
@@ -140,15 +137,6 @@ def _record(records: ProcessRecords, server: int) -> ProcessRecord | None:
 
 def _live_servers(view: CellView) -> list[Any]:
     return [row["server"] for row in view.newest.get("servers", ()) if row.get("live")]
-
-
-def _await(is_so: Callable[[], bool], limit_s: float) -> bool:
-    deadline_s = time.monotonic() + limit_s
-    while not is_so():
-        if time.monotonic() > deadline_s:
-            return False
-        time.sleep(POLL_S)
-    return True
 
 
 # -- a change of the membership, with `pbft` or `rebft` ------------------------------------------------------

@@ -12,14 +12,13 @@ from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import ending, tail_of
 from replica_manager.lab.restart_plan import require_no_outage
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
-from replica_manager.protocol.health import UNAPPLIED_UPDATE, Effect, Kind
+from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Effect, Kind
 from replica_manager.records.processes import ProcessRecord, Reporter
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import reap
 
 POLL_S = 0.1
 ASK_TIMEOUT_S = 5.0
-SERVES = ("serving", "degraded")
 _GENERATION = re.compile(r"\.g\d+")
 _BOOT_HINT = "a domain is still booting: see state_dir/log/DOMAIN.console, or raise [timeouts] boot_ms"
 _HINTS = {

@@ -10,7 +10,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -64,14 +64,19 @@ def mount_state_disk(image: Path, directory: Path) -> None:
     directory.chmod(0o700)
 
 
+def mount_points() -> Iterator[tuple[str, Path]]:
+    """Yield the device and the mount point of every mounted file system."""
+    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+        # Source: proc(5). The device is the third field and the mount point the fifth, with spaces escaped in octal.
+        _, _, device, _, point, *_ = line.split(" ")
+        yield device, Path(point.encode().decode("unicode_escape").encode("latin-1").decode())
+
+
 def find_state_disks(paths: CellPaths) -> Sequence[Path]:
     """Return the mount points of this cell's disks, whichever process mounted them."""
     found = []
     state_dir = paths.state_dir.resolve()  # the kernel reports resolved paths
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        # Source: proc(5). The device is the third field and the mount point the fifth, with spaces escaped in octal.
-        _, _, device, _, point, *_ = line.split(" ")
-        directory = Path(point.encode().decode("unicode_escape").encode("latin-1").decode())
+    for device, directory in mount_points():
         if directory.parent == state_dir and _backing_file(device) == f"{directory}{STATE_DISK_SUFFIX}":
             found.append(paths.state_dir / directory.name)
     return sorted(found, reverse=True)

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import random
-from collections.abc import Mapping
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -27,7 +26,6 @@ from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
-from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
@@ -62,7 +60,7 @@ from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.settings import core_settings
-from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.startup import ServerLog
@@ -152,7 +150,9 @@ class ServerAssembly:
         self._listeners = ServerListeners(self._config, self._spool.new_buffer, self.events.record, self._list_servers)
         self.lifecycle.spawn(self._listeners.watch_certificate())
         self._log.open(self._spool.new_buffer)
-        self._open_audit()
+        # The audit log opens before the server is created, so that it closes later and its closing record is the last.
+        own = MemberId.server(self._id)
+        self._audit = open_audit_log(self._config, own, self._clock.wall_us, self.events.report, self._stack)
         parts = DirectorySpool(self._paths.state("server", self._id))
         self._stack.callback(parts.close)
         core = self._make_core(UpdateSpool(parts))
@@ -163,7 +163,7 @@ class ServerAssembly:
             self.events,
             tally,
             self._clock,
-            ClockMonitor(self._config, MemberId.server(self._id), self._clock.wall_us, self.events.record),
+            ClockMonitor(self._config, own, self._clock.wall_us, self.events.record),
             HealthMonitor(core, self._config.timeouts.crash_ms, self._config.timeouts.unanswered_ms),
             LogCompactor(self._config.limits.log_entries_max, self._config.limits.log_bytes_max),
             self._server_hooks(),
@@ -187,7 +187,7 @@ class ServerAssembly:
         self.lifecycle.on_halt.append(self.server.halt)
         # After a rejoin, a new server runs in this process. This one must not keep running next to it.
         self._stack.callback(self.server.halt)
-        end_on_failure(self._loop, self._record, self.lifecycle.halt)
+        end_on_failure(self._loop, self.events.report, self.lifecycle.halt)
         # Verify the import before anything is written, so that a refused file leaves no partial cell behind.
         await self._open_import()
         self._make_agreement()
@@ -225,19 +225,6 @@ class ServerAssembly:
     def _member_state(self) -> MemberState | None:
         """Return None for the events that are recorded before the server exists."""
         return None if self._core is None else self._core.member_state
-
-    def _open_audit(self) -> None:
-        """Open the audit log before the server is created, so that it closes later and its closing record is
-        the last.
-        """
-        self._audit = AuditLog(
-            self._id,
-            self._clock.wall_us,
-            AuditFile(self._paths.audit_log(self._id), self._paths.audit_head(self._id)),
-            self._record,
-            is_synced=self._config.cell.durability != "none",
-        )
-        self._stack.callback(self._audit.close)
 
     def _make_core(self, update_store: UpdateSpool) -> ManagerCore:
         skew_us = 1000 * self._config.cell.max_clock_skew_ms
@@ -277,7 +264,7 @@ class ServerAssembly:
             recording_path(Path(self._config.service.record), self._id),
             RecordingHead(self._id, limits.state_part_bytes_max, limits.frame_bytes_max),
             limits.record_bytes_max,
-            lambda kind, data: self.events.record(kind, **data),
+            self.events.report,
         )
         self._stack.callback(recorder.close)
         return recorder
@@ -287,7 +274,7 @@ class ServerAssembly:
         node = make_node(self._config, own, self._log, self._options, self._clock.wall_us, self._spool.new_buffer)
         newest = self._config.cell.speak_at_most
         tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own), says_hello=newest >= HELLO_SINCE)
-        self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self._record))
+        self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self.events.report))
         # The greeting is computed per link: it never offers a version below the one that the cell has agreed on.
         hello = partial(self._hello, release())
         directory, is_born = self._paths.state("server", self._id), self._log.member_state is MemberState.SERVING
@@ -397,7 +384,7 @@ class ServerAssembly:
         first, timeout_s = list(self.server.core.feeds), self._config.timeouts.state_ms / 1000
         self._log.marks.begin_import()
         connect = wrapper_connector(self._config, self._spool.new_buffer, self.server.service_watch)
-        self._import = StateImport(state, file.name, first, connect, timeout_s, self._record)
+        self._import = StateImport(state, file.name, first, connect, timeout_s, self.events.report)
 
     def _make_domains(self) -> None:
         config = self._config
@@ -451,9 +438,6 @@ class ServerAssembly:
 
     def _log_event(self, kind: str, **data: Any) -> None:
         """For the parts that are created before the event log is open."""
-        self.events.record(kind, **data)
-
-    def _record(self, kind: str, data: Mapping[str, Any]) -> None:
         self.events.record(kind, **data)
 
     def _on_spool_failure(self, reason: str) -> None:

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -15,9 +14,9 @@ from replica_manager.core.health.clocks import ClockWatch, Instant
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.health import Condition, Kind
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.processes import boot_id
 
 BASE_FILE = "clock-base.json"
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class _Base(msgspec.Struct, frozen=True):
@@ -36,7 +35,7 @@ class ClockMonitor:
         self._file = CellPaths.of(config).state("server", own.number) / BASE_FILE
         self._boot_id, self._saved_us = "", None
         with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-            self._boot_id = _BOOT_ID.read_text().strip()
+            self._boot_id = boot_id()
             stored = msgspec.json.decode(self._file.read_bytes(), type=_Base)
             self._saved_us = stored.base_us if stored.boot_id == self._boot_id else None
         base_us = self.now().base_us if self._saved_us is None else self._saved_us

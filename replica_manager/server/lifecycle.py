@@ -11,7 +11,7 @@ from typing import Any
 
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.state_files.fitting import ImportedState
-from replica_manager.system.event_loop import raise_failure
+from replica_manager.system.event_loop import start_task
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +39,7 @@ class Lifecycle:
     def __init__(self, record: Callable[..., None], former_incarnation: int) -> None:
         """`record` logs an event; `former_incarnation` is that of `StartOptions`."""
         self._record = record
-        self._loop = asyncio.get_running_loop()
-        self._ended: asyncio.Future[str] = self._loop.create_future()
+        self._ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_leaving = False
         """Whether the operator asked this server to leave the cell and then exit."""
@@ -86,10 +85,7 @@ class Lifecycle:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the run ends. An exception in it halts the server."""
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(raise_failure)
+        start_task(work, self._tasks)
 
     def stop(self, reason: str) -> None:
         """End the process at the operator's request. This overrides a pending restart or rejoin."""

@@ -23,7 +23,7 @@ from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.settings import request_bytes_max
 from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.tcp import admit_connections, drop_dead_clients, port_failure
+from replica_manager.system.tcp import admit_connections, drop_dead_clients, family_of, port_failure
 
 SWEEP_INTERVAL_S = 5.0
 BACKLOG = 1024
@@ -181,7 +181,7 @@ def require_client_ports(config: Config, server_id: int) -> None:
     public = public_address(config, server_id)
     framed = framed_address(config, server_id) if config.service.listen == "http" else None
     for address in filter(None, (public, framed)):
-        with _opening(address, is_public=address == public), socket.socket(_family(address)) as probe:
+        with _opening(address, is_public=address == public), socket.socket(family_of(address.host)) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if probe.family == socket.AF_INET6:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # as `socket.create_server` does
@@ -197,9 +197,5 @@ def _opening(address: Address, *, is_public: bool) -> Iterator[None]:
         raise ProcessError(*port_failure(f"{key} {address.text}", error)) from error
 
 
-def _family(address: Address) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in address.host else socket.AF_INET
-
-
 def _listen(address: Address) -> socket.socket:
-    return socket.create_server(address, family=_family(address), backlog=BACKLOG)
+    return socket.create_server(address, family=family_of(address.host), backlog=BACKLOG)

@@ -44,7 +44,7 @@ async def _end_if_replaced(config: Config, member: MemberId, replacement: Replac
     require_unserved(paths.member_socket(member))  # a process that still runs owns the event file
     with suppress(OSError):  # without the mark, the key directory still has the revocation
         replacement.note(replacement.own_key())
-    file = EventFile(paths.event_file(member.number) if member.is_server else paths.witness_event_file(member.number))
+    file = EventFile(paths.member_event_file(member))
     with closing(EventLog(member.number, SystemClock().wall_us, file)) as events:
         hook = AlarmHook(config.alarm, config.cell.name, events) if config.alarm.command and member.is_server else None
         events.record("member_replaced", text=str(error), hint=error.hint)

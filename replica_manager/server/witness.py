@@ -8,7 +8,7 @@ import contextlib
 import random
 import signal
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +24,8 @@ from replica_manager.config.key_files import member_files
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
-from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
@@ -41,38 +39,28 @@ from replica_manager.server.peers.certificate_watch import certificate_report, w
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.hello import HELLO_SINCE, Hello
-from replica_manager.server.peers.interface import PeerEvent
+from replica_manager.server.peers.interface import PeerEvent, named
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
-from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.clean_stop import EMPTY, LOG, LogMarks, label_for
 from replica_manager.server.storage.member_log import open_member_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.clock import monotonic_ms, wall_us
 from replica_manager.system.errors import CellHasServed
-from replica_manager.system.event_loop import end_on_failure, from_any_thread, raise_failure
+from replica_manager.system.event_loop import Report, end_on_failure, from_any_thread, raise_failure
 from replica_manager.system.release import release
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
-
-Report = Callable[[str, Mapping[str, Any]], None]
-"""Logs an event, given its kind and its data."""
 
 
 async def run_witness_process(config: Config, witness_id: int, *, is_born: bool, is_loss_accepted: bool) -> int:
     """Run `run_witness` and write its events to the witness's event file."""
     file = EventFile(CellPaths.of(config).witness_event_file(witness_id))
-    events = EventLog(witness_id, lambda: time.time_ns() // 1000, file)
-
-    def report(kind: str, data: Mapping[str, Any]) -> None:
-        events.record(kind, **data)
-
-    try:
+    with contextlib.closing(EventLog(witness_id, wall_us, file)) as events:
         return await run_witness(
-            config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted, events=events
+            config, witness_id, events.report, is_born=is_born, is_loss_accepted=is_loss_accepted, events=events
         )
-    finally:
-        events.close()
 
 
 async def run_witness(
@@ -122,11 +110,9 @@ async def run_witness(
                 await _open_endpoints(config, server, events, report, stack)
             if address := next(one.admin_address for one in config.witness if one.id == witness_id):
                 # Imported late, so that a witness without this address does not load the Prometheus library.
-                from replica_manager.server.control.health_http import AdminServer
+                from replica_manager.server.control.health_http import serve_health
 
-                admin = AdminServer(parse_address(address), server.status, on_event=report)
-                await admin.open()
-                stack.push_async_callback(admin.close)
+                await serve_health(address, server.status, report, stack)
             reason = await server.ended
             report("witness_stopping", {"reason": reason})
         if server.has_failed or not server.older_copy:
@@ -157,9 +143,7 @@ async def _open_endpoints(
 
     spawn(watch_certificates(member_files(paths.keys, own), report))
     try:
-        file, is_synced = AuditFile(*paths.audit_files(own)), config.cell.durability != "none"
-        audit = AuditLog(own.number, lambda: time.time_ns() // 1000, file, report, is_synced=is_synced)
-        stack.callback(audit.close)
+        audit = open_audit_log(config, own, wall_us, report, stack)
         audit.open("witness", None, is_loss=False)
         spawn(tend_audit())
         transport = witness.channel.transport
@@ -329,7 +313,7 @@ class WitnessServer:
         try:
             for message in messages:
                 if isinstance(message, ClockReading):
-                    self.channel.post(member, message.answered_at(time.time_ns() // 1000))
+                    self.channel.post(member, message.answered_at(wall_us()))
                 elif not isinstance(message, Links):
                     self.driver.receive(member, message)
                 elif member.is_server:
@@ -380,10 +364,4 @@ def make_witness(config: Config, own: MemberId, storage: StableStorage, *, is_bo
     known = read_storage(content).identity
     if is_complete and known is not None:
         return Witness.recovered(known, settings, members, content, monotonic_ms())
-    return Witness.without_state(Identity(own, time.time_ns() // 1000), settings, members, monotonic_ms())
-
-
-def named(event: PeerEvent | Event) -> tuple[str, Mapping[str, Any]]:
-    """Return the kind and the data under which an event is logged: `PeerRefused` becomes `peer_refused`."""
-    words = "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in type(event).__name__)
-    return words.lstrip("_"), {name: str(getattr(event, name)) for name in type(event).__dataclass_fields__}
+    return Witness.without_state(Identity(own, wall_us()), settings, members, monotonic_ms())

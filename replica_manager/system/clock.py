@@ -39,3 +39,8 @@ class OffsetClock:
 def monotonic_ms() -> int:
     """Return the monotonic time in whole milliseconds."""
     return time.monotonic_ns() // 1_000_000
+
+
+def wall_us() -> int:
+    """Return the machine's time in microseconds since 1970-01-01 UTC."""
+    return time.time_ns() // 1000

@@ -93,6 +93,16 @@ def end_all(identities: Iterable[ProcessIdentity], patience_s: float, on_kill: C
     wait_until_ended(remaining, patience_s=60.0)
 
 
+def wait_for(condition: Callable[[], object], timeout_s: float, poll_s: float = POLL_S) -> bool:
+    """Poll `condition` until it is true or the timeout expires; return whether it became true."""
+    deadline_s = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline_s:
+            return False
+        time.sleep(poll_s)
+    return True
+
+
 def wait_until_ended(identities: Iterable[ProcessIdentity], patience_s: float) -> None:
     """Wait until all these processes have exited, but at most `patience_s`."""
     deadline_s = time.monotonic() + patience_s

@@ -7,11 +7,17 @@ import socket
 from typing import Final
 
 
-def keep_alive(connection: socket.socket) -> None:
-    """Make the kernel close `connection` about a minute after the other host has vanished."""
+def keep_alive(connection: socket.socket, idle_s: int = 30, interval_s: int = 10, probes: int = 3) -> None:
+    """Make the kernel close `connection` after the other host has vanished; by default, about a minute later."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3)):
-        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, probes)
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    """Return the address family of a socket that listens on `host`."""
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 # -- keepalive for clients -------------------------------------------------------------------------------------
@@ -35,10 +41,7 @@ def drop_dead_clients(listening: socket.socket) -> None:
     An idle but live client keeps its connection, because its kernel answers the probes. On Linux, accepted sockets
     inherit these options from the listening socket, so there is no cost per connection.
     """
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_S)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+    keep_alive(listening, IDLE_S, PROBE_INTERVAL_S, PROBES)
 
 
 # -- ports that cannot be opened -------------------------------------------------------------------------------

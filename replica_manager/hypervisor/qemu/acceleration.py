@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from replica_manager.system.processes import boot_id
+
 Acceleration = Literal["kvm", "qemu"]
 """libvirt's names: `kvm` for hardware virtualisation, `qemu` for QEMU's emulation (TCG)."""
 
@@ -31,7 +33,6 @@ _CONFIGURED: Final = "set in the configuration"
 _CPU_INFO: Final = Path("/proc/cpuinfo")
 _KVM_FLAGS: Final = frozenset({"svm", "vmx"})
 _KVM_DEVICE: Final = Path("/dev/kvm")
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 DEFAULT_EMULATOR: Final = next(
     filter(None, map(shutil.which, ("qemu-system-x86_64", "/usr/libexec/qemu-kvm"))), "qemu-system-x86_64"
 )
@@ -115,11 +116,6 @@ def has_virtualisation(cpu_info: str) -> bool:
     """Return whether `/proc/cpuinfo` shows a CPU with hardware virtualisation."""
     flags = (line.partition(":")[2].split() for line in cpu_info.splitlines() if line.startswith("flags"))
     return any(_KVM_FLAGS.intersection(words) for words in flags)
-
-
-def boot_id() -> str:
-    """Return the kernel's random id for the host's current boot."""
-    return _BOOT_ID.read_text().strip()
 
 
 def boot_probe(

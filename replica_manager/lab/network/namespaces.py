@@ -13,6 +13,7 @@ import fcntl
 import os
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
@@ -176,22 +177,8 @@ def _enter_thread(name: str) -> None:
 
 def _in_thread(action: Callable[[], ResultT]) -> ResultT:
     """Run `action` in a new thread. Return its result or raise its exception."""
-    results: list[ResultT] = []
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        # Catch everything: the calling thread raises it again.
-        try:
-            results.append(action())
-        except BaseException as error:  # noqa: BLE001
-            errors.append(error)
-
-    thread = threading.Thread(target=run, name="in-namespace")
-    thread.start()
-    thread.join()
-    if errors:
-        raise errors[0]
-    return results[0]
+    with ThreadPoolExecutor(1, "in-namespace") as thread:
+        return thread.submit(action).result()
 
 
 def _check(status: int, what: str) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final
 
 from replica_manager.admin.pki.errors import KeysError
@@ -13,10 +13,11 @@ from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.supervisor.supervisor import Report, Supervisor
+from replica_manager.lab.supervisor.supervisor import Supervisor
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
+from replica_manager.system.event_loop import Report
 from replica_manager.system.signals import end_signals
 
 SUPERVISOR = -1
@@ -66,7 +67,7 @@ async def keep(config: Config) -> int:
 # -- renewal of certificates; on hosts, a timer runs `spare keys renew` --------------------------------------
 
 
-async def keep_renewed(config: Config, report: Callable[[str, Mapping[str, Any]], None]) -> None:
+async def keep_renewed(config: Config, report: Report) -> None:
     """Renew the certificates that are due, now and then once a day.
 
     Members use a new certificate for their next connection, without a restart.

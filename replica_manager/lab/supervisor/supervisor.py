@@ -9,9 +9,7 @@ A restarted member never gets the bootstrap flag. A server checks whether the ce
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
@@ -21,6 +19,7 @@ from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.proxy_process import proxy_command
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
+from replica_manager.system.event_loop import Report
 
 DELAY_S_MIN, DELAY_S_MAX = 1.0, 30.0
 """Range of the restart delay, which doubles with every early exit."""
@@ -32,8 +31,6 @@ SOON_ENDS_MAX = 3
 """Consecutive early exits that raise the alarm `member_keeps_ending`."""
 
 Member = tuple[MemberKind, int]
-Report = Callable[[str, Mapping[str, Any]], None]
-"""Receives the kind and the data of an event."""
 
 
 class RestartDelay:

@@ -18,14 +18,13 @@ from replica_manager.byzantine.messages import Manifest
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import SigningFileError
-from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.health import span_text
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.byzantine.status import LOOK_S, StatusSource
-from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.control.control_socket import Handler, checked_parameters
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
-from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.lifecycle import Lifecycle
@@ -42,9 +41,6 @@ async def open_endpoints(
     """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
     own, source = MemberId.server(server.id), StatusSource(server)
     methods = Methods(server, source, lifecycle)
-
-    def record(kind: str, data: Mapping[str, Any]) -> None:
-        server.events.record(kind, **data)
 
     handlers: dict[str, Handler] = {
         **{name: getattr(methods, name) for name in Methods.NAMES},
@@ -63,15 +59,13 @@ async def open_endpoints(
         audit=server.audit,
         disconnect_keys=server.links.disconnect_keys,
         stop=lifecycle.stop,
-        report=record,
+        report=server.events.report,
         stack=stack,
     )
     await control.open()
     lifecycle.repeat(LOOK_S, source.look)
     if address := next(one.admin_address for one in config.server if one.id == server.id):
-        admin = AdminServer(parse_address(address), source.status, on_event=record)
-        await admin.open()
-        stack.push_async_callback(admin.close)
+        await serve_health(address, source.status, server.events.report, stack)
 
 
 class Methods:
@@ -188,10 +182,7 @@ class Methods:
 
 
 def _parameter(parameters: Parameters, name: str, kind: type[ValueT]) -> ValueT:
-    try:
-        return msgspec.convert(parameters.get(name), kind)
-    except msgspec.ValidationError as error:
-        raise RequestRefused("bad_request", f"the parameter {name} is invalid: {error}") from error
+    return checked_parameters(parameters.get(name), kind, f"the parameter {name} is invalid")
 
 
 def _number(parameters: Parameters, name: str) -> int:

@@ -5,7 +5,6 @@ import contextlib
 import dataclasses
 import os
 import signal
-from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +24,6 @@ from replica_manager.config.signing_files import read_membership, read_trust
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
@@ -41,7 +39,7 @@ from replica_manager.server.domains.local_domains import ConnectLink
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.certificate_watch import watch_certificates
-from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, AuditLog
+from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.system.clock import SystemClock, monotonic_ms
@@ -96,7 +94,7 @@ class _Assembly:
         self.lifecycle = Lifecycle(events.record, 0)
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
-        end_on_failure(self._loop, self._report, self.lifecycle.halt)
+        end_on_failure(self._loop, self._events.report, self.lifecycle.halt)
 
     async def open_server(
         self, imported: ImportedState | None, *, is_born: bool, accepts_loss: bool
@@ -121,7 +119,9 @@ class _Assembly:
         core = ByzantineCore(
             *parts, wall_us=self._wall_us, random=random, is_wrapped=self._is_wrapped, now_ms=monotonic_ms()
         )
-        audit = self._open_audit(member_state, is_loss=log.has_accepted_loss)
+        audit = open_audit_log(config, MemberId.server(self._id), self._wall_us, self._events.report, self._stack)
+        audit.open(member_state.value, None, is_loss=log.has_accepted_loss)
+        self.lifecycle.repeat(SYNC_INTERVAL_S, audit.tend)
         self._report_differences(core.membership)
         watch = ServiceWatch(self._events.record, on_failed_fill=None)
         connect, state_import = await self._connector(core.membership, watch, log, imported)
@@ -144,14 +144,6 @@ class _Assembly:
             server.halt()
         return server
 
-    def _open_audit(self, member_state: MemberState, *, is_loss: bool) -> AuditLog:
-        file = AuditFile(self._paths.audit_log(self._id), self._paths.audit_head(self._id))
-        audit = AuditLog(self._id, self._wall_us, file, self._report, is_synced=self._config.cell.durability != "none")
-        self._stack.callback(audit.close)
-        audit.open(member_state.value, None, is_loss=is_loss)
-        self.lifecycle.repeat(SYNC_INTERVAL_S, audit.tend)
-        return audit
-
     def _report_differences(self, membership: Membership) -> None:
         if names := differences(self._config, membership):
             text = (
@@ -170,7 +162,7 @@ class _Assembly:
         await Ports(config, self._id, server.links, self.lifecycle, server.record).open(self._stack)
         self.lifecycle.repeat(OBSERVE_INTERVAL_S, server.observe)
         self.lifecycle.spawn(
-            watch_certificates(member_files(self._paths.keys, MemberId.server(self._id)), self._report)
+            watch_certificates(member_files(self._paths.keys, MemberId.server(self._id)), self._events.report)
         )
 
     async def _connector(
@@ -198,9 +190,6 @@ class _Assembly:
 
     def _is_wrapped(self) -> bool:
         return self._server is not None and self._server.booting.is_wrapped
-
-    def _report(self, kind: str, data: Mapping[str, Any]) -> None:
-        self._events.record(kind, **data)
 
     def _on_acceleration(self, choice: Any) -> None:
         self._events.record("acceleration_chosen", **dataclasses.asdict(choice), is_fallback=choice.is_fallback)

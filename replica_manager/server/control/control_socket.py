@@ -10,7 +10,9 @@ import os
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from replica_manager.protocol.control_errors import AlreadyRuns, RequestRefused
 from replica_manager.protocol.control_messages import (
@@ -25,6 +27,7 @@ from replica_manager.protocol.control_messages import (
 )
 from replica_manager.protocol.control_roles import ADMIN, LOCAL, VIA
 from replica_manager.server.control.access import AccessControl, Caller, local_caller
+from replica_manager.system.event_loop import cancel_all
 
 Handler = Callable[[dict[str, Any]], Any | Awaitable[Any] | AsyncIterator[Any]]
 """Takes a request's parameters. Returns the result, an awaitable of it, or an async iterator for a stream."""
@@ -40,6 +43,7 @@ TURN_S = 0.01
 VIA_CHARACTERS_MAX = 100
 
 _END = object()
+ValueT = TypeVar("ValueT")
 
 
 class ControlSocket:
@@ -90,9 +94,7 @@ class ControlSocket:
         if server is None:
             return
         server.close()
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+        await cancel_all(self._connections)
         self._path.unlink(missing_ok=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -216,6 +218,14 @@ class ControlSocket:
             await _cancel(hang_up)
             if isinstance(items, AsyncGenerator):
                 await items.aclose()
+
+
+def checked_parameters(parameters: object, kind: type[ValueT], context: str) -> ValueT:
+    """Return the parameters of a request as a `kind`. Raises `RequestRefused`, whose message starts with `context`."""
+    try:
+        return msgspec.convert(parameters, kind)
+    except msgspec.ValidationError as error:
+        raise RequestRefused("bad_request", f"{context}: {error}") from error
 
 
 def close_connection(writer: asyncio.StreamWriter) -> None:

@@ -1,19 +1,17 @@
 """Opens a server's endpoints for operators: the control socket, the management port and the HTTP health endpoint."""
 
 import contextlib
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.clocks import LOOK_S
-from replica_manager.protocol.addresses import parse_address
 from replica_manager.server.control.clock_exchange import ClockExchange
 from replica_manager.server.control.commands import OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import read_log_handler
-from replica_manager.server.control.health_http import AdminServer
+from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.queries import ServerHandlers
@@ -48,9 +46,6 @@ async def open_endpoints(
     """
     server_id = server.core.settings.server
 
-    def record(kind: str, data: Mapping[str, Any]) -> None:
-        server.events.record(kind, **data)
-
     def leave() -> None:
         lifecycle.begin_leaving()
         server.leave_cell()
@@ -81,14 +76,12 @@ async def open_endpoints(
         audit=audit,
         disconnect_keys=server.channel.transport.disconnect_keys,
         stop=lifecycle.stop,
-        report=record,
+        report=server.events.report,
         stack=stack,
     )
     await control.open()
     if address := next(one for one in config.server if one.id == server_id).admin_address:
-        admin = AdminServer(parse_address(address), handlers.status, on_event=record)
-        await admin.open()
-        stack.push_async_callback(admin.close)
+        await serve_health(address, handlers.status, server.events.report, stack)
 
 
 def _drill_commands(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> "DrillCommands | None":

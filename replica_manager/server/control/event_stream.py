@@ -15,7 +15,7 @@ from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.events.log import EventLog
-from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.control.control_socket import Handler, checked_parameters
 
 EVENTS_AT_ONCE_MAX = 1000
 PIECE_BYTES_MAX = 256 * 1024
@@ -46,10 +46,7 @@ def events_handler(log: EventLog) -> Handler:
 
 
 def _query(params: dict[str, Any]) -> EventsQuery:
-    try:
-        query = msgspec.convert(params, EventsQuery)
-    except msgspec.ValidationError as error:
-        raise RequestRefused("bad_request", f"events: {error}") from error
+    query = checked_parameters(params, EventsQuery, "events")
     if not 1 <= query.limit <= EVENTS_AT_ONCE_MAX:
         raise RequestRefused("bad_request", f"limit {query.limit} is not between 1 and {EVENTS_AT_ONCE_MAX}")
     return query
@@ -77,9 +74,8 @@ async def _follow(log: EventLog, query: EventsQuery) -> AsyncIterator[Any]:
 
 def read_log_handler(paths: CellPaths, member: MemberId) -> Callable[[dict[str, Any]], dict[str, Any] | None]:
     """Return the handler for the files of `member`. A request selects one by `name`, and can never name a path."""
-    events = paths.event_file if member.is_server else paths.witness_event_file
     audit, head = paths.audit_files(member)
-    files = {"events": events(member.number), "audit": audit, "audit_head": head}
+    files = {"events": paths.member_event_file(member), "audit": audit, "audit_head": head}
 
     def handle(parameters: dict[str, Any]) -> dict[str, Any] | None:
         """Return `data` from `offset`, which counts from the end if negative; None if the file does not exist."""

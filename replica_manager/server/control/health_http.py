@@ -14,10 +14,11 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
-from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.health import SERVES
 from replica_manager.server.control.metrics import Snapshot, new_registry, render
+from replica_manager.system.event_loop import Report, cancel_all
 from replica_manager.system.tcp import port_failure
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
@@ -118,9 +119,7 @@ class AdminServer:
     async def _stop(self) -> None:
         if self._server is not None:
             self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._tasks) >= CONNECTIONS_MAX:
@@ -211,6 +210,13 @@ class AdminServer:
                 return await asyncio.wrap_future(taken)
         except TimeoutError:
             return None
+
+
+async def serve_health(address: str, status: Snapshot, report: Report, stack: contextlib.AsyncExitStack) -> None:
+    """Serve `status` on `address` until `stack` is closed. Raises `ProcessError` if the address cannot be bound."""
+    admin = AdminServer(parse_address(address), status, on_event=report)
+    await admin.open()
+    stack.push_async_callback(admin.close)
 
 
 def read_request_line(head: bytes) -> tuple[str, str] | None:

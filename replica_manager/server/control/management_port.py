@@ -29,12 +29,12 @@ from replica_manager.server.control.access import AccessControl, Caller
 from replica_manager.server.control.control_socket import ControlSocket, Handler, close_connection
 from replica_manager.server.control.key_store import KeyStore
 from replica_manager.server.control.revocations import FETCH_TIMEOUT_S, REVOKED_TEXT, RevocationSource
-from replica_manager.server.peers.certificate_watch import Report
 from replica_manager.server.peers.errors import LinkRefused, TransportError
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.peers.tls import PeerTls, certificate_uri, peer_credentials
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.certificate_fields import expiry_in, key_id
+from replica_manager.system.event_loop import Report, cancel_all
 from replica_manager.system.tcp import keep_alive
 
 ACCEPT_PAUSE_S = 0.01
@@ -152,9 +152,7 @@ class ManagementPort:
 
     async def close(self) -> None:
         """Stop listening and close all connections."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         if self._listener is not None:
             self._listener.close()
 

@@ -52,7 +52,6 @@ def usage_report() -> dict[str, Any]:
 def member_report(config: Config, own: MemberId, is_up: IsUp, write_ms: DurationHistogram) -> dict[str, Any]:
     """Return these keys of the status of member `own`. `write_ms` holds the durations of its log writes."""
     paths = CellPaths.of(config)
-    event_file = paths.event_file(own.number) if own.is_server else paths.witness_event_file(own.number)
     directories = {"state_dir": str(paths.state("server" if own.is_server else "witness", own.number))}
     storage = next((one.storage for one in config.server if own == MemberId.server(one.id)), [])
     directories |= {f"storage_{index}": path for index, path in enumerate(storage)}
@@ -62,7 +61,7 @@ def member_report(config: Config, own: MemberId, is_up: IsUp, write_ms: Duration
         "disks": list(_disks(directories)),
         "log_write_latency": write_ms.report(),
         # The supervisor of a one-machine cell serves no metrics, so every member reports its alarms.
-        "alarm_ages_s": alarm_ages_s((event_file, paths.supervisor_event_file)),
+        "alarm_ages_s": alarm_ages_s((paths.member_event_file(own), paths.supervisor_event_file)),
     }
 
 

@@ -20,6 +20,7 @@ from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.server.control.control_socket import checked_parameters
 from replica_manager.server.replica import ReplicaServer
 
 PERIODIC_TICK_S = 0.5
@@ -71,10 +72,7 @@ class ServiceRequests:
         Raises:
             RequestRefused: there is no result. The message says whether the command was executed.
         """
-        try:
-            command = msgspec.convert(parameters, _Command)
-        except msgspec.ValidationError as error:
-            raise RequestRefused("bad_request", f"run_command: {error}") from error
+        command = checked_parameters(parameters, _Command, "run_command")
         if not self._is_serving:
             raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
         if not await self._has_generic_adapter():

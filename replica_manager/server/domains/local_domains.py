@@ -29,7 +29,7 @@ from replica_manager.hypervisor.interface import (
 )
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.unapplied_updates import UnappliedUpdates, cause_in
-from replica_manager.system.event_loop import raise_failure
+from replica_manager.system.event_loop import cancel_all, start_task
 from replica_manager.system.host_load import load_timeout, slowdown
 
 HYPERVISOR_TIMEOUT_S = 60.0
@@ -171,7 +171,7 @@ class LocalDomains:
             self._unapplied.on_fresh_boot(domain)
         started_s = time.monotonic()
         # Start the timer now: a child process boots during the hypervisor's `start`, a VM only afterwards.
-        hurry = asyncio.get_running_loop().call_later(self._boot_limit_s / 2, lambda: self._spawn(self._hurry(record)))
+        hurry = asyncio.get_running_loop().call_later(self._boot_limit_s / 2, lambda: self.spawn(self._hurry(record)))
         try:
             await self._hypervisor.define(spec)
             # A fresh domain must not take CPU from serving ones. A domain with state boots when none is serving.
@@ -254,9 +254,7 @@ class LocalDomains:
         for record in self._domains.values():
             if record.link is not None:
                 record.link.close()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         for domain in await self._hypervisor.observe():
             await self._hypervisor.destroy(domain, keep_disk=True)
         await self._hypervisor.close()
@@ -279,7 +277,7 @@ class LocalDomains:
         if action is PowerAction.DESTROY:
             record.is_ending = True
             record.end()
-        record.power_chain = self._spawn(self._do_power(record, action, record.power_chain))
+        record.power_chain = start_task(self._do_power(record, action, record.power_chain), self._tasks)
 
     async def _do_power(self, record: _Domain, action: PowerAction, before: "asyncio.Task[None] | None") -> None:
         if before is not None and not before.done():
@@ -291,7 +289,7 @@ class LocalDomains:
         except (HypervisorError, TimeoutError) as error:
             reason = str(error) or f"no answer in {HYPERVISOR_TIMEOUT_S:g} s"
             if action is PowerAction.DESTROY:
-                self._spawn(self._destroy_later(record, reason))
+                self.spawn(self._destroy_later(record, reason))
             else:
                 self._gone(domain, f"the hypervisor failed to {action.value} it: {reason}")
             return
@@ -338,14 +336,7 @@ class LocalDomains:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background, until it ends or `close` is called."""
-        self._spawn(work)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(raise_failure)
-        return task
+        start_task(work, self._tasks)
 
     async def strike(self, domain: DomainId, how: Literal["destroy", "suspend", "resume"]) -> None:
         """Inject or withdraw a fault: destroy, suspend or resume a domain without the core's knowledge.
@@ -412,9 +403,9 @@ class LocalDomains:
             if seen.state is DomainState.RUNNING and domain in self._domains and self._domains[domain].weight < 1
         }
         for domain in self._starvation.starved(cpu_s, slowdown(), time.monotonic()):
-            self._spawn(self._raise_weight(self._domains[domain]))
+            self.spawn(self._raise_weight(self._domains[domain]))
         for domain in cpu_s:
-            self._spawn(self._follow_weight(self._domains[domain]))
+            self.spawn(self._follow_weight(self._domains[domain]))
 
     async def _follow_weight(self, record: _Domain) -> None:
         """Adjust a background domain's weight, for example when a fault makes a planned recovery urgent."""

@@ -7,19 +7,16 @@ member then cannot connect any more.
 import asyncio
 import datetime
 import ssl
-from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from replica_manager.config.key_files import MemberFiles
 from replica_manager.system.certificate_fields import expiry_in
+from replica_manager.system.event_loop import Report
 
 WARNING_DAYS: Final = 21
 """Certificates are renewed when 30 of their 90 days are left, so a warning means that renewal is not running."""
 LOOK_INTERVAL_S: Final = 24 * 3600.0
-
-Report = Callable[[str, Mapping[str, Any]], None]
-"""Logs an event, given its kind and its data."""
 
 
 def certificate_report(files: MemberFiles, now: datetime.datetime | None = None) -> dict[str, Any] | None:

@@ -10,6 +10,7 @@ from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.hello import Announcement
 from replica_manager.server.peers.interface import PeerVersion
 from replica_manager.server.peers.link import PeerLink
+from replica_manager.system.tcp import keep_alive
 
 READ_BUFFER_BYTES = 64 * 1024
 WRITE_BUFFER_BYTES = 1024 * 1024
@@ -221,7 +222,4 @@ def _tune(tcp: socket.socket) -> None:
     """Disable Nagle's algorithm, and detect an unresponsive peer within seconds."""
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
-    tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
-    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
-    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+    keep_alive(tcp, KEEPALIVE_S, KEEPALIVE_S, KEEPALIVE_PROBES)

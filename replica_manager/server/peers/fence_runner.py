@@ -11,7 +11,7 @@ from pathlib import Path
 from replica_manager.config.schema import Config
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.system.command_run import run_command
-from replica_manager.system.event_loop import raise_failure
+from replica_manager.system.event_loop import cancel_all, start_task
 
 LOCAL_LIMIT_S_MIN = 30.0
 """Local fencing starts an interpreter, which may take longer than a small `fence_ms` on a busy host."""
@@ -40,10 +40,7 @@ class FenceRunner:
         """Start the fencing attempts that are due."""
         for server in self.fencing.take_due(now_ms(), live_servers, may_fence=may_fence):
             self._record("fencing_began", suspect=server)
-            task = asyncio.get_running_loop().create_task(self._run(server, now_ms))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-            task.add_done_callback(raise_failure)
+            start_task(self._run(server, now_ms), self._tasks)
 
     async def _run(self, server: int, now_ms: Callable[[], int]) -> None:
         failure = await self._fence(server)
@@ -58,9 +55,7 @@ class FenceRunner:
 
     async def close(self) -> None:
         """Cancel the running attempts and kill their commands."""
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
 
 def fence_of(config: Config) -> Fence:

@@ -4,9 +4,9 @@ Delivery is not reliable. A frame is lost if the link is down, or breaks while t
 agreement on its timers, and voting when a link comes up or `ResyncNeeded` is reported.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import RefusalReason
@@ -138,3 +138,12 @@ class PeerTransport(Protocol):
     def version_with(self, member: MemberId) -> PeerVersion | None:
         """Return the version of the link to a member; None if the link is down."""
         ...
+
+
+def named(event: Any) -> tuple[str, Mapping[str, Any]]:
+    """Return the kind and the data under which an event of the transport or of agreement is logged.
+
+    For example, `PeerRefused` becomes `peer_refused`.
+    """
+    words = "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in type(event).__name__)
+    return words.lstrip("_"), {name: str(getattr(event, name)) for name in type(event).__dataclass_fields__}

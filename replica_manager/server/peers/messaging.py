@@ -32,7 +32,7 @@ from replica_manager.protocol.peer_messages import (
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.errors import RefusalReason
-from replica_manager.server.peers.interface import PeerEvent
+from replica_manager.server.peers.interface import PeerEvent, named
 from replica_manager.system.clock import monotonic_ms
 
 MANAGER_MESSAGES = (
@@ -112,8 +112,8 @@ class PeerMessaging:
 
     def on_event(self, event: PeerEvent) -> None:
         """Log an event of the transport."""
-        data = {name: str(getattr(event, name)) for name in event.__slots__}
-        self._record(_snake_case(type(event).__name__), **data)
+        kind, data = named(event)
+        self._record(kind, **data)
 
     def send(self, output: CoreOutput) -> None:
         """Queue the core's messages. A changed position is sent first, unless they only concern unordered reads."""
@@ -140,7 +140,3 @@ class PeerMessaging:
         position = self._core.position
         self._sent_positions[server] = position
         self.post(server, position)
-
-
-def _snake_case(name: str) -> str:
-    return "".join("_" + letter.lower() if letter.isupper() else letter for letter in name).lstrip("_")

@@ -38,7 +38,7 @@ from replica_manager.server.peers.interface import (
 from replica_manager.server.peers.link import PeerLink
 from replica_manager.server.peers.send_queue import Backoff, SendQueue
 from replica_manager.server.peers.tls import PeerTls
-from replica_manager.system.event_loop import raise_failure
+from replica_manager.system.event_loop import cancel_all, raise_failure
 from replica_manager.system.tcp import port_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
@@ -131,9 +131,7 @@ class TlsPeerTransport:
         if self._server is not None:
             self._server.close()
             self._server = None
-        for task in self._dialers:
-            task.cancel()
-        await asyncio.gather(*self._dialers, return_exceptions=True)
+        await cancel_all(self._dialers)
         self._dialers = []
         connections = [peer.connection for peer in self._peers.values() if peer.connection] + list(self._handshakes)
         for connection in connections:
@@ -334,7 +332,7 @@ class TlsPeerTransport:
         addresses = list(dict.fromkeys([*found[:1], peer.address, *found]))
         return addresses[failures % len(addresses)]
 
-    async def _dial_once(self, peer: _Peer, address: Address | None = None) -> PeerConnection:
+    async def _dial_once(self, peer: _Peer, address: Address) -> PeerConnection:
         """Open a TCP connection. The handshake continues in the background.
 
         Raises:
@@ -345,7 +343,7 @@ class TlsPeerTransport:
         accept = partial(self._accept_dialed, peer.member)
         factory = partial(self._connection, context, is_dialer=True, accept=accept)
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            _, connection = await asyncio.get_running_loop().create_connection(factory, *(address or peer.address))
+            _, connection = await asyncio.get_running_loop().create_connection(factory, *address)
         return connection
 
 

@@ -10,8 +10,12 @@ import asyncio
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
 from typing import Any, NamedTuple, Protocol
 
+from agreement.identifiers import MemberId
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import DomainRecord
 from replica_manager.records.audit.chain import End, Head, read_chain
@@ -31,6 +35,7 @@ from replica_manager.records.audit.record import (
     encode,
 )
 from replica_manager.records.events.log import plain
+from replica_manager.system.event_loop import Report
 
 SYNC_INTERVAL_S = 1.0
 """The interval at which new records are synced."""
@@ -39,8 +44,6 @@ WAITING_MAX = 1000
 KNOWN_MAX = 5_000
 """How many of the newest changes are remembered, to recognize them when they are replayed after a restart."""
 FAILED = "audit_failed"
-
-Report = Callable[[str, Mapping[str, Any]], None]
 
 
 class _Waiting(NamedTuple):
@@ -305,3 +308,13 @@ class AuditLog:
         line, stated = encode(record, self._end.stated)
         self._file.append(line)
         self._end = End(number, stated, self._end.offset + skipped + len(line))
+
+
+def open_audit_log(
+    config: Config, member: MemberId, clock_us: Callable[[], int], report: Report, stack: AsyncExitStack
+) -> AuditLog:
+    """Continue the audit log of `member`. `stack` closes it."""
+    file = AuditFile(*CellPaths.of(config).audit_files(member))
+    audit = AuditLog(member.number, clock_us, file, report, is_synced=config.cell.durability != "none")
+    stack.callback(audit.close)
+    return audit

@@ -21,6 +21,7 @@ from replica_manager.intake.http_replies import ends_connection, error_reply
 from replica_manager.protocol.addresses import Address
 from replica_manager.records.recording.file import Recording
 from replica_manager.records.recording.format import MalformedRecording
+from replica_manager.system.tcp import family_of
 
 REQUEST_BYTES_MAX: Final = 64 << 20
 _SEND_TIMEOUT_S: Final = 60.0
@@ -97,7 +98,7 @@ def listen_at(address: Address) -> socket.socket:
         ServiceError: the address cannot be used.
     """
     try:
-        return socket.create_server(address, family=socket.AF_INET6 if ":" in address.host else socket.AF_INET)
+        return socket.create_server(address, family=family_of(address.host))
     except OSError as error:
         raise ServiceError(f"Cannot listen at {address.text}: {error.strerror}.", "Name another address.") from error
 

@@ -24,7 +24,7 @@ import msgspec
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillOrder
-from replica_manager.server.control.control_socket import Handler
+from replica_manager.server.control.control_socket import Handler, checked_parameters
 from replica_manager.server.control.drills.conditions import require_ready
 from replica_manager.server.control.drills.drill import Drill
 from replica_manager.server.lifecycle import Lifecycle
@@ -103,7 +103,4 @@ class DrillCommands:
 
 
 def _order(parameters: dict[str, Any]) -> DrillOrder:
-    try:
-        return msgspec.convert(parameters, DrillOrder)
-    except msgspec.ValidationError as error:
-        raise RequestRefused("bad_request", f"drill: {error}") from error
+    return checked_parameters(parameters, DrillOrder, "drill")
