@@ -103,9 +103,9 @@ _CHILDREN = _of_manager("hypervisor.subprocess_driver", "hypervisor.sandbox")
 _WITNESS = (
     *_EVERY_MEMBER,
     *_of_manager("records.audit", "server.ordering", "server.peers", "server.storage", "server.witness"),
-    *_of_manager(*(f"server.control.{name}" for name in ("access", "control_socket", "key_store", "management_port"))),
+    *_of_manager(*(f"server.control.{name}" for name in ("control_socket", "key_store", "management_port"))),
     *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "member_status"))),
-    *_of_manager("records.replacement", "server.control.revocations", "server.replaced_member"),
+    *_of_manager("records.replacement", "server.replaced_member"),
 )
 MEMBERS = {
     "witness": Allowed(_WITNESS, ("agreement.paxos.node", *_BYZANTINE)),

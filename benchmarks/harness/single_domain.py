@@ -22,8 +22,7 @@ from replica_manager.lab.cell import config_text, write_config
 from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.records.recording.format import RecordingHead
-from replica_manager.server.domains.connector import wrapper_connector
-from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.local_domains import LocalDomains, wrapper_connector
 from replica_manager.server.domains.specs import DomainSpecs
 
 SERVER = 0

@@ -166,8 +166,7 @@ def _show_outcome(outcome: "Outcome", output: str, *, indent: int | None) -> int
 
 
 def _list(config: "Config", rules: "BackupSection", output: str, *, verify: bool, may_load: bool) -> int:
-    from replica_manager.admin.backups.directory import list_backups
-    from replica_manager.admin.backups.retention import reasons_to_keep
+    from replica_manager.admin.backups.directory import list_backups, reasons_to_keep
 
     directory, cell = Path(rules.directory), config.cell.name
     checked = _verify(config, list_backups(directory, cell), may_load=may_load) if verify else {}

@@ -231,7 +231,7 @@ def supervise(runtime_dir: Path) -> int:
     `spare cell up` starts this command in the background. The restart delay grows from 1 s to 30 s if a member keeps
     exiting. The supervisor also renews certificates. SIGTERM stops it and leaves the members running.
     """
-    from replica_manager.lab.supervisor.main import keep as run_supervisor
+    from replica_manager.lab.supervisor.supervisor import keep as run_supervisor
     from replica_manager.system import event_loop
 
     config = _config_in(runtime_dir)

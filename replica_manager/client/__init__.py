@@ -6,7 +6,7 @@ Owns:   connections to all servers; requests until they have an outcome; client 
 Never:  retries a request under another number or id, because only an identical retry is executed at most once.
 
 A request passes through `proxy.server` (the process), `intake.http_listener`, `proxy.port` (client ids for
-connections), `failover_client` (sockets and timers), and `failover_core` with `server_choice` (decisions, no I/O).
+connections), `failover_client` (sockets and timers), and `failover_core` (decisions, no I/O).
 `framed_client` is a single connection without failover.
 
 The modes `pbft` and `rebft` have their own path, which imports none of the failover code: `proxy.voting_server`,

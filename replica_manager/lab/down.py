@@ -16,7 +16,7 @@ from replica_manager.lab.supervisor.process import stop_supervisor
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
-from replica_manager.server.storage.storage_marks import foreign_owner, mark_of
+from replica_manager.server.domains.disks import foreign_owner, mark_of
 from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended
 
 TIMEOUT_S = 30.0

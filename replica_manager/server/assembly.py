@@ -38,11 +38,10 @@ from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
 from replica_manager.server.control.state_watch import StateWatch
-from replica_manager.server.domains import unapplied_updates
-from replica_manager.server.domains.connector import wrapper_connector
 from replica_manager.server.domains.disks import DomainStorage, make_directories
-from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.local_domains import LocalDomains, wrapper_connector
 from replica_manager.server.domains.provisioner import Provisioner
+from replica_manager.server.domains.service_watch import UNAPPLIED_FILE
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.health_monitor import HealthMonitor
@@ -61,10 +60,9 @@ from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
-from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.startup import ServerLog
-from replica_manager.server.storage.stored_state import delete_all_checkpoints
+from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
@@ -397,7 +395,7 @@ class ServerAssembly:
             if self._import is None
             else self._import.connect
         )
-        unapplied = CellPaths.of(config).state("server", self._id) / unapplied_updates.FILE_NAME
+        unapplied = CellPaths.of(config).state("server", self._id) / UNAPPLIED_FILE
 
         def background_weight() -> float:
             return config.hypervisor.cpu_weight_recovery if self.server.core.is_recovery_unhurried else weight

@@ -11,7 +11,7 @@ from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.replacement import Replacement
 from replica_manager.server.control.control_socket import require_unserved
-from replica_manager.server.control.revocations import RevocationSource
+from replica_manager.server.control.management_port import RevocationSource
 from replica_manager.system.clock import SystemClock
 
 

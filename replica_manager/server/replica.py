@@ -41,8 +41,8 @@ from replica_manager.server.peers.channel import PeerChannel
 from replica_manager.server.peers.interface import PeerEvent
 from replica_manager.server.peers.messaging import PeerMessaging
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.server.storage.compaction import LogCompactor
 from replica_manager.server.storage.recorder import Recorder
+from replica_manager.server.storage.stored_state import LogCompactor
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.checkpoints import Checkpoints
 from replica_manager.server.transfer.part_spool import PartSpool

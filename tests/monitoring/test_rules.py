@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.records.events.alarm_marks import alarm_ages_s, mark_alarm
 from replica_manager.records.events.alarms import ALARM_KINDS
+from replica_manager.records.events.file import alarm_ages_s, mark_alarm
 from replica_manager.server.control.metrics import new_registry, render
 from tests.monitoring.shipped import MONITORING, ROOT, alert_rules, panel_queries, promtool, read_yaml
 

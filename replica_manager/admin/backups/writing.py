@@ -11,11 +11,12 @@ from replica_manager.admin.backups.directory import (
     Backup,
     BackupError,
     backup_name,
+    is_due,
     list_backups,
     locked,
+    reasons_to_keep,
     record_load,
 )
-from replica_manager.admin.backups.retention import is_due, reasons_to_keep
 from replica_manager.admin.export import fetch_state, serving_server
 from replica_manager.admin.members import ask_members, servers_of
 from replica_manager.admin.services.loading import Trial, try_loading

@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import math
 import queue
 import threading
 import time
@@ -18,7 +19,6 @@ from replica_manager.admin.byzantine.orders import (
     give_command,
     polls,
 )
-from replica_manager.admin.byzantine.sources import Sources
 from replica_manager.admin.byzantine.trust import needed_count
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, shortened
 from replica_manager.admin.connections import connect, is_local
@@ -215,3 +215,37 @@ class Snapshot:
 class _Progress(msgspec.Struct):
     parts: int = 0
     bytes: int = 0
+
+
+# -- choosing the server from which an export reads next -------------------------------------------------------
+# A faulty server can send correct parts slowly. In each round, every source therefore gets one turn, and then always
+# the one whose last turn was the fastest.
+
+ROUND_TURNS = 60
+"""After this many turns, all sources are measured again."""
+
+
+class Sources:
+    """The servers that may have a snapshot, in the order of preference."""
+
+    def __init__(self, servers: Sequence[int]) -> None:
+        self._servers, self._turn = servers, 0
+        self._rates: dict[int, float] = {}
+        self._failed_at: dict[int, int] = {}
+
+    def choose(self, part_count: int) -> int | None:
+        """Return the source of the next turn, given the parts so far; None if all have failed at this part."""
+        if self._turn % ROUND_TURNS == 0:
+            self._rates = dict.fromkeys(self._servers, math.inf)
+        self._turn += 1
+        # A source that has failed may only have been late, so it counts again once another part has arrived.
+        usable = [one for one in self._servers if self._failed_at.get(one) != part_count]
+        return max(usable, key=self._rates.__getitem__, default=None)
+
+    def note_rate(self, server: int, bytes_per_s: float) -> None:
+        """Note how fast a source was in its turn."""
+        self._rates[server] = bytes_per_s
+
+    def note_failure(self, server: int, part_count: int) -> None:
+        """Note that a source has not supplied the part after `part_count` others."""
+        self._rates[server], self._failed_at[server] = 0.0, part_count

@@ -7,9 +7,8 @@ from dataclasses import dataclass, field
 
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.failover_values import FailoverSettings
-from replica_manager.client.large_uploads import LargeUploads
 from replica_manager.client.proxy.front import ProxyFront
-from replica_manager.client.proxy.port import ProxyPort
+from replica_manager.client.proxy.port import LargeUploads, ProxyPort
 from replica_manager.client.proxy.server_finder import ServerFinder
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.protocol.addresses import Address

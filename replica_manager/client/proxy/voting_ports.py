@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
 
-from replica_manager.client.large_uploads import LargeUploads, OnDecided
+from replica_manager.client.proxy.port import LargeUploads, OnDecided
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 

@@ -33,9 +33,8 @@ from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.control.control_socket import require_unserved
-from replica_manager.server.domains.connector import wrapper_connector
 from replica_manager.server.domains.disks import make_directories
-from replica_manager.server.domains.local_domains import ConnectLink
+from replica_manager.server.domains.local_domains import ConnectLink, wrapper_connector
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.certificate_watch import watch_certificates

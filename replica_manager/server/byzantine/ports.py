@@ -16,8 +16,7 @@ from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
-from replica_manager.server.byzantine.link import Link
-from replica_manager.server.byzantine.links import Links
+from replica_manager.server.byzantine.links import Link, Links
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.errors import TransportError
 from replica_manager.server.peers.send_queue import Backoff

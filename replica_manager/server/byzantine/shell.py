@@ -23,9 +23,8 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.server.byzantine.booting import Booting
 from replica_manager.server.byzantine.links import Links
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
-from replica_manager.server.domains import unapplied_updates
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
-from replica_manager.server.domains.service_watch import ServiceWatch
+from replica_manager.server.domains.service_watch import UNAPPLIED_FILE, ServiceWatch
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
@@ -68,7 +67,7 @@ class ByzantineServer:
         self.id = core.own
         self.links = Links(self.id, core.epochs, keys.signer, self, self.record)
         self._connect, self.service_watch, self.state_import = connect, service_watch, state_import
-        unapplied = CellPaths.of(config).state("server", self.id) / unapplied_updates.FILE_NAME
+        unapplied = CellPaths.of(config).state("server", self.id) / UNAPPLIED_FILE
         boot_s = config.timeouts.boot_ms / 1000
         self.domains = LocalDomains(hypervisor, self._connect_domain, self, self._background_weight, boot_s, unapplied)
         self.booting = Booting(config, self.id, self.domains, log, self.record)

@@ -12,7 +12,7 @@ from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.records.events.alarm_marks import alarm_ages_s
+from replica_manager.records.events.file import alarm_ages_s
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.histogram import DurationHistogram
 

@@ -6,6 +6,7 @@ The core decides what to do. This module carries it out and reports the result.
 import asyncio
 import contextlib
 import math
+import os
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
+from replica_manager.config.schema import Config
 from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.execution.starvation import Starvation
@@ -28,7 +30,10 @@ from replica_manager.hypervisor.interface import (
     UnknownDomain,
 )
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.server.domains.unapplied_updates import UnappliedUpdates, cause_in
+from replica_manager.protocol.large_values import NewBuffer
+from replica_manager.server.domains.service_watch import ServiceWatch, UnappliedUpdates, cause_in
+from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
+from replica_manager.server.domains.wrapper_session import WrapperLimits
 from replica_manager.system.event_loop import cancel_all, start_task
 from replica_manager.system.host_load import load_timeout, slowdown
 
@@ -443,3 +448,25 @@ def _is_cancelled() -> bool:
     """Return whether the current task itself is being cancelled, rather than only a task that it awaits."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
+
+
+def wrapper_connector(config: Config, new_buffer: NewBuffer, watch: ServiceWatch | None = None) -> ConnectLink:
+    """Return the function that connects to a domain's wrapper, with the configured limits. `watch` gets its notices."""
+    limits = config.limits
+    settings = LinkSettings(
+        WrapperLimits(limits.frame_bytes_max, limits.state_part_bytes_max),
+        write_buffer_bytes_max=4 * limits.frame_bytes_max,
+        open_timeout_ms=config.timeouts.boot_ms,
+        new_buffer=new_buffer,
+    )
+
+    async def connect(
+        spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
+    ) -> tuple[DomainLink, WrapperHello]:
+        link = UnixWrapperLink(spec.channel_path, settings, on_frames, lambda end: on_closed(str(end)))
+        hello = await link.open(os.urandom(16))
+        if watch is not None:
+            link.ask_for_notices(watch.listener(spec.domain_id))
+        return link, hello
+
+    return connect

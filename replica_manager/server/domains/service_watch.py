@@ -1,4 +1,4 @@
-"""Judges the health of the service itself, from its wrappers' notices and the share of disputed requests. No I/O.
+"""Judges the health of the service itself, from what its wrappers report and from the share of disputed requests.
 
 A notice is only a domain's claim. It changes the health and can halt a roll-out, but never affects a reply.
 """
@@ -6,13 +6,17 @@ A notice is only a domain's claim. It changes the health and can halt a roll-out
 import re
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final
 
+from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.system.durable_files import remove_mark, replace_file
 
 MEMORY_S: Final = 300.0
 """Failed and disputed requests count for this long."""
@@ -115,3 +119,52 @@ class ServiceWatch:
         _, earlier_requests, earlier_disputes = samples[0]
         disputes = dispute_count - earlier_disputes
         return disputes >= max(DISPUTES_MIN, DISPUTED_SHARE_MIN * (request_count - earlier_requests))
+
+
+# -- agreed updates that a domain could not apply --------------------------------------------------------------
+# The other domains that exist when one fails may have the update in their journals, and then cannot start again. The
+# condition therefore lasts until all of them are replaced. It is stored in a file, because a cell without domains keeps
+# restarting its servers. The report is only a domain's claim, so it changes nothing but the health.
+
+UNAPPLIED_FILE = "unapplied-update"
+_REPORT = f"{UpdateNotApplied.__name__}: "
+
+
+def cause_in(reason: str) -> str:
+    """Return a wrapper's words about an update that it could not apply; empty if it stopped for another reason."""
+    return reason.partition(_REPORT)[2]
+
+
+class UnappliedUpdates:
+    """The affected domains of one server."""
+
+    def __init__(self, file: Path | None) -> None:
+        """Read the domains that an earlier process has stored in `file`. With None, nothing is stored."""
+        self._file = file
+        self._affected: set[str] = set()
+        if file is not None:
+            with suppress(OSError):
+                self._affected = set(file.read_text(errors="replace").split())
+
+    def note(self, domains: Iterable[str]) -> None:
+        """Record the domains that exist while one of them fails."""
+        self._store(self._affected.union(domains))
+
+    def on_fresh_boot(self, domain: str) -> None:
+        """Forget an earlier domain of this name."""
+        self._store(self._affected - {domain})
+
+    def is_open(self, with_state: Collection[str]) -> bool:
+        """Whether the condition lasts. `with_state` are the local domains that are known to hold the state."""
+        if with_state and self._affected.isdisjoint(with_state):
+            self._store(set())
+        return bool(self._affected)
+
+    def _store(self, affected: set[str]) -> None:
+        is_changed, self._affected = affected != self._affected, affected
+        if is_changed and self._file is not None:
+            with suppress(OSError):  # After a restart, the next failure opens the condition again.
+                if affected:
+                    replace_file(self._file, " ".join(sorted(affected)).encode())
+                else:
+                    remove_mark(self._file)

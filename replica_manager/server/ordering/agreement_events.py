@@ -28,8 +28,8 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.version import OLDEST_VERSION, ReleaseTooOld
 from replica_manager.server.ordering.member_driver import AgreementDriver
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.server.storage.compaction import LogCompactor, LogStep
 from replica_manager.server.storage.member_log import put_version
+from replica_manager.server.storage.stored_state import LogCompactor, LogStep
 from replica_manager.system.clock import monotonic_ms
 
 

@@ -109,3 +109,89 @@ def read_log(storage: StableStorage, buffer: ValueBuffer) -> Iterator[tuple[byte
             buffer.append(value)
     whole = view_of(buffer.value())
     yield from ((key, whole[start:end]) for key, start, end in spans)
+
+
+# -- when to write a checkpoint, and when to compact the log up to it ------------------------------------------
+# The log is only ever compacted up to a checkpoint. Replaying the rest needs the cell state at that position, which
+# determines the timestamps and roles of the later entries.
+#
+# Source: docs/protocol.md, A4: store before sending, and L4: cell restart from disks and log.
+
+
+class LogStep(NamedTuple):
+    """One step for the caller: first compact the log to `compact_through`, then perform `write`."""
+
+    write: Write
+    position: int = 0
+    """If `write` is a checkpoint, its position, to be passed to `on_written`; otherwise 0."""
+    compact_through: int = 0
+    """The sequence number up to which agreement may delete the log; 0 for none."""
+
+
+class LogCompactor:
+    """Schedules the checkpoints and the compaction of one server's log."""
+
+    def __init__(self, interval_entries: int, interval_bytes: int) -> None:
+        """Write a checkpoint after every `interval_entries` entries or `interval_bytes` bytes, whichever comes
+        first.
+        """
+        self._interval_entries = interval_entries
+        self._interval_bytes = interval_bytes
+        self._is_writing = False
+        self._written = 0
+        self._written_bytes = 0
+        """The value of `log_bytes` at the newest checkpoint."""
+        self._compacted = 0
+        self._compacted_bytes = 0
+        self.awaits_gap = False
+        """Whether a checkpoint is due but is waiting until no large entry is incomplete."""
+        self.wanted_on_disk = 0
+        """The position up to which passive replicas must sync to disk now, without waiting for their next refresh.
+
+        Refreshes are triggered by updates, so large requests that change nothing could let the log grow for hours.
+        """
+
+    def next_step(self, cell: CellState, standing: MemberState, durable_here: int, log_bytes: int) -> LogStep | None:
+        """Return the step that is due, if any: a new checkpoint, or compaction up to the last one.
+
+        The log is compacted only when every domain's disk covers the checkpoint. A domain that boots from its disk can
+        therefore always replay the rest of the log (docs/protocol.md, L4).
+
+        Every domain of this server has its state on disk up to position `durable_here`. `log_bytes` is the total that
+        this process has found in the log or added to it, including compacted entries.
+        """
+        if self._written > self._compacted:
+            if log_bytes - self._compacted_bytes >= 2 * self._interval_bytes:
+                self.wanted_on_disk = self._written
+            # The disk of a stopped domain may be below `durable_all` if its server had only just joined, so keep the
+            # log while such a domain may boot again. A learner has no part in `durable_all` yet, but `durable_here`
+            # still applies: after it has joined, its domains restart from its own log.
+            is_covered = self._written <= cell.durable_all and not cell.revival.ended
+            is_covered = is_covered or standing is MemberState.LEARNING
+            return self._compact() if is_covered and self._written <= durable_here else None
+        is_long = log_bytes - self._compacted_bytes >= self._interval_bytes
+        if not self._is_writing and (is_long or cell.sequence - self._compacted >= self._interval_entries):
+            # A checkpoint taken now would contain the fragments of incomplete entries.
+            self.awaits_gap = cell.partials.is_large and log_bytes - self._compacted_bytes < 2 * self._interval_bytes
+            return None if self.awaits_gap else self.write(cell, log_bytes)
+        return None
+
+    def write(self, cell: CellState, log_bytes: int) -> LogStep:
+        """Return the step that writes a checkpoint of the current cell state."""
+        self._is_writing, self.awaits_gap = True, False
+        self._written_bytes = log_bytes
+        return LogStep(put_checkpoint(cell.sequence, cell), position=cell.sequence)
+
+    def on_written(self, position: int) -> None:
+        """Note that the checkpoint at `position` is durable."""
+        self._is_writing = False
+        self._written = position
+
+    def _compact(self) -> LogStep:
+        self._compacted, self._compacted_bytes = self._written, self._written_bytes
+        # Delete the older checkpoints with the next write to the log, so never before the log's start has moved.
+        return LogStep(delete_checkpoints_before(self._compacted), compact_through=self._compacted)
+
+
+# Alias for releases 0.1.0 and 0.2.0.
+LogKeeping = LogCompactor

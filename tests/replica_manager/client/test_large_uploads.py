@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from replica_manager.client.large_uploads import LargeUploads
+from replica_manager.client.proxy.port import LargeUploads
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.requests import Outcome

@@ -25,7 +25,7 @@ from replica_manager.server.ordering.member_driver import AgreementDriver, Drive
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.server.storage.compaction import LogCompactor
+from replica_manager.server.storage.stored_state import LogCompactor
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.system.clock import SystemClock, monotonic_ms

@@ -29,7 +29,7 @@ from replica_manager.protocol.peer_messages import Result, ResultPart, ResultRec
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.domains.wrapper_session import LargeFrameDecoder, frame_parts
 from replica_manager.server.ordering.agreement_events import GAP_WAIT_MS_MAX, WaitingSnapshots
-from replica_manager.server.storage.compaction import LogCompactor
+from replica_manager.server.storage.stored_state import LogCompactor
 from tests.replica_manager.core.lockstep_cell import RecordingSink
 
 LARGE = random.Random(1).randbytes(3 * LARGE_BYTES + 5)

@@ -9,7 +9,7 @@ from agreement.pbft.pacing import Pacing
 from agreement.pbft.pending import Pending
 from agreement.pbft.replica import Replica
 from replica_manager.admin.byzantine import membership_plan, trust, verdict
-from replica_manager.admin.byzantine.sources import Sources
+from replica_manager.admin.byzantine.snapshots import Sources
 from replica_manager.byzantine import domains, link_proof
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.donor import Donor

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.membership import Membership, client_name_of, digest_of
 from replica_manager.admin.byzantine import membership_plan, trust, verdict
-from replica_manager.admin.byzantine.snapshots import TURN_S
-from replica_manager.admin.byzantine.sources import ROUND_TURNS, Sources
+from replica_manager.admin.byzantine.snapshots import ROUND_TURNS, TURN_S, Sources
 from replica_manager.byzantine.reports import Members, Report
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 from tests.agreement.pbft.fake_signer import key_of

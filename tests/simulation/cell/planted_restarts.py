@@ -19,7 +19,7 @@ from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
-from replica_manager.server.storage.compaction import LogCompactor, LogStep
+from replica_manager.server.storage.stored_state import LogCompactor, LogStep
 from tests.simulation.cell.canary import Canary, Plant, in_part
 from tests.simulation.cell.options import ALL_END, Options
 from tests.simulation.cell.server import SimulatedServer

@@ -31,8 +31,13 @@ from replica_manager.protocol.reasons import DISSENT
 from replica_manager.protocol.requests import ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.server.settings import lower_timestamp
-from replica_manager.server.storage.compaction import LogCompactor, LogStep
-from replica_manager.server.storage.stored_state import StartState, delete_all_checkpoints, recall
+from replica_manager.server.storage.stored_state import (
+    LogCompactor,
+    LogStep,
+    StartState,
+    delete_all_checkpoints,
+    recall,
+)
 from replica_manager.server.transfer.part_spool import UpdateSpool
 from tests.simulation.cell.checkers import SKEW_US
 from tests.simulation.cell.domain_checkers import check_can_go_on, check_log_is_kept

@@ -36,8 +36,7 @@ from replica_manager.admin.services.rehearsal.diagnosis import (
 )
 from replica_manager.admin.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
 from replica_manager.admin.services.rehearsal.messages import encode_request, printable, request_line, split_reply
-from replica_manager.admin.services.rehearsal.replica import Replica
-from replica_manager.admin.services.rehearsal.transcript import Execution, Request, Transcript
+from replica_manager.admin.services.rehearsal.replica import Execution, Replica, Request, Transcript
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 

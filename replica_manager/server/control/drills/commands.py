@@ -25,8 +25,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillOrder
 from replica_manager.server.control.control_socket import Handler, checked_parameters
-from replica_manager.server.control.drills.conditions import require_ready
-from replica_manager.server.control.drills.drill import Drill
+from replica_manager.server.control.drills.drill import Drill, require_ready
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.replica import ReplicaServer
 

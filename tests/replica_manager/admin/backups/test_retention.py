@@ -8,8 +8,7 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replica_manager.admin.backups.directory import Backup
-from replica_manager.admin.backups.retention import is_due, reasons_to_keep
+from replica_manager.admin.backups.directory import Backup, is_due, reasons_to_keep
 from replica_manager.config.schema import BackupSection
 
 MONDAY = datetime(2026, 3, 2, 0, 30, tzinfo=UTC)

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from replica_manager.client.large_uploads import OnDecided
 from replica_manager.client.proxy import voting_ports
+from replica_manager.client.proxy.port import OnDecided
 from replica_manager.client.proxy.voting_ports import FramedClients, VotingPort
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import LARGE_BYTES

@@ -5,7 +5,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from replica_manager.hypervisor.interface import DomainSpec
-from replica_manager.hypervisor.lxc.container_xml import ContainerSettings, container_xml, noted_paths
+from replica_manager.hypervisor.lxc.containers import ContainerSettings, container_xml, noted_paths
 from replica_manager.protocol.identifiers import DomainId
 
 SPEC = DomainSpec(

@@ -7,7 +7,7 @@ import pytest
 
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
-from replica_manager.lab.supervisor.main import supervisor_events
+from replica_manager.lab.supervisor.supervisor import supervisor_events
 from tests.replica_manager.fake_cell import FILE
 
 

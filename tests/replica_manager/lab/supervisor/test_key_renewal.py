@@ -8,7 +8,7 @@ from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
-from replica_manager.lab.supervisor.main import keep_renewed
+from replica_manager.lab.supervisor.supervisor import keep_renewed
 from replica_manager.lab.up import issue_keys
 from tests.replica_manager.lab.test_cell_processes import Cell
 

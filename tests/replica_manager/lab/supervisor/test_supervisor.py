@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from replica_manager.lab.member_process import start_detached, start_member
-from replica_manager.lab.supervisor.main import supervisor_events
 from replica_manager.lab.supervisor.process import ensure_supervisor, stop_supervisor, supervisor_command
 from replica_manager.lab.supervisor.supervisor import (
     DELAY_S_MAX,
@@ -21,6 +20,7 @@ from replica_manager.lab.supervisor.supervisor import (
     Report,
     RestartDelay,
     Supervisor,
+    supervisor_events,
 )
 from replica_manager.lab.up import is_running
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, find_supervisor

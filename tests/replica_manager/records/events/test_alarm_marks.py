@@ -5,8 +5,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from replica_manager.records.events.alarm_marks import alarm_ages_s, mark_alarm
-from replica_manager.records.events.file import EventFile
+from replica_manager.records.events.file import EventFile, alarm_ages_s, mark_alarm
 from replica_manager.records.events.log import EventLog
 
 

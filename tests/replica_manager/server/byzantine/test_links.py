@@ -24,8 +24,7 @@ from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.signing_files import read_membership, read_secrets
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.server.byzantine.link import READ_AHEAD_BYTES
-from replica_manager.server.byzantine.links import CLIENT_QUEUE_BYTES_MAX, Links
+from replica_manager.server.byzantine.links import CLIENT_QUEUE_BYTES_MAX, READ_AHEAD_BYTES, Links
 from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.connection import READ_BUFFER_BYTES

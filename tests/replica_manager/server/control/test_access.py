@@ -14,7 +14,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_messages import Request
 from replica_manager.records.audit.chain import read_chain
 from replica_manager.records.audit.file import AuditFile
-from replica_manager.server.control.access import REPEAT_S, AccessControl, Caller
+from replica_manager.server.control.control_socket import REPEAT_S, AccessControl, Caller
 from replica_manager.server.storage.audit_log import AuditLog
 from tests.upgrade.recordings import unpack_program
 

@@ -1,6 +1,6 @@
 """The condition lasts through restarts of the server, until every domain of that time is replaced."""
 
-from replica_manager.server.domains.unapplied_updates import UnappliedUpdates
+from replica_manager.server.domains.service_watch import UnappliedUpdates
 
 
 def test_the_condition_outlasts_a_restart_and_ends_with_the_last_affected_domain(tmp_path):

@@ -11,7 +11,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.server.storage.compaction import LogCompactor
+from replica_manager.server.storage.stored_state import LogCompactor
 
 INTERVAL = 10
 INTERVAL_BYTES = 1000

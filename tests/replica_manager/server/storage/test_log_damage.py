@@ -14,7 +14,7 @@ import pytest
 from agreement.errors import StorageError
 from agreement.progress import Progress
 from agreement.storage import DeleteRange, Discard, Put, Write
-from replica_manager.server.storage import log_tail
+from replica_manager.server.storage import stable_log
 from replica_manager.server.storage.stable_log import PAGE_BYTES, LogCutShort, LogDamaged, SqliteStableStorage
 
 RECORDS = [(b"k%03d" % number, b"value %03d " % number * 20) for number in range(100)]
@@ -43,7 +43,7 @@ def flip(path: Path, offset: int, bit: int = 0) -> None:
 
 
 def reboot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_tail, "_boot_id", lambda: b"b" * 36)
+    monkeypatch.setattr(stable_log, "_boot_id", lambda: b"b" * 36)
 
 
 @pytest.mark.parametrize("offset", [0, 16, 32 + 25 * FRAME_BYTES + 100, 32 + 200 * FRAME_BYTES + 4])
@@ -74,7 +74,7 @@ def test_after_a_power_cut_the_number_may_lag_and_the_write_ahead_file_has_to_be
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_wal: bool
 ) -> None:
     log = crashed(tmp_path)
-    log_tail.TailWriter(log.with_name("log-tail"), 1, is_open=True, is_synced=False).close()
+    stable_log.TailWriter(log.with_name("log-tail"), 1, is_open=True, is_synced=False).close()
     reboot(monkeypatch)
     if has_wal:
         assert read(log) == RECORDS

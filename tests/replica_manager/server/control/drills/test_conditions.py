@@ -11,7 +11,7 @@ from replica_manager.protocol.health import Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.modes import ModeName
 from replica_manager.protocol.roles import Role
-from replica_manager.server.control.drills.conditions import other_fault, require_ready
+from replica_manager.server.control.drills.drill import other_fault, require_ready
 from tests.replica_manager.core.lockstep_cell import core_settings, new_core
 
 HEALTHY = Health("serving", 1)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.server.control.drills.lies import falsify
+from replica_manager.server.control.drills.fault import falsify
 
 HTML = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nX-Version: 1.25\r\n\r\n"
 JSON = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n"
