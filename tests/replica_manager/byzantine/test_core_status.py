@@ -99,3 +99,11 @@ def test_a_snapshot_is_offered_to_the_operator_only_once_it_is_complete():
     assert cell[1].core.offer_for(OPERATOR) is cell[0].core.offer_for("s1") is None
     number, manifest = cell[0].core.offer_for(OPERATOR)
     assert (number, manifest.sequence, cell[0].core.read_part(OPERATOR, 0)) == (request.number, 1, b"a 1")
+
+
+def test_a_snapshot_that_the_operator_does_not_fetch_is_no_longer_offered():
+    cell = Cell(state_ms=TICK_MS)
+    cell.submit(client=OPERATOR, command=StateWanted().command)
+    assert cell[0].core.offer_for(OPERATOR)
+    cell.run(2 * TICK_MS)
+    assert cell[0].core.offer_for(OPERATOR) is None
