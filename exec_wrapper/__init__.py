@@ -11,9 +11,11 @@ Source: SPARE §4.3.1, §4.8; docs/reference/wrapper-protocol.md.
 
 import sys
 
-from exec_wrapper.protocol import encoding, framing, layout, wire
+from exec_wrapper import protocol
+from exec_wrapper.protocol import framing, wire
 
-# Release 0.1.0 had these modules at the top level of the package, so keep those import paths working. The import hook
-# that the other packages use is not installed in guests.
-for _module in (encoding, framing, layout, wire):
-    sys.modules[_module.__name__.replace(".protocol.", ".")] = _module
+# Release 0.1.0 had these modules at the top level of the package, and both releases had `framing` in three parts. Keep
+# those import paths working. The import hook that the other packages use is not installed in guests.
+for _name, _module in (("encoding", framing), ("framing", framing), ("layout", framing), ("wire", wire)):
+    sys.modules["exec_wrapper." + _name] = sys.modules["exec_wrapper.protocol." + _name] = globals()[_name] = _module
+    setattr(protocol, _name, _module)

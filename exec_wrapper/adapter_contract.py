@@ -147,9 +147,7 @@ def check_snapshot(make_adapter: MakeAdapter, requests: Sequence[bytes]) -> None
     expected = state_parts(adapter)
     aborted = adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX)
     next(aborted, None)
-    close = getattr(aborted, "close", None)
-    if close is not None:
-        close()
+    _close(aborted)
     if adapter.snapshot == "concurrent":
         snapshot = adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX)
         execute_all(adapter, requests[middle:])
@@ -284,10 +282,8 @@ def check_upgrade(make_former: MakeAdapter, make_adapter: MakeAdapter, requests:
         was, now = former.execute(request, context), adapter.execute(request, context)
         _require(was.reply == now.reply, "replies to %r differ: %r, %r", request, was.reply, now.reply)
         _require(was.update == now.update, "updates of %r differ: %r, %r", request, was.update, now.update)
-        if was.update:
-            fed.apply_updates([SequencedUpdate(context.sequence, was.update)], context.sequence)
-        else:
-            fed.apply_updates([], context.sequence)
+        updates = [SequencedUpdate(context.sequence, was.update)] if was.update else []
+        fed.apply_updates(updates, context.sequence)
         if number >= middle:
             loaded.execute(request, context)
     _require_equal_states(
@@ -315,7 +311,7 @@ def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> List[_Exe
 
 def state_parts(adapter: ServiceAdapter) -> List[bytes]:
     """Return the parts of a snapshot of the current state."""
-    return list(adapter.take_state(adapter.cursor(), adapter.state_format, PART_BYTES_MAX))
+    return _parts_in(adapter, adapter.state_format)
 
 
 def make_context(sequence: int) -> RequestContext:
@@ -353,8 +349,8 @@ def _require_equal_states(first: ServiceAdapter, second: ServiceAdapter, subject
         _require(our_part == their_part, "%s: part %d of the states differs", subject, index)
 
 
-def _close(*adapters: ServiceAdapter) -> None:
-    for adapter in adapters:
-        close = getattr(adapter, "close", None)
+def _close(*resources: object) -> None:
+    for resource in resources:
+        close = getattr(resource, "close", None)
         if close is not None:
             close()

@@ -14,7 +14,7 @@ from exec_wrapper.errors import LinkClosed, ProtocolError, StateInterrupted, Upd
 from exec_wrapper.inbox import Inbox
 from exec_wrapper.lane_pool import LanePool
 from exec_wrapper.links import Channel, Link
-from exec_wrapper.protocol.encoding import bounded_text, encode_frame
+from exec_wrapper.protocol.framing import bounded_text, encode_frame
 from exec_wrapper.protocol.wire import Failed, Hello, WrapperHello
 from exec_wrapper.service_adapter import ServiceAdapter
 from exec_wrapper.session import Session
@@ -155,9 +155,9 @@ class HostLink:
         with self._write_lock:
             channel.write(data)
 
-    def _send_last(self) -> None:
+    def _send_last(self, frame: bytes = b"") -> None:
         try:
-            self._write(self._session.take_output())
+            self._write(self._session.take_output() + frame)
         except LinkClosed as error:
             _logger.info("%s", error)
 
@@ -166,10 +166,7 @@ class HostLink:
         _logger.error("the service failed; the wrapper exits", exc_info=error)
         if self._channel is None:
             return  # A write to a disconnected virtio port would block forever.
-        try:
-            self._write(self._session.take_output() + encode_frame(Failed(failure_text(error))))
-        except LinkClosed as closed:
-            _logger.info("%s", closed)
+        self._send_last(encode_frame(Failed(failure_text(error))))
 
 
 def failure_text(error: BaseException) -> str:

@@ -3,8 +3,7 @@
 from collections import deque
 from typing import Deque, Optional
 
-from exec_wrapper.protocol.framing import FrameDecoder, decode_to_wrapper
-from exec_wrapper.protocol.layout import HELLO_BYTES, HELLO_PREFIX
+from exec_wrapper.protocol.framing import HELLO_BYTES, HELLO_PREFIX, FrameDecoder, decode_to_wrapper
 from exec_wrapper.protocol.wire import Hello, ToWrapper, WireError
 
 

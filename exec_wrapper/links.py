@@ -120,15 +120,13 @@ class VirtioLink:
         self._ports = ports
         self._devices = devices
         self._descriptor: Optional[int] = None
-        self._is_first = True
 
     def open_channel(self) -> Channel:
         """Open the port on the first call. Later calls follow a disconnect of the host, and wait `RETRY_S` first."""
         if self._descriptor is None:
             self._descriptor = self._open_port()
-        elif not self._is_first:
+        else:
             time.sleep(RETRY_S)
-        self._is_first = False
         return PortChannel(self._descriptor)
 
     def close(self) -> None:
@@ -237,17 +235,16 @@ def _listen_inherited(number: str) -> Link:
     return ListeningLink(socket.socket(fileno=int(number)))
 
 
-def _connect_unix(path: str) -> Link:
-    def connect() -> socket.socket:
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            connection.connect(path)
-        except OSError:
-            connection.close()
-            raise
-        return connection
-
-    return ConnectingLink(connect)
+def connect_unix(path: str, timeout_s: Optional[float] = None) -> socket.socket:
+    """Like `socket.create_connection`, for a Unix socket."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        connection.settimeout(timeout_s)
+        connection.connect(path)
+    except OSError:
+        connection.close()
+        raise
+    return connection
 
 
 def _connect_tcp(address: str) -> Link:
@@ -266,7 +263,7 @@ _OPENERS: Dict[str, Callable[[str], Link]] = {
     "virtio": VirtioLink,
     "unix": _listen_unix,
     "tcp": _listen_tcp,
-    "unix-connect": _connect_unix,
+    "unix-connect": lambda path: ConnectingLink(lambda: connect_unix(path)),
     "tcp-connect": _connect_tcp,
     "fd": _listen_inherited,
 }

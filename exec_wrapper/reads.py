@@ -5,7 +5,7 @@ from typing import Callable, Dict, List, Optional, Set, Tuple, cast
 
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.lanes import Job, Request, Schedule
-from exec_wrapper.protocol.encoding import encode_executed, encode_read_done
+from exec_wrapper.protocol.framing import encode_executed, encode_read_done
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX, TEXT_BYTES_MAX, Execute, Read, ToWrapper, new_tuple
 from exec_wrapper.service_adapter import LANES_MAX, ConcurrentReader, RequestContext, ServiceAdapter
 

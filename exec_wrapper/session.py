@@ -13,8 +13,7 @@ from typing import Callable, Deque, Dict, Iterator, List, Optional
 from exec_wrapper.errors import AdapterError, ProtocolError, StateInterrupted
 from exec_wrapper.inbox import Inbox
 from exec_wrapper.lanes import Job, Request
-from exec_wrapper.protocol.encoding import encode_executed, encode_frame
-from exec_wrapper.protocol.layout import EXECUTED_OVERHEAD_BYTES
+from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES, encode_executed, encode_frame
 from exec_wrapper.protocol.wire import (
     NOTICES_TOKEN,
     PROTOCOL_VERSION,
@@ -362,10 +361,7 @@ class Session:
     # ── sending a snapshot ──
 
     def _take_state(self, message: TakeState) -> None:
-        if self._stream is not None and self._stream.is_open:
-            raise ProtocolError(
-                "received TakeState(%d) while still sending the snapshot at %d" % (message.point, self._stream.point)
-            )
+        self._require_no_stream("TakeState(%d)" % message.point)
         if message.previous != self._covered or message.point <= message.previous:
             raise self._gap("TakeState", message.previous, message.point)
         if message.point - 1 > self._covered:
@@ -373,6 +369,10 @@ class Session:
         parts = self._adapter.take_state(message.point, message.state_format, self._part_bytes_max)
         reader = PartReader(message.point, parts, self._part_bytes_max)
         self._stream = self._start_stream(reader) if self._start_stream else InlineStream(reader, self.emit)
+
+    def _require_no_stream(self, frame: str) -> None:
+        if self._stream is not None and self._stream.is_open:
+            raise ProtocolError("received %s while still sending the snapshot at %d" % (frame, self._stream.point))
 
     def _next_part(self, message: NextPart) -> None:
         # The manager may have sent this credit before it received the last part; then it is ignored.
@@ -411,10 +411,7 @@ class Session:
     # ── loading a snapshot ──
 
     def _set_state(self, message: SetState) -> None:
-        if self._stream is not None and self._stream.is_open:
-            raise ProtocolError(
-                "received SetState(%d) while still sending the snapshot at %d" % (message.point, self._stream.point)
-            )
+        self._require_no_stream("SetState(%d)" % message.point)
         if message.point < 1:
             raise ProtocolError("SetState(%d): the position must be at least 1" % message.point)
         parts = self._received_parts()

@@ -1,10 +1,11 @@
 """Streams the parts of a snapshot under credit-based flow control, either inline or in a separate thread."""
 
 import threading
+from itertools import islice
 from typing import Callable, Iterator, List, Protocol, Tuple
 
 from exec_wrapper.errors import AdapterError, LinkClosed
-from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.framing import encode_frame
 from exec_wrapper.protocol.wire import StatePart
 
 Emit = Callable[[bytes], None]
@@ -30,7 +31,7 @@ class PartReader:
         if not self._ahead:
             # An empty state is sent as one empty part, because the replicas must also vote on where a state ends.
             self._ahead.append(next(self._parts, b""))
-        self._ahead.extend(self._next_part())
+        self._ahead.extend(islice(self._parts, 1))
         data = self._ahead.pop(0)
         if len(data) > self._part_bytes_max:
             raise AdapterError("a state part has %d bytes; the limit is %d" % (len(data), self._part_bytes_max))
@@ -46,11 +47,6 @@ class PartReader:
         close = getattr(self._parts, "close", None)
         if close is not None:
             close()
-
-    def _next_part(self) -> List[bytes]:
-        for part in self._parts:
-            return [part]
-        return []
 
 
 class StateStream(Protocol):

@@ -23,7 +23,6 @@ PLACES: Sequence[tuple[str, str]] = (
     ("replica_manager/server/peers/codec.py", "encoding"),
     ("replica_manager/core/cell/entries/", "encoding"),
     ("replica_manager/protocol/framed_messages.py", "encoding"),
-    ("exec_wrapper/protocol/encoding.py", "encoding"),
     ("exec_wrapper/protocol/framing.py", "encoding"),
     ("agreement/", "agreement"),
     ("replica_manager/server/storage/stable_log.py", "log on disk"),

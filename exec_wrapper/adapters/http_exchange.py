@@ -9,6 +9,7 @@ from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
 from exec_wrapper.adapters.http_messages import HEAD_BYTES_MAX, HttpReply, HttpRequest, has_body, header_value
+from exec_wrapper.links import connect_unix
 
 OnWait = Callable[[], None]
 """Called every `WAIT_STEP_S` while the service is silent. It may raise `RequestFailed`."""
@@ -141,18 +142,11 @@ class _Connection:
 
 def _connect(address: str, timeout_s: float) -> socket.socket:
     kind, _, place = address.partition(":")
-    if kind == "tcp":
-        host, _, port = place.rpartition(":")
-        connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return connection
-    connection = socket.socket(socket.AF_UNIX)
-    try:
-        connection.settimeout(timeout_s)
-        connection.connect(place)
-    except OSError:
-        connection.close()
-        raise
+    if kind != "tcp":
+        return connect_unix(place, timeout_s)
+    host, _, port = place.rpartition(":")
+    connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
 
 

@@ -13,7 +13,7 @@ import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Callable, Dict, List, Optional, Sequence
+from typing import Any, Dict, List, Optional, Sequence
 
 from exec_wrapper.adapters.description import Directory, Process
 from exec_wrapper.adapters.errors import StartFailed
@@ -149,13 +149,20 @@ def spawn(
     if account.pw_uid != os.getuid():
         options.update(user=account.pw_uid, group=account.pw_gid, extra_groups=os.getgrouplist(user, account.pw_gid))
     environment = {**_BASE_ENVIRONMENT, "HOME": account.pw_dir, "USER": user, **environment}
+    prctl = ctypes.CDLL(None).prctl
+
+    def prepare() -> None:
+        prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
+        if tag:
+            set_tag(tag)
+
     try:
         return subprocess.Popen(
             command,
             env=environment,
             cwd=working_directory,
             umask=0o022,
-            preexec_fn=_prepare_child(orphan_signal, tag),
+            preexec_fn=prepare,
             **options,
         )
     except OSError as error:
@@ -174,17 +181,6 @@ def kill_tree(child: "subprocess.Popen[bytes]") -> None:
 def is_alive(process_id: int) -> bool:
     """Return whether a process exists and is not a zombie."""
     return inspect(process_id) is not None
-
-
-def _prepare_child(orphan_signal: int, tag: int) -> Callable[[], object]:
-    prctl = ctypes.CDLL(None).prctl
-
-    def prepare() -> None:
-        prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
-        if tag:
-            set_tag(tag)
-
-    return prepare
 
 
 def _account(user: str) -> pwd.struct_passwd:

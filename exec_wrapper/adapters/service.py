@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Dict, Iterator, List, Optional, Sequence
 
-from exec_wrapper.adapters import process_table, programs
+from exec_wrapper.adapters import process_table
 from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
 from exec_wrapper.adapters.disk_guard import DiskGuard
 from exec_wrapper.adapters.errors import (
@@ -28,7 +28,7 @@ from exec_wrapper.adapters.http_messages import HttpReply, HttpRequest, encode_r
 from exec_wrapper.adapters.late_work import LateWork
 from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
 from exec_wrapper.adapters.processes import ServiceProcess, is_alive, kill_tree, spawn
-from exec_wrapper.adapters.shim import READ_WRITE, Shim
+from exec_wrapper.adapters.shim import READ_WRITE, REMEDY, UNSUPPORTED, Shim, is_unsupported
 from exec_wrapper.service_adapter import RequestContext
 
 _logger = logging.getLogger(__name__)
@@ -184,9 +184,9 @@ class Service:
             spec = process.spec
             if spec.preload and spec.ready_address == self._description.http_address:
                 path = process.program(is_running)
-                if programs.is_unsupported(path):
-                    cause = "process %r runs %s, which %s" % (spec.name, path, programs.UNSUPPORTED)
-                    raise StartFailed("%s; %s" % (cause, programs.REMEDY))
+                if is_unsupported(path):
+                    cause = "process %r runs %s, which %s" % (spec.name, path, UNSUPPORTED)
+                    raise StartFailed("%s; %s" % (cause, REMEDY))
 
     def run_step(self, step: Step) -> None:
         """Run a setup step with the real clock and real randomness.

@@ -1,10 +1,11 @@
-"""The adapter's side of the shim (`shim.c`): the shared page, and the environment that loads the library."""
+"""The adapter's side of `shim.c`: the shared page, the environment that loads it, and the programs that bypass it."""
 
 import ctypes
 import hashlib
 import mmap
 import os
 import re
+import struct
 import time
 from contextlib import contextmanager
 from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint32, c_uint64
@@ -21,6 +22,11 @@ _WORKER_WAIT_S = 0.0005
 LANES_MAX = 16
 READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
+
+ELF_HEAD_BYTES = 8192
+UNSUPPORTED = "is static or written in Go, so it ignores the agreed time and random stream"
+REMEDY = "use a dynamically linked program; if this one needs neither, write preload = false in its [[process]]"
+_PT_INTERP = 3
 
 
 class _Sleep(ctypes.Structure):
@@ -69,6 +75,25 @@ def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
 def whole_source(read: Callable[[str], bytes]) -> bytes:
     """Return the shim's source as one file. `read` returns a file, given its path relative to this package."""
     return re.sub(rb'#include "(.+)"\n', lambda match: read(match[1].decode()), read(SOURCE.name))
+
+
+def is_unsupported(path: str) -> bool:
+    """Return whether the file is a program that bypasses the shim; False if it cannot be read."""
+    try:
+        with open(path, "rb") as program:
+            return ignores_preloading(os.path.realpath(path), program.read(ELF_HEAD_BYTES))
+    except OSError:
+        return False
+
+
+def ignores_preloading(path: str, head: bytes) -> bool:
+    """Return whether a program, given its first bytes, is a 64-bit ELF file that is static or written in Go."""
+    if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64 or os.path.basename(path).startswith("ld-"):
+        return False
+    table_offset, entry_bytes, entry_count = struct.unpack_from("<Q14xHH", head, 32)
+    offsets = (table_offset + index * entry_bytes for index in range(entry_count))
+    has_loader = any(int.from_bytes(head[offset : offset + 4], "little") == _PT_INTERP for offset in offsets)
+    return not has_loader or b"\x04\0\0\0Go\0\0" in head
 
 
 class Shim:

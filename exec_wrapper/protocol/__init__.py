@@ -2,7 +2,7 @@
 
 In:     messages to encode; received bytes to decode.
 Out:    frames; decoded messages, or `WireError`.
-Owns:   the message types (`wire`), their byte layout (`layout`), the encoder (`encoding`) and the decoder (`framing`).
+Owns:   the message types (`wire`), and their byte format with its encoder and decoder (`framing`).
 Never:  does I/O, or trusts a length that it received.
 Source: docs/reference/wrapper-protocol.md.
 """

@@ -302,10 +302,9 @@ class DomainAnswers:
         """Broadcast the votes since the last call, in one message per domain."""
         if not self._votes:
             return  # the common case
-        if not self._cell.mode.is_voting:
-            self._votes.clear()
-        for domain, (sequences, digests) in self._votes.items():
-            output.broadcasts.append(Votes(domain, sequences, b"".join(digests)))
+        if self._cell.mode.is_voting:
+            for domain, (sequences, digests) in self._votes.items():
+                output.broadcasts.append(Votes(domain, sequences, b"".join(digests)))
         self._votes.clear()
 
 

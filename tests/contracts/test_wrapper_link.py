@@ -11,8 +11,7 @@ import pytest
 
 from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value_commands import decode_reply
-from exec_wrapper.protocol.framing import decode_to_wrapper, encode_execute, encode_frame
-from exec_wrapper.protocol.layout import HELLO_BYTES
+from exec_wrapper.protocol.framing import HELLO_BYTES, decode_to_wrapper, encode_execute, encode_frame
 from exec_wrapper.protocol.wire import (
     Applied,
     ApplyUpdates,

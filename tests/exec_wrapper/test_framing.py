@@ -10,6 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from exec_wrapper.protocol.framing import (
+    HEADER_BYTES,
+    KIND_EXECUTE,
+    KIND_EXECUTED,
     FrameDecoder,
     bounded_text,
     decode_from_wrapper,
@@ -18,7 +21,6 @@ from exec_wrapper.protocol.framing import (
     encode_executed,
     encode_frame,
 )
-from exec_wrapper.protocol.layout import HEADER_BYTES, KIND_EXECUTE, KIND_EXECUTED
 from exec_wrapper.protocol.wire import (
     TEXT_BYTES_MAX,
     Applied,

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.protocol import layout, wire
+from exec_wrapper.protocol import framing, wire
 from exec_wrapper.protocol.framing import decode_from_wrapper, decode_to_wrapper, encode_frame
 from exec_wrapper.protocol.wire import FromWrapper, ToWrapper
 from exec_wrapper.session import Session
@@ -56,7 +56,7 @@ ENCODERS: dict[str, Callable[[Any], bytes]] = {
 def as_documented(message: ToWrapper | FromWrapper) -> bytes:
     """Encode a message by the tables of the document."""
     kind, body = LAYOUTS[type(message).__name__]
-    values = message._asdict() | {"magic": layout.MAGIC}
+    values = message._asdict() | {"magic": framing.MAGIC}
     fields = [field.split(": ") for field in body.split(", ") if field]
     content = b"".join(ENCODERS[type_name](values[name]) for name, type_name in fields)
     return struct.pack(">IB", 1 + len(content), kind) + content
@@ -76,7 +76,7 @@ def test_every_message_has_a_row() -> None:
 
 def test_the_magic_and_the_limits_are_those_of_the_code() -> None:
     """Numbers in sentences are easily forgotten."""
-    assert f"`{layout.MAGIC.hex(' ')}`" in DOCUMENT
+    assert f"`{framing.MAGIC.hex(' ')}`" in DOCUMENT
     assert f"the version of this protocol, which is {wire.PROTOCOL_VERSION}" in DOCUMENT
     assert f"`u16` length (at most {wire.TEXT_BYTES_MAX})" in DOCUMENT
 

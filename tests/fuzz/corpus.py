@@ -9,7 +9,7 @@ from agreement.identifiers import MemberId
 from agreement.paxos.messages import Message
 from exec_wrapper.examples import key_value_commands as commands
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.framing import encode_frame
 from exec_wrapper.protocol.wire import (
     READS_TOKEN,
     ApplyUpdates,

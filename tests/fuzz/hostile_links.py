@@ -7,8 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from exec_wrapper.protocol.encoding import encode_frame
-from exec_wrapper.protocol.framing import decode_to_wrapper
+from exec_wrapper.protocol.framing import decode_to_wrapper, encode_frame
 from exec_wrapper.protocol.wire import EPOCH_BYTES, FromWrapper, Hello, WrapperHello
 from replica_manager.server.domains.wrapper_link import LinkEnd, LinkEndReason, LinkSettings, UnixWrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits, WrapperSession

@@ -17,7 +17,7 @@ from typing import Any
 
 from agreement.identifiers import MemberId
 from agreement.storage import Put, Write
-from exec_wrapper.protocol.encoding import encode_frame
+from exec_wrapper.protocol.framing import encode_frame
 from exec_wrapper.protocol.wire import ToWrapper
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId

@@ -47,28 +47,21 @@ class Scanner:
     def __init__(self, lines: Iterator[bytes]) -> None:
         self._lines = lines
         self._line, self._position = b"", 0
-        self._text, self._code = bytearray(), bytearray()
-        self._line_number = 0
+        self._text = bytearray()
+        self.code = bytearray()
+        """The code of the piece so far."""
+        self.line_number = 0
+        """The number of the current line, from 1."""
         self._first_line_number = 0
 
     def has_more(self) -> bool:
         """Return whether any input is left. This reads the next line if the current one is used up."""
         if self._position == len(self._line):
             self._line, self._position = next(self._lines, b""), 0
-            self._line_number += bool(self._line)
+            self.line_number += bool(self._line)
         if not self._text:
-            self._first_line_number = self._line_number
+            self._first_line_number = self.line_number
         return bool(self._line)
-
-    @property
-    def line_number(self) -> int:
-        """The number of the current line, from 1."""
-        return self._line_number
-
-    @property
-    def code(self) -> bytearray:
-        """The code of the piece so far."""
-        return self._code
 
     def peek(self, pattern: Pattern[bytes]) -> Optional[Match[bytes]]:
         """Match `pattern` at the cursor."""
@@ -113,9 +106,9 @@ class Scanner:
 
     def finish(self, kind: Kind) -> Piece:
         """Return the collected piece, and begin the next one."""
-        piece = Piece(kind, bytes(self._text), bytes(self._code), self._first_line_number)
-        self._text, self._code = bytearray(), bytearray()
-        self._first_line_number = self._line_number
+        piece = Piece(kind, bytes(self._text), bytes(self.code), self._first_line_number)
+        self._text, self.code = bytearray(), bytearray()
+        self._first_line_number = self.line_number
         return piece
 
     def piece(self, kind: Kind, match: Match[bytes]) -> Piece:
@@ -126,7 +119,7 @@ class Scanner:
     def _advance(self, end: int, mask: bytes) -> None:
         text = self._line[self._position : end]
         self._text += text
-        self._code += mask * len(text) if mask else text
+        self.code += mask * len(text) if mask else text
         self._position = end
 
 

@@ -51,18 +51,15 @@ class Shadow:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _write(self, edit: Edit) -> None:
-        path = edit.path
-        if edit.entry.kind == FILE and (edit.extents or edit.entry.size != self.entry(path).size or self._is_new(path)):
-            if self._is_new(path):
+        path, is_new = edit.path, edit.path not in self._copies
+        if edit.entry.kind == FILE and (edit.extents or edit.entry.size != self.entry(path).size or is_new):
+            if is_new:
                 self._copies[path] = "%s/%d" % (self._directory, next(self._numbers))
             flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
             with closing_descriptor(os.open(self._copies[path], flags, 0o600)) as descriptor:
                 write_content(descriptor, edit)
         self._entries[path] = edit.entry
         self._children.setdefault(parent_of(path), set()).add(path)
-
-    def _is_new(self, path: bytes) -> bool:
-        return path not in self._copies
 
     def _remove(self, top: bytes) -> None:
         self._children.get(parent_of(top), set()).discard(top)

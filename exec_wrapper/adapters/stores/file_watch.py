@@ -133,7 +133,8 @@ class FileWatch:
             try:
                 events = os.read(self._descriptor, _READ_BYTES)
             except BlockingIOError:
-                return {path: doubt for path, doubt in doubts.items() if not (path and self._is_excluded(path))}
+                is_excluded = self._tree.exclusions.matches
+                return {path: doubt for path, doubt in doubts.items() if not (path and is_excluded(path))}
             position = 0
             while position < len(events):
                 watch, mask, _, length = _EVENT.unpack_from(events, position)
@@ -143,9 +144,6 @@ class FileWatch:
     def close(self) -> None:
         """Remove all watches."""
         os.close(self._descriptor)
-
-    def _is_excluded(self, path: bytes) -> bool:
-        return self._tree.exclusions.matches(path)
 
     def _record(self, doubts: Dict[bytes, int], watch: int, mask: int, name: bytes) -> None:
         directory = self._directories.get(watch)

@@ -307,7 +307,7 @@ class FileStore:
             # Remove new files first, because restoring the others may need their space.
             for path, entry in difference.entries.items():
                 is_log = entry.kind == UNSUPPORTED and path.endswith(WAL_SUFFIX) and self._tree.is_plain_file(path)
-                if (entry.kind == FILE or is_log) and self._is_added(path):
+                if (entry.kind == FILE or is_log) and self._shadow.entry(path) == NO_ENTRY:
                     self._tree.write(Edit(path, NO_ENTRY))
             for path in sorted(difference.entries):
                 parent = parent_of(path)
@@ -317,9 +317,6 @@ class FileStore:
             if not difference.entries:
                 return True
         return False
-
-    def _is_added(self, path: bytes) -> bool:
-        return self._shadow.entry(path) == NO_ENTRY
 
     def _restore(self, path: bytes, entry: Entry, source: bytes) -> None:
         """Create `path` again; a file gets the content that `source` has in the shadow."""

@@ -83,7 +83,11 @@ class Journal:
         return journal
 
     def _find_end(self) -> None:
-        for kind, payload, position in self._read(_START):
+        with _reporting("read", self._path):
+            size = os.fstat(self._descriptor).st_size
+        position = _START
+        while frame := self._read_frame(position, size):  # Stop at the first invalid frame.
+            kind, payload, position = frame
             if kind == _HEAD and not payload.startswith(_MAGIC):
                 raise JournalError("%s was written by a later release of SPARE" % self._path)
             if kind == _COMMIT:
@@ -167,15 +171,6 @@ class Journal:
         with _reporting("write", self._path):
             write_all(self._descriptor, memoryview(buffer), offset)
         return offset + len(buffer)
-
-    def _read(self, start: _Position) -> Iterator[Tuple[bytes, bytes, _Position]]:
-        """Yield the frames from `start` up to the first invalid one."""
-        with _reporting("read", self._path):
-            size = os.fstat(self._descriptor).st_size
-        frame = self._read_frame(start, size)
-        while frame is not None:
-            yield frame
-            frame = self._read_frame(frame[2], size)
 
     def _read_frame(self, start: _Position, size: int) -> Optional[Tuple[bytes, bytes, _Position]]:
         offset = start.offset + _FRAME_HEAD_BYTES

@@ -16,8 +16,8 @@ from exec_wrapper.adapters.stores.mariadb_connection import (
     is_rejection,
     literal,
     quote,
+    temporary_table,
 )
-from exec_wrapper.adapters.stores.mariadb_staging import temporary_table
 from exec_wrapper.adapters.stores.sql_records import text
 from exec_wrapper.adapters.stores.store import UnsupportedChange
 

@@ -1,18 +1,18 @@
-"""The store's own connection to MariaDB, and what it does to the server and to the service's connections."""
+"""The store's own connection to MariaDB: its work tables, and what it does to the server and to other connections."""
 
 import base64
 import os
 import re
 import time
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, ContextManager, Dict, Iterator, List, Tuple
+from typing import Any, ContextManager, Dict, Iterator, List, Sequence, Tuple
 
 import pymysql
 from pymysql.constants import COMMAND, CR
 
-from exec_wrapper.adapters.stores.mariadb_binlog import BinlogReader, Rows, build_events
-from exec_wrapper.adapters.stores.sql_records import TRANSACTION_END_TIMEOUT_S
+from exec_wrapper.adapters.stores.mariadb_binlog import WRITE, BinlogReader, Rows, build_events
+from exec_wrapper.adapters.stores.sql_records import TRANSACTION_END_TIMEOUT_S, batches
 from exec_wrapper.adapters.stores.store import StoreError
 
 SQL_MODE = b"NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES,NO_ENGINE_SUBSTITUTION"
@@ -31,6 +31,9 @@ _OPEN_TRANSACTION = re.compile(
 )
 _SERVICE_CONNECTIONS = b"SELECT id FROM information_schema.processlist WHERE user NOT IN ('root', 'system user')"
 _DISCONNECT_TIMEOUT_S = 60
+_STAGING_DATABASE, _STAGING = b"$spare", b"staging"
+"""No service's database can have this name."""
+STAGING_TABLE = b"`%s`.%s" % (_STAGING_DATABASE, _STAGING)
 
 Row = Tuple[bytes, ...]
 
@@ -54,7 +57,7 @@ class Connection:
     """A connection as `root` whose changes are not logged. All names and values are bytes."""
 
     def __init__(self, socket: str, database: str) -> None:
-        self._address = socket, database
+        self.address = socket, database
         self._query_count = 0
         self._knows_log_format = False
         self._client = self._connect()
@@ -70,10 +73,6 @@ class Connection:
         self.database, top, name = self.query(b"SELECT DATABASE(), @@datadir, " + file_name(b"DATABASE()"))[0]
         """The name as the server spells it, which depends on `lower_case_table_names`."""
         self.directory = Path(os.fsdecode(top + name))
-
-    def another(self) -> "Connection":
-        """Open a second session, whose schema changes do not commit the transaction of this one."""
-        return Connection(*self._address)
 
     def close(self) -> None:
         """Close the connection."""
@@ -178,7 +177,7 @@ class Connection:
         self.query(b"USE " + quote(database))
 
     def _connect(self) -> "pymysql.Connection[pymysql.cursors.Cursor]":
-        socket, database = self._address
+        socket, database = self.address
         # Preparing for TLS takes longer than all the rest of a local connection.
         options: Dict[str, Any] = {"autocommit": True, "use_unicode": False, "conv": {}, "ssl_disabled": True}
         return pymysql.connect(unix_socket=socket, user="root", database=database, **options)
@@ -199,3 +198,54 @@ class Connection:
 def file_name(expression: bytes) -> bytes:
     """Return the SQL expression for the name that the server gives to the files of a table or a database."""
     return b"CAST(CONVERT(%s USING filename) AS BINARY)" % expression
+
+
+@contextmanager
+def temporary_table(connection: Connection, definition: bytes, engine: bytes = b"MyISAM") -> Iterator[bytes]:
+    """Provide the name of a temporary table, defined by a list of columns or by a query. This commits nothing."""
+    name = b"mysql.spare_work"
+    columns, query = (b"", definition) if definition.startswith(b"SELECT ") else (b"(%s)" % definition, b"")
+    connection.query(b"CREATE OR REPLACE TEMPORARY TABLE %s %s ENGINE=%s %s" % (name, columns, engine, query))
+    try:
+        yield name
+    finally:
+        connection.query(b"DROP TEMPORARY TABLE " + name)
+
+
+class Staging:
+    """A staging table, in a database that the service cannot see. It keeps rows in the order of their insertion.
+
+    It has the columns of one of the service's tables, but no constraints, triggers or generated columns. It converts
+    between SQL values and the row images of the binary log, so that the store need not know their formats.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+
+    def add_images(self, layout: bytes, images: Sequence[bytes]) -> None:
+        """Insert the row images of the service's table."""
+        for batch in batches(images):
+            self.connection.apply_event(_STAGING_DATABASE, Rows(_STAGING, layout, WRITE, False, batch))
+
+    def select(self, values: bytes) -> List[Row]:
+        """Evaluate expressions for each row."""
+        return self.connection.query(b"SELECT %s FROM %s" % (values, STAGING_TABLE))
+
+    def images_of(self, verb: bytes, columns: bytes, rows: bytes) -> List[Rows]:
+        """Return the events that insert rows of SQL literals. `verb` is `INSERT` or `INSERT IGNORE`."""
+        log = self.connection.follow_log(_STAGING_DATABASE)
+        with self.connection.using(b"NAMES binary, sql_log_bin = 1, binlog_row_image = FULL"):
+            self.connection.query(b"%s INTO %s (%s) VALUES (%s)" % (verb, STAGING_TABLE, columns, rows))
+        return [event for event in log.read() if isinstance(event, Rows)]
+
+
+@contextmanager
+def staging(connection: Connection, columns: bytes) -> Iterator[Staging]:
+    """Provide an empty staging table on a second session, so that creating it commits nothing. Only one may exist."""
+    with closing(Connection(*connection.address)) as other:
+        other.query(b"CREATE DATABASE IF NOT EXISTS " + quote(_STAGING_DATABASE))
+        other.query(b"CREATE OR REPLACE TABLE %s (%s) ENGINE=MyISAM" % (STAGING_TABLE, columns))
+        try:
+            yield Staging(other)
+        finally:
+            other.query(b"DROP TABLE " + STAGING_TABLE)

@@ -32,8 +32,14 @@ from exec_wrapper.adapters.stores.mariadb_catalog import (
     Schema,
     Table,
 )
-from exec_wrapper.adapters.stores.mariadb_connection import Connection, is_rejection, literal, quote
-from exec_wrapper.adapters.stores.mariadb_staging import staging, temporary_table
+from exec_wrapper.adapters.stores.mariadb_connection import (
+    Connection,
+    is_rejection,
+    literal,
+    quote,
+    staging,
+    temporary_table,
+)
 from exec_wrapper.adapters.stores.sql_records import REORDERED_TABLE_BYTES_MAX, batches, spooled, text
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 

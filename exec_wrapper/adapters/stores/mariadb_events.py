@@ -9,9 +9,15 @@ from pymysql.constants import ER
 
 from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, Rows, parse_columns, split_image
 from exec_wrapper.adapters.stores.mariadb_catalog import Catalog, Column, ForeignKeys, Schema, Table
-from exec_wrapper.adapters.stores.mariadb_connection import Connection, Row, quote
+from exec_wrapper.adapters.stores.mariadb_connection import (
+    STAGING_TABLE,
+    Connection,
+    Row,
+    quote,
+    staging,
+    temporary_table,
+)
 from exec_wrapper.adapters.stores.mariadb_content import Content, comparable, plain_columns
-from exec_wrapper.adapters.stores.mariadb_staging import STAGING_TABLE, staging, temporary_table
 from exec_wrapper.adapters.stores.sql_records import batches, net_effect, text
 from exec_wrapper.adapters.stores.store import StoreError
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from exec_wrapper.adapters import programs
+from exec_wrapper.adapters import shim
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from images.errors import BuildFailed
@@ -268,10 +268,10 @@ def _check_programs(service: ServiceDescription, directory: Path, report: Report
         program = PurePosixPath(process.directory or "/", *process.command[:1])
         for file in service.file if process.preload else ():
             source = directory / (file.source or "") / os.path.relpath(program, file.path)
-            if file.source and program.is_relative_to(file.path) and programs.is_unsupported(str(source)):
+            if file.source and program.is_relative_to(file.path) and shim.is_unsupported(str(source)):
                 is_server = service.http is not None and process.ready == service.http.socket
                 complain = report.error if is_server else report.warning
-                complain(("process", index, "command"), f"{program} {programs.UNSUPPORTED}", programs.REMEDY)
+                complain(("process", index, "command"), f"{program} {shim.UNSUPPORTED}", shim.REMEDY)
 
 
 def _check_file(file: File, path: KeyPath, directory: Path, report: Report) -> None:

@@ -6,6 +6,7 @@ from itertools import combinations
 
 from agreement.identifiers import MemberId
 from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
+from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -111,7 +112,7 @@ class _Network:
 
 
 def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
-    own, leader = _name(facts.own), facts.leader
+    own, leader = member_name(facts.own), facts.leader
     if leader is not None and leader != facts.own and not network.is_linked(facts.own, leader):
         leader = None
     if facts.has_left:
@@ -141,10 +142,10 @@ def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
     for member in [*map(MemberId.server, range(facts.mode.server_count)), *network.witnesses]:
         if member not in network.present:
             kind = Kind.SERVER_MISSING if member.is_server else Kind.WITNESS_MISSING
-            yield kind, f"{_name(member)} {_absence(facts, member)}"
+            yield kind, f"{member_name(member)} {_absence(facts, member)}"
     for one, other in combinations(network.present, 2):
         if not network.is_linked(one, other):
-            yield Kind.LINK_MISSING, f"{_name(other)} has no link to {_name(one)}"
+            yield Kind.LINK_MISSING, f"{member_name(other)} has no link to {member_name(one)}"
     role = "passive" if facts.mode.has_passive_replicas else "active"
     for server in facts.servers:
         if server in facts.lacking:
@@ -162,6 +163,7 @@ def _absence(facts: Facts, member: MemberId) -> str:
 
 
 def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
+    own = member_name(facts.own)
     if facts.version < NEWEST_VERSION:
         is_configured = facts.version_max <= facts.version
         cause = (
@@ -171,9 +173,9 @@ def _warnings(facts: Facts) -> Iterator[tuple[Kind, str]]:
     if facts.version == 1:
         yield Kind.VERSION_DEFECTS, VERSION_1_DEFECTS
     if facts.emulation_reason:
-        yield Kind.EMULATION, f"{_name(facts.own)} emulates its guests, which is much slower: {facts.emulation_reason}"
+        yield Kind.EMULATION, f"{own} emulates its guests, which is much slower: {facts.emulation_reason}"
     for warning in facts.host_warnings:
-        yield Kind.HOST_WARNING, f"on {_name(facts.own)}, {warning}"
+        yield Kind.HOST_WARNING, f"on {own}, {warning}"
 
 
 def _tolerated_by_agreement(facts: Facts, network: _Network) -> int:
@@ -203,7 +205,3 @@ def _tolerated_by_domains(facts: Facts, network: _Network) -> int:
 
     counted = range(f_prime - silent, 0, -1)
     return next((n for n in counted if all(survives(crashes, n - crashes) for crashes in range(n + 1))), 0)
-
-
-def _name(member: MemberId) -> str:
-    return f"{'server' if member.is_server else 'witness'} {member.number}"

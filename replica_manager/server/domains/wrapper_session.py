@@ -12,13 +12,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from exec_wrapper.protocol.framing import FrameDecoder, decode_from_wrapper, encode_frame
-from exec_wrapper.protocol.layout import (
+from exec_wrapper.protocol.framing import (
     KIND_EXECUTED,
     KIND_WRAPPER_HELLO,
     LENGTH_BYTES,
     UPDATE_LAYOUT,
     WRAPPER_HELLO_BYTES_MAX,
+    FrameDecoder,
+    decode_from_wrapper,
+    encode_frame,
 )
 from exec_wrapper.protocol.wire import (
     EPOCH_BYTES,

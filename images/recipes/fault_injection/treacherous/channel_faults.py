@@ -7,8 +7,7 @@ import random
 from typing import Iterator, List, Optional
 
 from exec_wrapper.links import Channel, Link
-from exec_wrapper.protocol.encoding import encode_frame
-from exec_wrapper.protocol.framing import decode_from_wrapper
+from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
 from exec_wrapper.protocol.wire import Applied, Executed, FromWrapper, Pong, ReadDone, StatePart, WrapperHello
 
 from .orders import FaultKind, FaultOrder

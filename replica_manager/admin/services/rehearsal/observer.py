@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.adapters.description import Description
-from exec_wrapper.adapters.programs import ELF_HEAD_BYTES, ignores_preloading
+from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, ignores_preloading
 from replica_manager.admin.services.rehearsal.diagnosis import Observation
 from replica_manager.hypervisor.process_tree import read_children
 

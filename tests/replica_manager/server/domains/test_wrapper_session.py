@@ -3,8 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exec_wrapper.protocol.framing import decode_to_wrapper, encode_frame
-from exec_wrapper.protocol.layout import KIND_WRAPPER_HELLO
+from exec_wrapper.protocol.framing import KIND_WRAPPER_HELLO, decode_to_wrapper, encode_frame
 from exec_wrapper.protocol.wire import (
     NOTICES_TOKEN,
     Applied,
