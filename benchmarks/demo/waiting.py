@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from benchmarks.harness.report import Report
-from replica_manager.admin.wording import renewal_text, step_text
 from replica_manager.lab.cell import LocalCell
+from replica_manager.records.events.wording import renewal_text, step_text
 
 SILENCE_S_MAX = 8.0
 ASK_TIMEOUT_S = 1.0
