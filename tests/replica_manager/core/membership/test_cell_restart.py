@@ -161,6 +161,14 @@ def test_an_unanswered_restart_does_not_explain_a_serving_peer() -> None:
     assert bench.restart.has_missed_the_cell()
 
 
+@pytest.mark.parametrize("retired", [A1, P1])
+def test_a_serving_peer_with_one_domain_shows_that_the_cell_continued(retired: DomainId) -> None:
+    bench = Bench()
+    bench.restart.note_peer(1, MemberState.SERVING)
+    bench.cell.table.change(bench.cell.domains[retired], Role.RETIRED, "crashed", 1)
+    assert bench.restart.has_missed_the_cell()
+
+
 def test_a_serving_peer_without_a_domain_does_not_show_that_the_cell_continued() -> None:
     """It joined just after the restart had retired its fresh domains, so it has no state."""
     bench = Bench()

@@ -466,9 +466,11 @@ def test_the_time_for_which_an_earlier_request_was_open_does_not_extend_the_dead
     bench.tick(50 * TIMEOUT_MS)
     bench.buffer.take_in(1, b"")
     bench.give(P0, parts)
-    bench.tick(TIMEOUT_MS // 2)
-    for count in range(1, 6):
+    bench.tick(2 * TIMEOUT_MS)
+    timeouts = []
+    for count in range(1, 7):
         bench.give(P1, parts, count=count)
         bench.tick(TIMEOUT_MS // 2)
-    assert bench.export.filling is not None
-    assert bench.export.filling.changes > 0, "the parts that trickle in no longer postpone the timeout"
+        assert bench.export.filling is not None
+        timeouts.append(bench.export.filling.changes)
+    assert timeouts == [0, 0, 0, 0, 0, 1], "it gets the time of the first donor again, and then one timeout"

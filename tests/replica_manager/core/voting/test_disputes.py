@@ -85,6 +85,7 @@ def test_equal_votes_are_not_reported() -> None:
     [
         ({A0: RIGHT, A1: OTHER_REPLY, P1: RIGHT}, AGREED, "reply_dissent", [A1], "", A1),
         ({A0: RIGHT, P0: RIGHT, A1: OTHER_REPLY, P1: OTHER_UPDATE}, AGREED, "update_dissent", [A1, P1], "", P1),
+        ({A0: RIGHT, P0: OTHER_UPDATE, A1: OTHER_REPLY, P1: RIGHT}, AGREED, "update_dissent", [P0, A1], "", P0),
         ({A0: RIGHT, A1: OTHER_REPLY, P1: OTHER_UPDATE}, DISPUTED, "reply_disputed", [P1], "timeout", P1),
         ({A0: RIGHT, A1: OTHER_UPDATE}, VOID, "void", [], "timeout", A1),
         ({A0: RIGHT}, VOID, "void", [], "timeout", None),

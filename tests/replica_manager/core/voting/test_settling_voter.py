@@ -172,13 +172,17 @@ def test_a_domain_that_executes_a_request_again_does_not_vote_again() -> None:
     assert bench.advance().broadcasts == []
 
 
-def test_the_prefix_moves_past_commands_after_a_snapshot_was_loaded() -> None:
+@pytest.mark.parametrize("is_restart", [True, False])
+def test_the_prefix_moves_past_commands_after_a_restart_or_a_snapshot_has_moved_it(is_restart: bool) -> None:
     bench = Bench()
     bench.requests.append(2, "Progress")
     bench.voter.on_delivered(2)
     bench.buffer.restart_at(1)
-    bench.voter.recount()
-    bench.advance()
+    if is_restart:
+        bench.voter.on_restarted()
+    else:
+        bench.voter.recount()
+        bench.advance()
     assert bench.buffer.prefix == 2
 
 

@@ -42,6 +42,7 @@ def judge(votes, active=0, passive=0, *, may_write=True, is_late=False):
         ([A, B, A], 0, 1, Stable(A, ())),
         ([X, Y, Y], 0, 1, Stable(Y, ())),
         ([A, B, C], 0, 1, Stable(DISPUTED_REPLY + update_of(A), ())),
+        ([A, B, X], 0, 1, Stable(DISPUTED_REPLY + update_of(A), ())),
         ([X, Y, Z], 0, 1, Stable(VOID, ())),
         ([X, Y], 0, 0, Stable(VOID, ())),
         ([X], 0, 0, Exceeded((X,))),

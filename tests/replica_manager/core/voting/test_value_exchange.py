@@ -18,6 +18,7 @@ from replica_manager.core.voting.value_exchange import VALUE_BYTES_MAX, ValueExc
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.peer_messages import FetchResult, ManagerMessage, Result
 from replica_manager.protocol.roles import Role
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
@@ -326,3 +327,14 @@ def test_from_version_3_a_value_is_sent_even_if_it_fits_no_frame(monkeypatch: py
     bench.stable().values[RIGHT] = (REPLY, UPDATE)
     bench.values.answer(1, FetchResult(1, RIGHT), bench.output)
     assert bench.output == CoreOutput(sends=[(1, Result(1, REPLY, UPDATE))])
+
+
+def test_nothing_is_pushed_in_a_mode_without_voting() -> None:
+    """A server without a domain answers no client there, and catches up from a snapshot."""
+    bench = Bench()
+    bench.cell.mode = mode_of("crash", 2)
+    bench.retire(A1)
+    record = bench.stable(A0)
+    record.values[RIGHT] = (REPLY, UPDATE)
+    bench.values.push(record, bench.output)
+    assert bench.output.sends == []
