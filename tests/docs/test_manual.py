@@ -55,6 +55,10 @@ def test_every_file_that_a_page_names_exists() -> None:
     assert sorted((page, word) for page, word in paths if not exists(word)) == []
 
 
+def test_no_page_has_the_markers_of_a_merge_conflict() -> None:
+    assert [page for page in (ROOT / "docs").rglob("*.md") if "\n<<<<<<< " in page.read_text()] == []
+
+
 def test_every_relative_link_has_a_target() -> None:
     """MkDocs does not see the README and the changelog."""
     links = [(page, link) for page in MARKDOWN for link in re.findall(r"\]\(([\w./@-]+)[#)]", page.read_text())]

@@ -135,7 +135,9 @@ def explain(config: Config, sequence: int, _timeout_s: float = 0) -> dict[str, A
     found = ask_servers(
         config, lambda server, client: checked(client.call("explain", sequence=sequence), Explanation, server)
     )
-    needed = max(config.cell.f + 1, look_at_servers(config).newest.get("threshold", 0))
+    verdict = look_at_servers(config).verdict
+    assert verdict is not None
+    needed = verdict.needed
     place = confirmed(((one.slot, one.client, one.timestamp_us) for one in found.values()), needed)
     results = {server: (one.outcome, one.digest) for server, one in found.items() if one.outcome not in ("", _LOST)}
     result = confirmed(results.values(), needed)

@@ -48,6 +48,8 @@ class Verdict:
     """The cell's epoch, view, positions and fault tolerance. Empty if no membership is confirmed."""
     sound: Collection[int] = ()
     """The members that vote, hold the state and keep up."""
+    needed: int = 0
+    """How many equal answers confirm something. The cell file and the trusted membership set a lower bound."""
 
 
 def checked(answer: object, kind: type[AnswerT], server: int) -> AnswerT:
@@ -124,7 +126,8 @@ def judge(
     if sum(weight for one, weight in weights.items() if states[one] != "no answer") < members.quorum_weight:
         state = "not_serving"
     tolerated = {"safety": safety, "liveness": liveness if state in SERVES else 0}
-    return Verdict(state, states, conditions, _facts(members, witnesses) | {"faults_tolerated": tolerated}, sound)
+    facts = _facts(members, witnesses) | {"faults_tolerated": tolerated}
+    return Verdict(state, states, conditions, facts, sound, max(config.cell.f + 1, needed))
 
 
 def judge_answers(
@@ -165,7 +168,8 @@ def _unconfirmed(f: int, epoch: int, reports: Mapping[int, Report], absent: Mapp
     recent = f" of epoch {epoch} or later" if epoch else ""
     text = f"fewer than {f + 1} servers report the same membership{recent}, so nothing is confirmed"
     conditions = [Condition(Effect.WARNING, Kind.NO_QUORUM, text)] if reports else []
-    return Verdict("unknown" if "unknown" in absent.values() else "not_serving", states, conditions)
+    state = "unknown" if "unknown" in absent.values() else "not_serving"
+    return Verdict(state, states, conditions, needed=f + 1)
 
 
 def _objections(members: Members, reports: Mapping[int, Report]) -> Iterator[tuple[int, str]]:

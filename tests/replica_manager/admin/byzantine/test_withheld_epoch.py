@@ -1,5 +1,7 @@
 """`f` has been raised to 2, and the only two servers that answer hide that epoch."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -36,3 +38,11 @@ def test_two_servers_confirm_no_result_even_if_a_third_is_in_their_epoch(
 ) -> None:
     cell.servers[2].answers["explain"] |= {"outcome": ""}
     assert operations.explain(raised, 1)["outcome"] == "unconfirmed"
+
+
+def test_the_trusted_membership_counts_even_if_the_cell_file_is_outdated(cell: FakeByzantineCell, monkeypatch) -> None:
+    trusted = SimpleNamespace(f=2, epoch=1)
+    monkeypatch.setattr("replica_manager.config.signing_files.trusted_membership", lambda _keys: trusted)
+    cell.stop(2)
+    cell.stop(3)
+    assert operations.explain(cell.config, 1)["outcome"] == "unconfirmed"
