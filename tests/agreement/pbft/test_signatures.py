@@ -1,0 +1,129 @@
+"""Which requests, certificates and handovers a verifier believes (P1, P2, K1, K6)."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agreement.pbft import certificates
+from agreement.pbft.certificates import Signatures, joint_request, statement
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import OPERATOR, Server
+from agreement.pbft.messages import JOINT_KIND, Command, Kind, Reconfigure, Request, SignedHandover
+from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
+from tests.agreement.pbft.solo import Solo
+
+FIRST = membership_of()
+
+
+def everyone() -> Signatures:
+    return Signatures(FakeSigner(*FIRST.client_keys.values()))
+
+
+def jointly(signers: dict[int, int], kind: int = JOINT_KIND, **fields: Any) -> Request:
+    """Return a request in the operator's name. `signers` maps each claimed signer to the real one."""
+    request = replace(Request(OPERATOR, 2, 1, 0, (b"job",)), **fields)
+    data = statement(FIRST, kind, 0, 0, request.digest)
+    return joint_request(request, {claimed: everyone().sign(key_of(real), data) for claimed, real in signers.items()})
+
+
+@pytest.mark.parametrize(
+    ("signers", "fields", "is_valid"),
+    [
+        ({0: 0, 1: 1}, {}, True),
+        ({0: 0, 1: 1, 3: 3}, {"session": 3}, True),
+        ({0: 0}, {}, False),
+        ({0: 0, 1: 0}, {}, False),
+        ({0: 0, 9: 0}, {}, False),
+        ({0: 0, 1: 1}, {"session": 1}, False),
+        ({0: 0, 1: 1}, {"client": "alice"}, False),
+        ({0: 0, 1: 1}, {"command": Command(b"")}, False),
+    ],
+)
+def test_f_plus_1_servers_may_sign_operations_in_the_last_two_sessions_of_the_operator(
+    signers: dict[int, int], fields: dict[str, Any], is_valid: bool
+) -> None:
+    assert (everyone().objection_to(FIRST, jointly(signers, **fields)) == "") == is_valid
+
+
+@pytest.mark.parametrize(("kind", "is_valid"), [(7, True), *((kind, False) for kind in Kind)])
+def test_a_joint_request_is_signed_as_kind_7_so_that_no_vote_can_stand_in_for_it(kind: int, is_valid: bool) -> None:
+    assert (everyone().objection_to(FIRST, jointly({0: 0, 1: 1}, kind)) == "") == is_valid
+
+
+@pytest.mark.parametrize("signature", [b"", b"\xc1", b"\x01"])
+def test_a_malformed_joint_signature_is_invalid(signature: bytes) -> None:
+    assert "signature" in everyone().objection_to(FIRST, replace(jointly({}), signature=signature))
+
+
+@pytest.mark.parametrize(
+    ("client", "may_submit"),
+    [("alice", [True, False, False]), ("s1", [False, True, False]), (OPERATOR, [True, True, True])],
+)
+def test_clients_submit_operations_servers_commands_and_only_the_operator_a_reconfiguration(
+    client: str, may_submit: list[bool]
+) -> None:
+    signatures = everyone()
+    requests = [Request(client, 0, 1, 0, (b"x",), command) for command in (None, Command(b""), Reconfigure(FIRST))]
+    assert [not signatures.objection_to(FIRST, signatures.signed_request(FIRST, one)) for one in requests] == may_submit
+
+
+def test_a_signature_is_verified_again_only_after_two_generations_of_newer_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(certificates, "VERIFIED_MAX", 2)
+    signatures, key, verified = Signatures(signer := FakeSigner(key_of(0))), key_of(0), []
+    signature = signatures.sign(key, b"first")
+    for number in range(4):
+        signatures.sign(key, bytes(number))
+        assert signatures.verify(key, b"first", signature)
+        verified.append(signer.verified)
+    assert verified == [0, 0, 0, 1]
+
+
+def test_a_certificate_needs_a_quorum_of_distinct_valid_signatures() -> None:
+    solo = Solo()
+    valid = solo.certificate(Kind.COMMIT, 1)
+    first, second, third = valid.signatures
+    flawed = [
+        (first, second),
+        (first, second, third, third),
+        (first, second, (3, b"bad")),
+        (*valid.signatures, (9, b"")),
+    ]
+    assert solo.context.is_certified(Kind.COMMIT, valid)
+    assert not any(solo.context.is_certified(Kind.COMMIT, replace(valid, signatures=one)) for one in flawed)
+
+
+def test_by_default_only_a_signed_handover_to_the_next_epoch_is_believed() -> None:
+    epochs, second = Epochs(FIRST, everyone()), FIRST.successor()
+    handover = handover_of(FIRST, second, everyone().signer, slot=7)
+    assert not epochs.is_next(handover.unsigned)
+    assert not epochs.is_next(handover_of(second, second.successor(), everyone().signer))
+    assert (epochs.first_slot, epochs.accept(handover), epochs.first_slot) == (1, True, 8)
+    assert (epochs.first, epochs.membership) == (FIRST, second)
+
+
+@pytest.mark.parametrize("flaw", ["order with a command", "order of a client", "other state", "two servers fewer"])
+def test_a_flawed_handover_is_refused_even_from_a_trusted_source(flaw: str) -> None:
+    signatures = everyone()
+    successor = FIRST.successor(servers=FIRST.servers[: 2 if flaw == "two servers fewer" else 4])
+    handover = handover_of(FIRST, successor, signatures.signer)
+    assert isinstance(handover, SignedHandover)
+    changes: dict[str, dict[str, Any]] = {
+        "order with a command": {"order": replace(handover.order, command=Command(b""))},
+        "order of a client": {"order": replace(handover.order, client="alice")},
+        "other state": {"state": replace(handover.state, sequence=1)},
+    }
+    assert not Epochs(FIRST, signatures).restore(replace(handover, **changes.get(flaw, {})))
+
+
+@pytest.mark.parametrize(("weights", "is_valid"), [([1, 1, 0], True), ([1, 0, 0], False)])
+def test_a_membership_needs_more_than_f_servers_that_can_lead(weights: list[int], is_valid: bool) -> None:
+    assert (membership_of(weights, f=1).objection() == "") == is_valid
+
+
+def test_one_server_may_join_or_leave_but_not_both_at_once() -> None:
+    joiner = Server(4, key_of(4))
+    choices = [(*FIRST.servers, joiner), FIRST.servers[:3], (*FIRST.servers[:3], joiner)]
+    assert [not FIRST.objection_to(FIRST.successor(servers=one)) for one in choices] == [True, True, False]
