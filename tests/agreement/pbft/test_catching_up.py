@@ -21,8 +21,12 @@ def fetches(solo: Solo) -> list[tuple[int, int]]:
 
 
 def decisions(solo: Solo, count: int, size: int = 0) -> tuple[Decided, ...]:
-    """Return the proofs of the next slots."""
-    batch, first = solo.batch(*[solo.request(bytes(size))] * bool(size)), solo.context.delivered_slot + 1
+    """Return the proofs of the next slots. Each is empty, or takes up exactly `size` bytes of the log."""
+    batch, first = solo.batch(), solo.context.delivered_slot + 1
+    if size:
+        probe = Solo()
+        probe.learn(probe.batch(probe.request(b"")))
+        batch = solo.batch(solo.request(bytes(size - probe.context.history.bytes_after(0))))
     return tuple(solo.decided(slot, batch) for slot in range(first, first + count))
 
 
@@ -181,7 +185,9 @@ def test_a_peer_can_answer_a_request_only_once() -> None:
     assert solo.context.delivered_slot == 0
 
 
-@pytest.mark.parametrize(("count", "size", "next_peer"), [(64, 0, 3), (63, 0, 1), (1, 512 * KIB, 3), (1, 500 * KIB, 1)])
+@pytest.mark.parametrize(
+    ("count", "size", "next_peer"), [(64, 0, 3), (63, 0, 1), (1, 512 * KIB, 3), (1, 512 * KIB - 1, 1)]
+)
 def test_a_peer_is_asked_again_at_once_after_a_full_answer_and_the_next_peer_after_a_short_one(
     count: int, size: int, next_peer: int
 ) -> None:
@@ -205,6 +211,14 @@ def test_after_a_short_answer_the_next_request_waits_unless_a_later_slot_is_sure
     solo.receive(3, Fetched(1, decisions(solo, 4)))
     solo.run(100, 50)
     assert fetches(solo) == [(100, 3), (next_ms, 0)]
+
+
+def test_a_batch_for_a_slot_about_which_nothing_is_known_is_ignored() -> None:
+    solo = Solo()
+    solo.hear(0, delivered_slot=1)
+    solo.run(100, 50)
+    solo.receive(3, Fetched(1, batch=solo.batch()))
+    assert solo.context.delivered_slot == 0
 
 
 # -- jumping over slots --------------------------------------------------------------------------------------------
@@ -238,6 +252,15 @@ def test_a_refusal_no_longer_counts_once_the_peer_has_supplied_a_slot() -> None:
     refuse(solo, 900, peers=(0,))
     assert solo.context.delivered_slot == 1
     assert not asks_for_state(solo)
+
+
+def test_a_full_answer_voids_the_earlier_refusals_at_once() -> None:
+    solo, _ = behind(100)
+    refuse(solo, 400, peers=(0, 1))
+    assert solo.receivers(Fetch) == [3, 0, 1]
+    for count in (64, 1):
+        solo.receive(3, Fetched(solo.context.delivered_slot + 1, decisions(solo, count)))
+    assert solo.messages(Fetch)[-1] == Fetch(66)
 
 
 def test_a_late_refusal_of_a_slot_that_has_arrived_since_does_not_count() -> None:
@@ -286,6 +309,7 @@ def test_after_a_jump_all_peers_are_asked_again_before_the_next_jump() -> None:
 
 def test_a_server_jumps_to_the_state_in_a_handover_without_asking_for_it() -> None:
     solo = Solo()
+    solo.hand_over(3)
     handover = solo.hand_over(7)
     refuse(solo, 300)
     assert solo.reported(SlotsSkipped) == [SlotsSkipped(handover.state)]
@@ -310,7 +334,8 @@ def supplier(count: int, size: int = 0) -> Solo:
 
 
 @pytest.mark.parametrize(
-    ("count", "size", "expected"), [(3, 0, 2), (70, 0, 64), (5, 500 * KIB, 2), (5, 512 * KIB, 1), (3, 1100 * KIB, 1)]
+    ("count", "size", "expected"),
+    [(3, 0, 2), (70, 0, 64), (5, 512 * KIB, 2), (5, 512 * KIB + 1, 1), (3, 1100 * KIB, 1)],
 )
 def test_an_answer_has_at_most_64_slots_and_1_mib_unless_it_is_a_single_slot(
     count: int, size: int, expected: int
@@ -340,7 +365,14 @@ def test_an_accepted_batch_is_supplied_by_its_digest_until_its_proof_can_be() ->
 
 
 @pytest.mark.parametrize(
-    ("size", "answers"), [(0, [16, 16, 16]), (1000 * KIB, [5, 4, 4]), (3000 * KIB, [2, 1, 2]), (9000 * KIB, [1, 0, 1])]
+    ("size", "answers"),
+    [
+        (0, [16, 16, 16]),
+        (1024 * KIB, [4, 4, 4]),
+        (1024 * KIB - 1, [5, 4, 4]),
+        (3000 * KIB, [2, 1, 2]),
+        (9000 * KIB, [1, 0, 1]),
+    ],
 )
 def test_a_peer_is_sent_4_mib_or_16_answers_per_heartbeat_and_pays_off_an_overdraft(
     size: int, answers: list[int]

@@ -41,10 +41,6 @@ def stored_states(solo: Solo) -> list[int]:
 # -- the ledger ----------------------------------------------------------------------------------------------------
 
 
-def test_a_cell_starts_with_no_slot_no_operation_and_no_time() -> None:
-    assert Ledger(AgreementState(FIRST)).snapshot() == AgreementState(FIRST, 0, 0, b"", 0, 0, (), 0)
-
-
 def test_only_operations_use_up_numbers_and_microseconds_even_if_the_clock_goes_back() -> None:
     ledger = Ledger(AgreementState(FIRST))
     slots = [

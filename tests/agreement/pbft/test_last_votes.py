@@ -68,6 +68,13 @@ def test_a_server_votes_when_all_peers_have_answered_or_two_heartbeats_after_a_q
     assert solo.times(PrePrepare, to=1) == expected
 
 
+def test_the_last_answer_ends_the_wait_without_a_tick() -> None:
+    solo = restarted(0)
+    solo.submit()
+    solo.receive([1, 2, 3], LastVotes(0))
+    assert solo.times(PrePrepare, to=1) == [1000]
+
+
 def test_a_server_that_waits_for_answers_takes_no_part_in_voting_or_in_view_changes() -> None:
     solo = Solo()
     solo.propose()

@@ -2,11 +2,14 @@
 
 import itertools
 import random
+from collections.abc import Callable
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agreement.pbft.membership import Client, Server
+from agreement.pbft.membership import Client, Rules, Server, Value
+from agreement.pbft.messages import Batch, Request
 from tests.agreement.pbft.fake_signer import key_of, membership_of
 from tests.agreement.pbft.lockstep import REBFT
 
@@ -90,3 +93,53 @@ def test_a_replaced_key_never_returns() -> None:
     assert FIRST.objection_to(second) == ""
     assert "retired" in second.objection_to(second.successor(servers=FIRST.servers))
     assert "retired" in FIRST.objection_to(replace(second, retired=()))
+
+
+@pytest.mark.parametrize(("weights", "is_valid"), [([1, 1, 0], True), ([1, 0, 0], False)])
+def test_a_membership_needs_more_than_f_servers_that_can_lead(weights: list[int], is_valid: bool) -> None:
+    assert (membership_of(weights, f=1).objection() == "") == is_valid
+
+
+def test_one_server_may_join_or_leave_but_not_both_at_once() -> None:
+    joiner = Server(4, key_of(4))
+    choices = [(*FIRST.servers, joiner), FIRST.servers[:3], (*FIRST.servers[:3], joiner)]
+    assert [not FIRST.objection_to(FIRST.successor(servers=one)) for one in choices] == [True, True, False]
+
+
+def test_by_default_a_server_weighs_1_and_the_application_has_no_settings() -> None:
+    assert Server(0, key_of(0)) == Server(0, key_of(0), weight=1)
+    assert Rules(4, 1, 1, False) == Rules(4, 1, 1, False, application=b"")
+
+
+def is_decoded(value: Value) -> bool:
+    try:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=type(value)) == value
+    except msgspec.ValidationError:
+        return False
+
+
+@pytest.mark.parametrize(
+    ("make", "accepted", "refused"),
+    [
+        pytest.param(lambda n: replace(FIRST, epoch=n), [0, 2**62], [-1, 2**62 + 1], id="number"),
+        pytest.param(lambda n: replace(FIRST, origin=bytes(n)), [32], [31, 33], id="digest"),
+        pytest.param(lambda n: Server(n, key_of(0)), [0, 255], [-1, 256], id="server id"),
+        pytest.param(lambda n: Server(0, bytes(n)), [32], [31, 33], id="key"),
+        pytest.param(lambda n: Client("c" * n, key_of(0)), [1, 64], [0, 65], id="client name"),
+        pytest.param(lambda n: replace(FIRST, servers=FIRST.servers[:1] * n), [16], [17], id="servers"),
+        pytest.param(lambda n: replace(FIRST, clients=FIRST.clients[:1] * n), [64], [65], id="clients"),
+        pytest.param(lambda n: replace(FIRST, retired=(key_of(9),) * n), [4096], [4097], id="retired keys"),
+        pytest.param(lambda n: replace(FIRST.rules, checkpoint_slots=n), [2, 250], [1, 251], id="checkpoint interval"),
+    ],
+)
+def test_a_field_is_decoded_only_within_the_bounds_that_all_releases_share(
+    make: Callable[[int], Value], accepted: list[int], refused: list[int]
+) -> None:
+    assert [n for n in accepted + refused if is_decoded(make(n))] == accepted
+
+
+def test_a_batch_has_room_for_one_request_of_every_session_of_the_largest_cell_and_no_more() -> None:
+    largest = membership_of([1] * 16, clients=[f"c{n}" for n in range(64)])
+    requests = tuple(Request(client, session, 0, 0, ()) for client in largest.client_keys for session in range(4))
+    assert is_decoded(Batch(0, b"", (), requests))
+    assert not is_decoded(Batch(0, b"", (), (*requests, requests[0])))

@@ -97,7 +97,8 @@ def test_a_command_in_an_adopted_slot_pays_nothing_for_its_unseen_attachments() 
 def test_the_requests_of_clients_and_the_commands_of_the_operator_are_free() -> None:
     solo = Solo()
     pacing = Pacing(solo.context)
-    assert tolerated(pacing, delivered(solo, solo.request(), solo.order(Command(b""))), {}) is None
+    for request in (solo.request(), solo.order(Command(b""))):
+        assert tolerated(pacing, delivered(solo, request), {}) is None
     assert not pacing.is_resting(("alice", 0))
     assert not pacing.is_resting(("operator", 0))
 
@@ -117,7 +118,6 @@ def test_a_leader_may_order_a_burst_of_waste_that_shrinks_with_its_size(
     waste: Callable[[Solo, Request], list[Request]], expected: int
 ) -> None:
     solo = Solo()
-    solo.now_ms = 5000
     delivered(solo, old := solo.request(SECOND_OF_BYTES))
     assert tolerated(Pacing(solo.context), delivered(solo, *waste(solo, old)), {}) == expected
 

@@ -4,10 +4,10 @@ import pytest
 
 from agreement.pbft.context import Settings
 from agreement.pbft.membership import Client
-from agreement.pbft.messages import Command, Forward, PrePrepare
+from agreement.pbft.messages import AgreementState, Command, Forward, PrePrepare
 from agreement.pbft.pending import Pending
 from tests.agreement.pbft.fake_signer import key_of
-from tests.agreement.pbft.solo import Solo, payload_for
+from tests.agreement.pbft.solo import DIGEST, Solo, payload_for
 
 LEADER, OTHER_BACKUP = 0, 3
 
@@ -106,6 +106,21 @@ def test_a_broadcast_makes_the_postponed_forward_of_a_replacement_unnecessary() 
     assert solo.times(Forward, to=LEADER) == [100, 600]
 
 
+def test_while_the_view_timer_is_paused_only_commands_are_broadcast() -> None:
+    solo = started()
+    solo.stabilize(4)
+    solo.submit()
+    command = solo.submit(solo.order(Command(b"")))
+    solo.run(600, 100)
+    assert solo.messages(Forward, to=OTHER_BACKUP) == [Forward(0, command)]
+
+
+def test_a_request_that_earns_a_single_millisecond_counts_as_large() -> None:
+    solo = Solo(settings=Settings(election_ms=100, timely_bytes=6400))
+    solo.submit(solo.request(bytes(100)))
+    assert solo.messages(Forward) == []
+
+
 def test_a_repeated_request_is_neither_verified_nor_passed_on_again() -> None:
     solo = started()
     solo.submit(solo.request(number=5))
@@ -194,6 +209,16 @@ def test_a_new_epoch_drops_only_the_requests_that_it_makes_invalid() -> None:
     solo.hand_over(1, clients=(Client("bob", key_of("bob")),))
     assert solo.replica.pending == [kept]
     assert solo.messages(Forward) == [Forward(1, kept)]
+
+
+def test_a_jump_keeps_the_extra_time_only_of_the_requests_that_remain_pending() -> None:
+    solo = started()
+    pending = Pending(solo.context)
+    for session, extra_ms in enumerate((200, 400)):
+        pending.add(solo.request(payload_for(extra_ms), session=session, number=5))
+    solo.context.history.skip_to(AgreementState(solo.first, slot=4, sessions=(("alice", 0, 5, DIGEST),)))
+    pending.drop_obsolete()
+    assert pending.extra_ms == 400
 
 
 # -- batching ------------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agreement.pbft import certificates
 from agreement.pbft.certificates import Signatures, joint_request, statement
 from agreement.pbft.epochs import Epochs
-from agreement.pbft.membership import OPERATOR, Server
+from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, Command, Kind, Reconfigure, Request, SignedHandover
 from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
 from tests.agreement.pbft.solo import Solo
@@ -81,6 +81,13 @@ def test_a_signature_is_verified_again_only_after_two_generations_of_newer_ones(
     assert verified == [0, 0, 0, 1]
 
 
+def test_the_signature_of_a_peer_is_verified_only_once() -> None:
+    signatures, request = Signatures(signer := FakeSigner()), Request("alice", 0, 1, 0, ())
+    signed = everyone().signed_request(FIRST, request)
+    assert [signatures.objection_to(FIRST, signed) for _ in range(2)] == ["", ""]
+    assert signer.verified == 1
+
+
 def test_a_certificate_needs_a_quorum_of_distinct_valid_signatures() -> None:
     solo = Solo()
     valid = solo.certificate(Kind.COMMIT, 1)
@@ -116,14 +123,3 @@ def test_a_flawed_handover_is_refused_even_from_a_trusted_source(flaw: str) -> N
         "other state": {"state": replace(handover.state, sequence=1)},
     }
     assert not Epochs(FIRST, signatures).restore(replace(handover, **changes.get(flaw, {})))
-
-
-@pytest.mark.parametrize(("weights", "is_valid"), [([1, 1, 0], True), ([1, 0, 0], False)])
-def test_a_membership_needs_more_than_f_servers_that_can_lead(weights: list[int], is_valid: bool) -> None:
-    assert (membership_of(weights, f=1).objection() == "") == is_valid
-
-
-def test_one_server_may_join_or_leave_but_not_both_at_once() -> None:
-    joiner = Server(4, key_of(4))
-    choices = [(*FIRST.servers, joiner), FIRST.servers[:3], (*FIRST.servers[:3], joiner)]
-    assert [not FIRST.objection_to(FIRST.successor(servers=one)) for one in choices] == [True, True, False]

@@ -7,10 +7,21 @@ from msgspec.structs import replace
 
 from agreement.errors import StorageError
 from agreement.pbft import records
-from agreement.pbft.messages import EMPTY_BATCH, Certificate, Kind, NewView, Prepare, PrePrepare, Status, ViewChange
+from agreement.pbft.messages import (
+    EMPTY_BATCH,
+    Certificate,
+    Kind,
+    LastVotes,
+    NewView,
+    Prepare,
+    PrePrepare,
+    Status,
+    ViewChange,
+)
 from agreement.pbft.output import ViewBegan
 from agreement.pbft.views import bindings
 from tests.agreement.pbft.fake_signer import key_of, membership_of
+from tests.agreement.pbft.lockstep import REBFT
 from tests.agreement.pbft.solo import DIGEST, OTHER_DIGEST, Solo
 
 EMPTY = EMPTY_BATCH.digest
@@ -40,6 +51,10 @@ def test_slots_above_the_highest_checkpoint_are_bound_to_their_newest_certificat
     assert (highest and highest.slot, found) == (checkpoint, bound)
 
 
+def test_without_any_certificate_not_even_the_first_slot_is_bound() -> None:
+    assert bindings([change(None)], first_slot=1) == (None, {})
+
+
 # -- the timer -----------------------------------------------------------------------------------------------------
 
 
@@ -55,6 +70,14 @@ def test_the_timer_pauses_while_the_window_is_full_or_the_server_is_behind_the_s
     solo.submit()
     solo.run(1200, 100)
     assert solo.asked_for_view_ms() == expected_ms
+
+
+def test_the_timer_of_a_passive_server_pauses() -> None:
+    solo = Solo(3, REBFT)
+    solo.learn(solo.batch(passive=(3,)))
+    solo.submit()
+    solo.run(1200, 100)
+    assert solo.asked_for_view_ms() is None
 
 
 def test_at_a_full_window_the_timer_counts_the_ticks_in_which_a_slot_was_delivered() -> None:
@@ -147,6 +170,16 @@ def test_a_server_wants_the_highest_view_of_f_plus_1_peers_and_enters_the_highes
     assert (solo.context.wanted_view, solo.context.view) == (wanted, entered)
 
 
+def test_a_server_that_finds_quorums_for_several_views_enters_only_the_highest() -> None:
+    solo = Solo()
+    solo.restart(is_answered=False)
+    solo.hear(0, wanted_view=1)
+    solo.hear(1, wanted_view=3)
+    solo.receive([0, 1, 3], LastVotes(0))
+    solo.hear(3, wanted_view=3)
+    assert [one.view for one in solo.messages(ViewChange)] == [3]
+
+
 def test_wishes_of_another_epoch_do_not_count() -> None:
     solo = Solo()
     solo.hear([0, 1, 3], wanted_view=1, epoch=1)
@@ -170,6 +203,13 @@ def test_a_view_change_goes_to_the_new_leader_with_the_checkpoint_and_the_prepar
     solo.enter(1)
     assert solo.receivers(ViewChange) == [1]
     assert solo.messages(ViewChange) == [solo.view_change(2, 1, *prepared, checkpoint=checkpoint)]
+
+
+def test_a_view_change_without_a_checkpoint_reports_from_the_first_slot_on() -> None:
+    solo = Solo()
+    solo.votes(Prepare, [0, 1, 3], DIGEST)
+    solo.enter(1)
+    assert solo.messages(ViewChange) == [solo.view_change(2, 1, solo.certificate(Kind.PREPARE, 1, view=0))]
 
 
 @pytest.mark.parametrize("view", [1, 2])
@@ -217,6 +257,12 @@ def test_a_leader_keeps_the_message_of_each_peer_for_the_highest_view_that_it_wo
         solo.receive(0, solo.view_change(0, view))
     solo.receive(1, solo.view_change(1, 2))
     assert (solo.context.has_begun, solo.blamed) == (is_begun, [])
+
+
+def test_a_server_that_is_a_quorum_by_itself_does_not_begin_the_view_of_another_leader() -> None:
+    solo = Solo(1, membership_of([1, 3], f=0))
+    solo.enter(2)
+    assert (solo.context.view, solo.context.has_begun) == (2, False)
 
 
 def test_a_view_change_counts_only_from_its_author_and_only_the_first_for_a_view() -> None:
@@ -301,6 +347,15 @@ def test_a_new_leader_proposes_for_the_first_slot_that_is_neither_stable_nor_bou
         solo.restart()
     solo.submit()
     assert [one.slot for one in solo.messages(PrePrepare, to=0)] == [expected]
+
+
+def test_a_restarted_leader_repeats_only_its_vote_for_a_bound_slot_and_no_proposal() -> None:
+    solo = Solo()
+    solo.begin(2, solo.certificate(Kind.PREPARE, 1, solo.propose().digest))
+    solo.restart()
+    solo.sent.clear()
+    solo.prompt(3, 100)
+    assert [type(one) for one in solo.messages((Prepare, PrePrepare))] == [Prepare]
 
 
 def test_a_stored_new_view_without_the_signature_of_its_leader_is_refused() -> None:

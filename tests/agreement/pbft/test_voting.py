@@ -84,6 +84,13 @@ def test_a_new_leader_sends_no_batch_for_a_bound_slot_and_proposes_after_it() ->
     assert [(type(vote), vote.slot) for vote in solo.messages(VOTES, to=3)] == [(Prepare, 1), (PrePrepare, 2)]
 
 
+def test_a_leader_that_may_not_sign_stores_no_batch() -> None:
+    solo = Solo(0)
+    solo.signer.bar(key_of(0))
+    solo.replica.submit(solo.request(), 0)
+    assert solo.replica.take_output().writes == []
+
+
 def test_a_restarted_leader_proposes_after_its_earlier_proposals() -> None:
     solo = Solo(0)
     solo.submit()
@@ -291,6 +298,15 @@ def test_a_proposal_for_a_slot_that_is_decided_already_delivers_it() -> None:
     assert solo.context.delivered_slot == 1
 
 
+def test_a_later_vote_for_another_batch_does_not_undo_a_decision() -> None:
+    solo = Solo()
+    batch = solo.batch()
+    solo.votes(Commit, [0, 1, 3], batch.digest)
+    solo.votes(Commit, [3], OTHER_DIGEST, view=1)
+    solo.propose(batch)
+    assert solo.context.delivered_slot == 1
+
+
 def test_a_vote_of_an_earlier_view_neither_replaces_a_later_one_nor_conflicts_with_it() -> None:
     solo = Solo()
     batch = solo.propose()
@@ -433,6 +449,15 @@ def test_after_a_view_change_or_a_restart_the_votes_for_an_open_slot_go_to_all(c
     else:
         solo.restart()
     solo.votes(Prepare, [0, 1], batch.digest)
+    assert solo.receivers(Commit) == [0, 1, 3]
+
+
+def test_the_votes_for_a_bound_slot_go_to_all_even_if_its_batch_arrives_later() -> None:
+    solo = Solo(2, REBFT)
+    batch = solo.batch(passive=(3,))
+    solo.begin(1, solo.certificate(Kind.PREPARE, 2, batch.digest))
+    solo.receive(0, solo.decided(2, batch, view=0))
+    solo.votes(Prepare, [0, 1], batch.digest, slot=2)
     assert solo.receivers(Commit) == [0, 1, 3]
 
 
