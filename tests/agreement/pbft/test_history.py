@@ -136,6 +136,14 @@ def test_a_cut_goes_to_the_last_allowed_checkpoint_that_leaves_enough_bytes_or_e
     assert (history.base.slot, list(history.states), stored_states(solo)) == (base, checkpoints, checkpoints)
 
 
+def test_a_cut_at_the_end_of_an_epoch_deletes_the_checkpoint_just_before_it() -> None:
+    solo = Solo()
+    solo.learn(*[solo.batch()] * 4, solo.batch(solo.order(Reconfigure(FIRST.successor()))))
+    solo.context.history.cut(5, 0, 0)
+    solo.flush()
+    assert stored_states(solo) == [5]
+
+
 def test_the_log_is_never_cut_beyond_the_stable_checkpoint() -> None:
     solo = Solo(settings=dataclasses.replace(SETTINGS, history_slots=0))
     solo.learn(count=10)

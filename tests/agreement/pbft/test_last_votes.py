@@ -156,11 +156,11 @@ def test_only_the_first_answer_of_a_peer_counts() -> None:
 def test_a_key_stays_barred_through_restarts_until_the_loss_is_accepted() -> None:
     solo, can_vote = restarted(), []
     solo.receive(0, LastVotes(0, (cast(solo, 2, Kind.PREPARE, 0, 1),)))
-    for accepts_loss in (False, True, False):
+    for accepts_loss in (False, False, True, False):
         solo.signer.barred.clear()
         solo.restart(accepts_loss=accepts_loss)
         can_vote.append(solo.context.is_voter)
-    assert can_vote == [False, True, True]
+    assert can_vote == [False, False, True, True]
 
 
 # -- answering -----------------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from agreement.pbft.messages import (
 )
 from agreement.pbft.output import EpochBegan, SlotsSkipped
 from replica_manager.config.schema import ByzantineSection, LimitsSection, TimeoutsSection
-from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of
+from tests.agreement.pbft.fake_signer import RULES, FakeSigner, handover_of, key_of, membership_of
 from tests.agreement.pbft.solo import DIGEST, Solo
 
 
@@ -65,6 +65,15 @@ def test_the_default_settings_are_those_of_a_cell_file() -> None:
         history_bytes=limits.log_bytes_max,
         history_slots=limits.log_entries_max,
     )
+
+
+def test_by_default_a_backup_accepts_several_batches_of_4_mib_and_allows_a_second_for_each() -> None:
+    solo = Solo(first=membership_of(rules=replace(RULES, request_bytes_max=2**22)), settings=Settings())
+    batch = solo.batch(solo.submit(solo.request(bytes(2**22))))
+    for slot in (1, 2):
+        solo.propose(batch, slot)
+    solo.run(2000, 100)
+    assert (len(solo.messages(Prepare, to=3)), solo.asked_for_view_ms()) == (2, 2000)
 
 
 def test_a_heartbeat_goes_to_all_peers_once_per_interval_and_states_the_position() -> None:
@@ -185,6 +194,13 @@ def test_an_existing_log_enters_the_supplied_epochs_that_it_lacks_but_skips_no_s
 def test_a_supplied_handover_that_does_not_fit_is_refused() -> None:
     with pytest.raises(StorageError, match="trusted handover from epoch 0"):
         Solo(trust=Trust(chain(Solo(), 3, 5)[1:]))
+
+
+def test_the_first_state_the_position_and_the_new_view_have_the_keys_that_released_logs_use() -> None:
+    solo = Solo()
+    solo.begin(1)
+    keys = [key for key, _ in solo.storage.scan(records.PREFIX, records.PREFIX_END)]
+    assert keys == [b"pbft/" + table + bytes(8) for table in (b"n", b"p", b"s")]
 
 
 def test_a_stored_handover_that_does_not_fit_is_refused() -> None:

@@ -81,11 +81,11 @@ def test_a_signature_is_verified_again_only_after_two_generations_of_newer_ones(
     assert verified == [0, 0, 0, 1]
 
 
-def test_the_signature_of_a_peer_is_verified_only_once() -> None:
-    signatures, request = Signatures(signer := FakeSigner()), Request("alice", 0, 1, 0, ())
-    signed = everyone().signed_request(FIRST, request)
-    assert [signatures.objection_to(FIRST, signed) for _ in range(2)] == ["", ""]
-    assert signer.verified == 1
+def test_a_signature_of_another_process_is_verified_only_once_even_with_many_others_in_between() -> None:
+    signatures = Signatures(signer := FakeSigner())
+    requests = [everyone().signed_request(FIRST, Request("alice", 0, number, 0, ())) for number in range(50)]
+    assert not any(signatures.objection_to(FIRST, request) for request in requests * 2)
+    assert signer.verified == len(requests)
 
 
 def test_a_certificate_needs_a_quorum_of_distinct_valid_signatures() -> None:
@@ -107,8 +107,17 @@ def test_by_default_only_a_signed_handover_to_the_next_epoch_is_believed() -> No
     handover = handover_of(FIRST, second, everyone().signer, slot=7)
     assert not epochs.is_next(handover.unsigned)
     assert not epochs.is_next(handover_of(second, second.successor(), everyone().signer))
-    assert (epochs.first_slot, epochs.accept(handover), epochs.first_slot) == (1, True, 8)
+    assert epochs.accept(handover)
     assert (epochs.first, epochs.membership) == (FIRST, second)
+
+
+def test_an_epoch_begins_after_the_slot_of_the_newest_handover() -> None:
+    epochs = Epochs(FIRST, everyone())
+    first_slots = [epochs.first_slot]
+    for slot in (7, 9):
+        assert epochs.accept(handover_of(epochs.membership, epochs.membership.successor(), everyone().signer, slot))
+        first_slots.append(epochs.first_slot)
+    assert first_slots == [1, 8, 10]
 
 
 @pytest.mark.parametrize("flaw", ["order with a command", "order of a client", "other state", "two servers fewer"])

@@ -316,6 +316,23 @@ def test_a_vote_of_an_earlier_view_neither_replaces_a_later_one_nor_conflicts_wi
     assert (solo.context.delivered_slot, solo.reported(Equivocated)) == (1, [])
 
 
+def test_votes_for_another_batch_or_view_do_not_complete_a_quorum() -> None:
+    solo = Solo()
+    batch = solo.batch()
+    solo.votes(Prepare, [1], OTHER_DIGEST)
+    solo.votes(Prepare, [3], batch.digest, view=1)
+    solo.propose(batch)
+    assert kinds(solo, to=3) == [Prepare]
+
+
+def test_a_certificate_prefers_the_signatures_that_need_no_further_verification() -> None:
+    solo = Solo()
+    batch = solo.batch()
+    solo.votes(Prepare, [1, 3], batch.digest)
+    solo.propose(batch)
+    assert (voted(solo, Commit), solo.signer.verified) == ([1], 2)
+
+
 def test_a_vote_with_a_bad_signature_is_reported_once_and_makes_room_for_a_valid_one() -> None:
     solo = Solo()
     batch = solo.propose()
