@@ -173,11 +173,6 @@ def test_a_slot_counts_as_logged_only_once_it_is_synced(way: str) -> None:
     assert history.logged_slot == 5
 
 
-def test_a_log_in_the_format_of_release_0_2_0_is_read() -> None:
-    position = records.Position(3, FIRST.cell_id, 0, 0, 0, None)
-    assert records.read([records.put(records.POSITION, 0, position)]).position == position
-
-
 def test_a_stored_batch_that_does_not_match_its_digest_is_refused() -> None:
     with pytest.raises(StorageError, match="a batch of slot 7"):
         records.read([records.put(records.BATCH, 7, Batch(0, b"", (), ()), DIGEST)])

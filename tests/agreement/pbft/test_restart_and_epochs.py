@@ -86,6 +86,11 @@ def test_a_damaged_log_is_refused(damage: records.Put, reason: str) -> None:
         cell.restart(0)
 
 
+def test_a_log_in_the_format_of_release_0_2_0_is_read() -> None:
+    position = records.Position(3, b"cell", 0, 0, 0, None)
+    assert records.read([records.put(records.POSITION, 0, position)]).position == position
+
+
 def test_a_wiped_server_follows_and_votes_again_with_a_new_key() -> None:
     cell = Cell()
     cell.fill(2)

@@ -46,9 +46,8 @@ def test_f_plus_1_servers_may_sign_operations_in_the_last_two_sessions_of_the_op
     assert (everyone().objection_to(FIRST, jointly(signers, **fields)) == "") == is_valid
 
 
-@pytest.mark.parametrize(("kind", "is_valid"), [(7, True), *((kind, False) for kind in Kind)])
-def test_a_joint_request_is_signed_as_kind_7_so_that_no_vote_can_stand_in_for_it(kind: int, is_valid: bool) -> None:
-    assert (everyone().objection_to(FIRST, jointly({0: 0, 1: 1}, kind)) == "") == is_valid
+def test_a_joint_request_is_signed_as_kind_7_so_that_no_vote_can_stand_in_for_it() -> None:
+    assert [kind for kind in (*Kind, 7) if not everyone().objection_to(FIRST, jointly({0: 0, 1: 1}, kind))] == [7]
 
 
 @pytest.mark.parametrize("signature", [b"", b"\xc1", b"\x01"])
