@@ -28,13 +28,15 @@ from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.faults.fault_handling import FaultHandling, FaultSettings
-from replica_manager.core.faults.stall_clock import HALVING_MS
+from replica_manager.core.faults.fault_handling import SCOUT_WAITS_MAX, FaultHandling, FaultSettings
+from replica_manager.core.faults.stall_clock import HALVING_MS, MS_PER_MIB, TIMEOUT_MS
 from replica_manager.core.faults.state_rest import StateRest
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.voter import Contradiction, Voter
 from replica_manager.protocol.identifiers import ClientId, DomainId, domain_id
+from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.peer_messages import StableNotice, Votes
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 
 A0, A1, A2, P0, P1, P2 = (DomainId(f"s{server}.g{generation}") for generation in (1, 2) for server in (0, 1, 2))
@@ -452,7 +454,9 @@ def test_a_request_without_survivors_is_held_until_a_late_vote_shows_one() -> No
     assert held == [{"sequence": record.sequence, "through": record.sequence}]
     bench.vote(record, s0_g1=RIGHT)
     bench.look(NOW_MS)
+    bench.look(NOW_MS)
     assert not record.is_held
+    assert [data for kind, data in bench.told() if kind == "request_released"] == [{"sequence": record.sequence}]
 
 
 def test_one_domain_tries_a_request_if_the_crashes_may_be_a_single_fault() -> None:
@@ -464,10 +468,11 @@ def test_one_domain_tries_a_request_if_the_crashes_may_be_a_single_fault() -> No
     bench.order(Stopped(A1, "killed", 1, 0))
     bench.look(NOW_MS)
     assert (record.is_held, record.scouts) == (False, frozenset()), "nobody is active yet"
+    assert not bench.feeds[P0].is_alert
     for passive in (P0, P1):
         bench.order(Promote(passive, bench.cell.sequence))
     bench.look(NOW_MS)
-    assert (record.is_held, record.scouts) == (False, {P1})
+    assert (record.is_held, record.scouts) == (False, frozenset({P1}))
     bench.look(NOW_MS + 60_000)
     assert record.scouts == {P1}, "if it ended too there would be one death too many for another one"
     record.dead_on = frozenset()
@@ -493,6 +498,42 @@ def test_a_rebooting_cell_tries_one_domain_of_the_affected_server_if_no_scout_vo
     assert record.scouts == {P1}
     bench.look(NOW_MS + 600_000)
     assert record.scouts == {P0, P1}
+
+
+SCOUT_WAIT_MS = ACTIVATION_MS + LIMIT_MS
+
+
+def after_all_voters_stopped(*dead_on: int) -> tuple[Bench, RequestRecord]:
+    """Return a rebooting cell of three servers whose passive replicas are active now, and the blamed request."""
+    bench = Bench(2)
+    bench.cell.version = FIRST_VERSION_OF_REVIVAL
+    record = bench.request()
+    for crashed, passive in ((A0, P0), (A1, P1), (A2, P2)):
+        bench.order(Stopped(crashed, "killed", 1, 0))
+        bench.order(Promote(passive, bench.cell.sequence))
+    record.deadly_at, record.dead_on, record.crashes_tolerated = bench.cell.domains[P0].since, frozenset(dead_on), 2
+    bench.look(NOW_MS)
+    return bench, record
+
+
+def test_a_second_scout_is_added_when_the_first_has_had_time_to_resume_and_vote() -> None:
+    bench, record = after_all_voters_stopped(0)
+    bench.look(NOW_MS + SCOUT_WAIT_MS - 1)
+    assert record.scouts == {P1}
+    bench.look(NOW_MS + SCOUT_WAIT_MS)
+    assert record.scouts == {P1, P2}
+
+
+def test_only_one_domain_of_the_affected_servers_is_ever_tried() -> None:
+    bench, record = after_all_voters_stopped(0, 1)
+    due_ms = NOW_MS + SCOUT_WAITS_MAX * SCOUT_WAIT_MS
+    bench.look(due_ms - 1)
+    assert record.scouts == {P2}
+    bench.look(due_ms)
+    assert record.scouts == {P0, P2}
+    bench.order(Stopped(P0, "killed", 1, 0))
+    bench.look(due_ms + 1)
+    assert P1 not in record.scouts
 
 
 def test_more_contradictions_than_faults_resume_no_replica() -> None:
@@ -911,3 +952,107 @@ def test_roles_as_they_should_be_are_left_alone() -> None:
     bench.tick(NOW_MS)
     assert bench.tick(NOW_MS + PLAN_MS) == []
     assert bench.told() == []
+
+
+# -- other modes, large requests and overloaded hosts ------------------------------------------------------------
+
+
+def test_nothing_stalls_in_a_mode_without_voting() -> None:
+    bench = Bench()
+    bench.vote(bench.request(), s1_g1=RIGHT)
+    bench.cell.mode = mode_of("crash", 1)
+    assert bench.look(NOW_MS) + bench.look(NOW_MS + MAX_MS) == []
+
+
+@pytest.mark.parametrize("excuse", ["overload", "best effort"])
+def test_a_late_vote_that_has_an_excuse_stalls_without_a_suspicion(excuse: str) -> None:
+    bench = Bench()
+    bench.vote(bench.request(), s0_g1=RIGHT)
+    if excuse == "overload":
+        bench.faults.overload.on_report(1, NOW_MS)
+    else:
+        bench.cell.mode = mode_of("spare", 1, "best-effort")
+    bench.look(NOW_MS)
+    assert bench.look(NOW_MS + LIMIT_MS) == [Stalled(1, 1, [A0], 1, False)]
+
+
+def test_the_payload_the_reply_and_the_update_together_extend_the_timeout() -> None:
+    bench = Bench()
+    record = bench.request()
+    record.payload_bytes = 1 << 19
+    record.values[RIGHT] = (bytes(1 << 18), bytes(1 << 18))
+    bench.vote(record, s0_g1=RIGHT)
+    bench.look(NOW_MS)
+    assert bench.look(NOW_MS + LIMIT_MS + MS_PER_MIB - 1) == []
+    assert len(bench.look(NOW_MS + LIMIT_MS + MS_PER_MIB)) == 1
+
+
+def test_a_request_just_below_one_mib_gets_no_extra_time() -> None:
+    bench = Bench()
+    record = bench.request()
+    record.payload_bytes = (1 << 20) - 1
+    bench.vote(record, s0_g1=RIGHT)
+    bench.look(NOW_MS)
+    assert len(bench.look(NOW_MS + LIMIT_MS)) == 1
+
+
+def test_under_best_effort_determinism_no_domain_is_late_while_agreeing_votes_wait_for_their_entry() -> None:
+    bench = Bench()
+    bench.cell.mode = mode_of("spare", 1, "best-effort")
+    record = bench.request()
+    bench.vote(record, s0_g1=RIGHT)
+    bench.look(NOW_MS)
+    bench.look(NOW_MS + LIMIT_MS // 2)
+    record.votes[A1] = RIGHT
+    assert bench.look(NOW_MS + MAX_MS) == []
+    assert not bench.feeds[P0].is_alert
+    del record.votes[A1]
+    assert bench.look(NOW_MS + MAX_MS + LIMIT_MS - 1) == [], "the time of that wait does not count later"
+
+
+@pytest.mark.parametrize(
+    ("is_best_effort", "has_failed", "demoted"), [(True, False, A1), (True, True, P0), (False, False, P0)]
+)
+@pytest.mark.parametrize("open_count", [0, 1])
+def test_under_best_effort_determinism_the_outvoted_domain_is_demoted_instead_of_one_that_is_needed(
+    is_best_effort: bool, has_failed: bool, demoted: DomainId, open_count: int
+) -> None:
+    bench = Bench()
+    bench.cell.mode = mode_of("spare", 1, "best-effort" if is_best_effort else "strict")
+    record = bench.request()
+    record.votes, record.stable_digest = {A0: RIGHT, P0: RIGHT, A1: WRONG}, RIGHT
+    record.failure = Outcome.DISPUTED if has_failed else None
+    bench.order(Promote(P0, 1))
+    for _ in range(open_count):
+        bench.request()
+    bench.tick(NOW_MS)
+    assert bench.tick(NOW_MS + PLAN_MS) == [Demote(demoted, bench.cell.sequence)]
+
+
+def test_an_activation_restores_a_timeout_that_long_waits_had_reset() -> None:
+    faults = Bench().faults
+    faults.clock.note_lag(A1, MAX_MS, 0)
+    faults.clock.note_wait(TIMEOUT_MS)
+    assert faults.clock.limit_ms == LIMIT_MS
+    faults.on_activated(NOW_MS)
+    assert faults.clock.limit_ms == MAX_MS
+
+
+def test_a_tick_proposes_an_offer_that_has_become_due() -> None:
+    bench = Bench()
+    bench.vote(bench.request(), s0_g1=RIGHT)
+    bench.open_round(Stalled(1, 1, [A0], 1, True), NOW_MS)
+    assert bench.ordered() == []
+    assert bench.tick(NOW_MS + DELAY_MS) == [Offer(P0, 1, 2)]
+
+
+def test_the_stall_clock_stops_when_no_request_is_open() -> None:
+    """Otherwise idle time would count as time spent waiting for votes."""
+    bench = Bench()
+    record = bench.request()
+    bench.vote(record, s0_g1=RIGHT)
+    bench.look(NOW_MS)
+    assert bench.faults.clock.is_running
+    bench.vote(record, s1_g1=RIGHT)
+    bench.look(NOW_MS)
+    assert not bench.faults.clock.is_running

@@ -12,11 +12,13 @@ from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
-from replica_manager.core.faults.resolution import Resolver
+from replica_manager.core.faults.resolution import Resolver, held_data
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.modes import mode_of
+from replica_manager.protocol.reasons import NOT_OPEN
 from replica_manager.protocol.roles import Role
 
 ACTIVE, PASSIVE, PEER = DomainId("s0.g1"), DomainId("s0.g2"), DomainId("s1.g1")
@@ -197,3 +199,182 @@ def test_the_resolution_of_a_dropped_request_is_only_reported() -> None:
     bench.resolve("skip", sequence=9)
     assert [one.sequence for one in bench.output.resolved] == [9]
     assert bench.ordered() == []
+
+
+def test_a_crash_marks_no_request_beyond_those_that_the_domain_had_received() -> None:
+    bench = Bench()
+    bench.resolver.on_killed(RequestKilled(1, 0, 1))
+    assert (bench.record(1).dead_on, bench.record(1).crashes_tolerated, bench.record(2).dead_on) == (
+        frozenset({1}),
+        1,
+        frozenset(),
+    )
+    bench.resolver.on_held(RequestHeld(1, 1, 0), bench.output)
+    assert bench.record(1).dead_on == {0, 1}
+
+
+def test_a_crash_marks_no_request_that_a_domain_survived_before_a_restart() -> None:
+    bench = Bench()
+    bench.requests.survived_through = 1
+    bench.resolver.on_killed(RequestKilled(1, 2, 0))
+    assert (bench.record(1).deadly_at, bench.record(2).deadly_at) == (0, 7)
+
+
+def test_a_crash_marks_nothing_in_a_mode_without_voting() -> None:
+    bench = Bench()
+    bench.cell.mode = mode_of("crash", 1)
+    bench.resolver.on_killed(RequestKilled(1, 2, 0))
+    assert bench.record(1).deadly_at == 0
+
+
+@pytest.mark.parametrize(
+    ("marked", "voted", "through"),
+    [((1, 2), (), 2), ((1,), (), 1), ((2,), (), 1), ((1, 2), (2,), 1), ((1, 2), (1,), 1)],
+)
+def test_the_possible_causes_end_before_a_request_that_is_unmarked_or_has_a_vote(
+    marked: tuple[int, ...], voted: tuple[int, ...], through: int
+) -> None:
+    bench = Bench()
+    for sequence in marked:
+        bench.record(sequence).deadly_at = 7
+    for sequence in voted:
+        bench.record(sequence).votes[PEER] = RIGHT
+    assert held_data(bench.requests, 1) == {"sequence": 1, "through": through}
+
+
+def set_fields(record: RequestRecord, fields: dict[str, object]) -> None:
+    for name, value in fields.items():
+        setattr(record, name, value)
+
+
+STABLE: dict[str, object] = {"stable_digest": RIGHT}
+SETTLED_AND_HELD: dict[str, object] = {"is_settled": True, "is_held": True}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "to_skip", "to_retry"),
+    [
+        ({}, {}, "", ""),
+        ({"is_held": True}, {}, "", ""),
+        (STABLE, {}, NOT_OPEN, NOT_OPEN),
+        ({"is_settled": True}, {}, NOT_OPEN, NOT_OPEN),
+        (SETTLED_AND_HELD, {}, "a domain executed it before the cell restarted", ""),
+        ({}, STABLE, "the reply to a later request may reflect it", ""),
+        ({}, {**STABLE, "is_skipped": True}, "", ""),
+    ],
+)
+def test_an_operator_learns_why_a_command_would_have_no_effect(
+    first: dict[str, object], second: dict[str, object], to_skip: str, to_retry: str
+) -> None:
+    bench = Bench()
+    set_fields(bench.record(1), first)
+    set_fields(bench.record(2), second)
+    for action, cause in (("skip", to_skip), ("retry", to_retry)):
+        assert bench.resolver.objection_to(1, action).partition(", so ")[0] == cause
+
+
+def test_a_command_is_not_open_and_the_cell_decides_about_positions_outside_the_log() -> None:
+    bench = Bench()
+    bench.requests.append(3, "Progress")
+    assert [bench.resolver.objection_to(sequence, "skip") for sequence in (0, 3, 4)] == ["", NOT_OPEN, ""]
+
+
+def consents(bench: Bench, sequence: int = 1, *, is_automatic: bool = False) -> bool:
+    bench.resolver.on_consent_wanted(sequence, 5, bench.output, is_automatic=is_automatic)
+    consent = bench.ordered()[-1]
+    assert isinstance(consent, Consent)
+    return consent.is_open
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_no_server_consents_to_a_skip_once_a_later_request_is_stable(is_automatic: bool) -> None:
+    bench = Bench()
+    bench.record(2).stable_digest = RIGHT
+    assert not consents(bench, is_automatic=is_automatic)
+    assert not bench.record().is_frozen
+
+
+def test_a_request_that_a_former_process_may_have_answered_is_skipped_only_by_an_operator() -> None:
+    bench = Bench()
+    bench.cell.revival.doubtful_through = 1
+    assert (consents(bench, 1, is_automatic=True), consents(bench, 2, is_automatic=True)) == (False, True)
+    bench.resolver.on_consent_wanted(1, 5, bench.output)
+    assert bench.record().is_frozen
+
+
+def test_a_request_that_a_restart_has_settled_is_not_skipped_automatically() -> None:
+    bench = Bench()
+    bench.record().is_settled = True
+    assert not consents(bench, is_automatic=True)
+
+
+@pytest.mark.parametrize("event", ["departure", "restart"])
+def test_a_request_from_before_a_departure_or_restart_is_skipped_only_if_it_is_held(event: str) -> None:
+    bench = Bench()
+    bench.cell.sequence = 1
+    if event == "departure":
+        bench.resolver.on_server_left()
+    else:
+        bench.cell.restarted_at = 1
+    assert (consents(bench, 1), consents(bench, 2)) == (False, True)
+    bench.record().is_held = True
+    assert consents(bench, 1)
+
+
+def test_a_request_from_before_a_restart_is_skipped_if_its_votes_cannot_agree() -> None:
+    bench = Bench()
+    bench.cell.restarted_at = 1
+    for domain in bench.cell.domains:
+        bench.voter.record_vote(domain, 1, vote_digest(domain.encode(), b""))
+    assert consents(bench)
+
+
+def test_a_consent_names_the_local_domains_that_voted_and_have_stopped_since() -> None:
+    bench = Bench()
+    bench.cell.version = 2
+    bench.record().votes = {ACTIVE: RIGHT, PEER: b"w" * 32}
+    del bench.feeds[ACTIVE]
+    for sequence in (1, 9):
+        bench.resolver.on_consent_wanted(sequence, 5, bench.output)
+    assert bench.ordered() == [SkipConsent(1, 5, True, [ACTIVE], True), SkipConsent(9, 5, False, [], True)]
+
+
+@pytest.mark.parametrize(
+    ("durable_all", "survived_through", "first", "found"),
+    [
+        (0, 2, SETTLED_AND_HELD, 1),
+        (0, 2, {"is_held": True}, 2),
+        (0, 2, {"is_settled": True}, 2),
+        (1, 2, SETTLED_AND_HELD, 2),
+        (0, 1, {}, None),
+    ],
+)
+def test_a_restart_is_blocked_by_the_first_held_request_that_domains_must_replay(
+    durable_all: int, survived_through: int, first: dict[str, object], found: int | None
+) -> None:
+    bench = Bench()
+    bench.cell.durable_all, bench.requests.survived_through = durable_all, survived_through
+    set_fields(bench.record(1), first)
+    set_fields(bench.record(2), SETTLED_AND_HELD)
+    assert bench.resolver.held_by_restart() is (found and bench.record(found))
+
+
+@pytest.mark.parametrize("is_skipped", [False, True])
+def test_a_learner_that_has_the_result_of_a_skipped_request_rejoins(is_skipped: bool) -> None:
+    """Its fresh domains may have applied the update. A second skip of the same request changes nothing."""
+    bench = Bench()
+    bench.record().stable_digest, bench.record().is_skipped = RIGHT, is_skipped
+    bench.resolve("skip")
+    assert (bench.output.must_rejoin, bench.ordered()) == (not is_skipped, [])
+
+
+@pytest.mark.parametrize(("set_aside", "digest"), [((), RIGHT), ((ACTIVE,), None)])
+def test_after_a_skip_later_votes_count_unless_their_domain_executed_the_request(
+    set_aside: tuple[DomainId, ...], digest: bytes | None
+) -> None:
+    bench = Bench()
+    assert consents(bench)
+    for domain in (ACTIVE, PEER):
+        bench.voter.record_vote(domain, 2, RIGHT)
+    bench.resolver.on_resolved(RequestResolved(1, "skip", 5, "", set_aside), bench.output)
+    assert bench.record(2).stable_digest == digest

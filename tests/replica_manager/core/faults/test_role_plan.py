@@ -176,3 +176,10 @@ def test_a_dissenter_is_demoted_if_the_cell_needs_every_other_active_domain() ->
     assert (step.domain, step.is_promotion) == (dissenter, False)
     assert plan_roles(active, [], 3, 0, voted, dissenter, {dissenter}) is None, "it proves an image"
     assert plan_roles(active, [], 3, 0, voted - {DomainId("s1.g1")}, dissenters={dissenter}) is None
+
+
+def test_a_server_without_an_active_domain_gets_one_if_another_server_has_two() -> None:
+    active = [record_of(name, Role.ACTIVE) for name in ("s0.g1", "s0.g2")]
+    assert plan_roles(active, [record_of("s1.g2", Role.PASSIVE)], 2, 0, None) == Step(
+        DomainId("s1.g2"), True, "server 1 has no active domain, another one has two"
+    )

@@ -3,10 +3,18 @@
 Source: docs/protocol.md, M1.
 """
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.core.faults.stall_clock import HALVING_MS, StallClock
+from replica_manager.core.faults.stall_clock import (
+    HALVING_MS,
+    MS_PER_MIB,
+    SLOWNESS_MAX,
+    TIMEOUT_MS,
+    WAIT_HALVING_MS,
+    StallClock,
+)
 from replica_manager.protocol.identifiers import DomainId
 
 START_MS, MAX_MS = 250, 5_000
@@ -152,3 +160,55 @@ def test_the_limit_stays_within_its_bounds(lags: list[tuple[int, int]]) -> None:
         now_ms += passed_ms
         clock.note_lag(SLOW, lag_ms, now_ms)
         assert START_MS <= clock.limit_ms <= MAX_MS
+
+
+@pytest.mark.parametrize(
+    ("waited_ms", "worked_ms", "passed_ms", "is_reset"),
+    [
+        (TIMEOUT_MS - 1, 0, 0, False),
+        (TIMEOUT_MS, 0, 0, True),
+        (SLOWNESS_MAX * 2_000, 2_000, 0, False),
+        (SLOWNESS_MAX * 2_000 + 1, 2_000, 0, True),
+        (2 * TIMEOUT_MS, 0, WAIT_HALVING_MS, True),
+        (2 * TIMEOUT_MS - 1, 0, WAIT_HALVING_MS, False),
+        (SLOWNESS_MAX * 4_000, 4_000, WAIT_HALVING_MS, False),
+        (SLOWNESS_MAX * 4_000 + 1, 4_000, WAIT_HALVING_MS, True),
+        (TIMEOUT_MS, 0, 1, False),
+    ],
+)
+def test_waits_for_reads_count_against_the_work_done_and_both_fade(
+    waited_ms: int, worked_ms: int, passed_ms: int, is_reset: bool
+) -> None:
+    clock = StallClock(START_MS, MAX_MS)
+    clock.note_lag(SLOW, MAX_MS, 0)
+    clock.note_wait(waited_ms)
+    clock.note_work(worked_ms)
+    clock.watch(0, passed_ms, has_vote=False)
+    assert clock.limit_ms == (START_MS if is_reset else MAX_MS)
+
+
+@pytest.mark.parametrize(
+    ("byte_count", "limit_ms"),
+    [
+        ((1 << 20) - 1, START_MS),
+        (1 << 20, START_MS + MS_PER_MIB),
+        (3 << 20, START_MS + 3 * MS_PER_MIB),
+        (1 << 30, MAX_MS),
+    ],
+)
+def test_each_full_mib_extends_the_timeout_up_to_the_maximum(byte_count: int, limit_ms: int) -> None:
+    assert clock_of(7, 1_000, has_vote=True).share(1_000 + limit_ms, byte_count) == 1
+
+
+def test_the_clock_reports_that_it_runs_only_while_a_vote_is_missing() -> None:
+    clock = clock_of(7, 1_000, has_vote=False)
+    assert not clock.is_running
+    clock.watch(7, 1_000, has_vote=True)
+    assert clock.is_running
+    clock.watch(0, 1_000, has_vote=False)
+    assert not clock.is_running
+
+
+def test_a_large_request_is_not_late_when_a_small_one_is() -> None:
+    clock = clock_of(7, 1_000, has_vote=True)
+    assert clock.share(1_000 + START_MS, 1 << 20) < clock.share(1_000 + START_MS) == 1

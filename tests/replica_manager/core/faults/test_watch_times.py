@@ -10,9 +10,12 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
-from replica_manager.core.faults.watch import DomainWatch, WatchSettings
+from replica_manager.core.faults.overload import Overload
+from replica_manager.core.faults.watch import READ_OVERDUE, DomainWatch, WatchSettings
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.modes import mode_of
+from replica_manager.protocol.peer_messages import Reads
 from replica_manager.protocol.roles import Role
 
 ACTIVE, PASSIVE = DomainId("s0.g1"), DomainId("s0.g2")
@@ -20,6 +23,13 @@ APPLIED_MS, STATE_MS, EXECUTION_MS, STALL_MS, NOW_MS = 1_000, 2_000, 3_000, 100,
 TICK_MS = STALL_MS // 2
 """The longest time between two ticks that is no pause of the process."""
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
+READS = Reads(0, bytes(16), 0, 0, [b"p"])
+
+
+class ScriptedFeed(Feed):
+    """A feed whose reads the test sends and answers."""
+
+    answered_read_count = 0
 
 
 class Bench:
@@ -29,11 +39,12 @@ class Bench:
         self.cell = CellState(1, 100)
         self.requests = RequestLog()
         roles = ((ACTIVE, Role.ACTIVE), (PASSIVE, Role.PASSIVE))
-        self.feeds = {domain: Feed(domain, role, FEED, 10) for domain, role in roles}
+        self.feeds = {domain: ScriptedFeed(domain, role, FEED, 10) for domain, role in roles}
         for feed in self.feeds.values():
             feed.on_linked(1, 0)
         settings = WatchSettings(APPLIED_MS, STATE_MS, EXECUTION_MS)
-        self.watch = DomainWatch(settings, self.cell, self.requests, self.feeds)
+        self.overload = Overload(0, self.cell)
+        self.watch = DomainWatch(settings, self.cell, self.requests, self.feeds, self.overload)
         self.now_ms = NOW_MS
         self.stopped: list[tuple[DomainId, str]] = []
         if is_watching:
@@ -63,6 +74,26 @@ class Bench:
         self.requests.append(sequence, record)
         self.feeds[ACTIVE].executing.append(sequence)
         return record
+
+    def read(self, *tokens: int) -> None:
+        """Hand unordered reads to the active domain."""
+        self.feeds[ACTIVE].reading |= dict.fromkeys(tokens, (READS, 0))
+
+    def answer_read(self, token: int) -> None:
+        del self.feeds[ACTIVE].reading[token]
+        self.feeds[ACTIVE].answered_read_count += 1
+
+    def suspected_after(self, wait_ms: int) -> list[CellEntry]:
+        """Return who is suspected after exactly this time."""
+        assert self.run(wait_ms - 1) == []
+        return self.tick(1)
+
+    def stopped_after(self, wait_ms: int) -> list[tuple[DomainId, str]]:
+        """Return who is stopped after exactly this time."""
+        self.run(wait_ms - 1)
+        assert self.stopped == []
+        self.tick(1)
+        return self.stopped
 
 
 @pytest.mark.parametrize(
@@ -293,3 +324,215 @@ def test_a_domain_of_a_former_name_leaves_nothing_behind() -> None:
     bench.tick(TICK_MS)
     assert bench.run(APPLIED_MS - 1) == []
     assert len(bench.tick(1)) == 1
+
+
+NO_VOTE = Suspected(ACTIVE, "no vote on 1 in time, although the other domains have agreed", 0)
+NO_SYNC = Suspected(ACTIVE, "it did not sync its state to disk in time", 0)
+
+
+def test_a_fresh_domain_is_not_suspected_but_stopped_after_the_long_timeout() -> None:
+    bench = Bench()
+    bench.feeds[ACTIVE].role, bench.feeds[ACTIVE].applying_up_to = Role.STARTING, 7
+    bench.feeds[PASSIVE].applying_up_to = 7
+    bench.tick(TICK_MS)
+    assert bench.run(APPLIED_MS) == [Suspected(PASSIVE, "updates up to 7 not confirmed in time", 0)]
+    assert bench.stopped_after(STATE_MS - APPLIED_MS) == [
+        (ACTIVE, "it stopped responding after it had loaded its snapshot")
+    ]
+
+
+def test_a_rewind_must_be_confirmed_in_time() -> None:
+    bench = Bench()
+    bench.feeds[ACTIVE].rewinding_to = 7
+    bench.tick(TICK_MS)
+    assert bench.suspected_after(APPLIED_MS) == [Suspected(ACTIVE, "rewinding to 7 not confirmed in time", 0)]
+
+
+def test_the_time_for_a_vote_starts_when_the_others_have_agreed() -> None:
+    bench = Bench()
+    record = bench.execute(is_stable=False)
+    bench.run(APPLIED_MS)
+    record.stable_digest = bytes(32)
+    assert bench.tick(TICK_MS) == []
+    assert bench.suspected_after(4 * STALL_MS) == [NO_VOTE]
+
+
+def test_under_best_effort_determinism_a_late_voter_has_time_to_restart_its_service() -> None:
+    bench = Bench()
+    bench.cell.mode = mode_of("spare", 1, "best-effort")
+    bench.execute(is_stable=True)
+    bench.tick(TICK_MS)
+    assert bench.suspected_after(APPLIED_MS) == [NO_VOTE]
+
+
+def test_a_service_that_its_snapshot_blocks_owes_only_that_snapshot() -> None:
+    bench = Bench()
+    feed = bench.feeds[ACTIVE]
+    feed.is_blocking, feed.state_point, feed.is_syncing = True, 9, True
+    for _ in range(4):
+        feed.state_part_count += 1
+        assert bench.run(STATE_MS) == []
+
+
+@pytest.mark.parametrize(("slowdown", "cpu_s", "factor"), [(4, 1, 4), (2, 1, 2), (4, 0, 1)])
+def test_on_an_overloaded_host_a_working_domain_gets_more_time(slowdown: float, cpu_s: float, factor: int) -> None:
+    bench = Bench()
+    for load in (4, slowdown):
+        bench.overload.on_measured(load, {ACTIVE: cpu_s}, bench.now_ms, CoreOutput())
+    bench.feeds[ACTIVE].is_syncing = True
+    bench.tick(TICK_MS)
+    assert bench.suspected_after(factor * APPLIED_MS) == [NO_SYNC]
+
+
+def test_without_measurements_of_the_load_no_timeout_is_extended() -> None:
+    bench = Bench()
+    bench.watch = DomainWatch(
+        WatchSettings(APPLIED_MS, STATE_MS, EXECUTION_MS), bench.cell, bench.requests, bench.feeds
+    )
+    bench.feeds[ACTIVE].is_syncing = True
+    bench.tick(TICK_MS)
+    assert bench.suspected_after(APPLIED_MS) == [NO_SYNC]
+
+
+def test_an_idle_fresh_domain_is_not_stopped() -> None:
+    bench = Bench()
+    bench.feeds[ACTIVE].role = Role.STARTING
+    bench.run(2 * STATE_MS)
+    assert bench.stopped == []
+
+
+# -- unordered reads ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_a_read_that_exceeds_the_execution_limit_stops_its_domain(lanes: int) -> None:
+    bench = Bench()
+    bench.feeds[ACTIVE].lanes = lanes
+    bench.read(1)
+    bench.tick(TICK_MS)
+    assert bench.stopped_after(EXECUTION_MS) == [(ACTIVE, READ_OVERDUE)]
+
+
+def test_the_time_of_a_read_starts_when_it_is_the_oldest() -> None:
+    bench = Bench()
+    bench.read(1, 2)
+    bench.run(EXECUTION_MS)
+    bench.answer_read(1)
+    bench.tick(TICK_MS)
+    assert bench.stopped_after(EXECUTION_MS) == [(ACTIVE, READ_OVERDUE)]
+
+
+@pytest.mark.parametrize(("answers", "rest_ms"), [(1, EXECUTION_MS), (3, EXECUTION_MS // 2)])
+def test_answers_to_later_reads_extend_the_time_of_the_oldest_up_to_one_limit_per_lane(
+    answers: int, rest_ms: int
+) -> None:
+    """R5: it may have waited for a lane."""
+    bench = Bench()
+    bench.feeds[ACTIVE].lanes = 2
+    bench.read(1, 2, 3, 4)
+    bench.tick(TICK_MS)
+    for token in range(2, 2 + answers):
+        bench.run(EXECUTION_MS // 2)
+        bench.answer_read(token)
+        bench.tick(0)
+    assert bench.stopped_after(rest_ms) == [(ACTIVE, READ_OVERDUE)]
+
+
+def test_a_pause_of_this_process_restarts_the_time_of_a_read() -> None:
+    bench = Bench()
+    bench.read(1)
+    bench.tick(TICK_MS)
+    bench.tick(EXECUTION_MS)
+    assert bench.stopped_after(EXECUTION_MS) == [(ACTIVE, READ_OVERDUE)]
+
+
+def behind_reads(*, is_stable: bool = True) -> Bench:
+    """Return a bench whose active domain will get the first request when it has answered two reads."""
+    bench = Bench()
+    bench.execute(is_stable=is_stable)
+    bench.feeds[ACTIVE].executing.clear()
+    bench.read(1, 2)
+    return bench
+
+
+@pytest.mark.parametrize("restart", ["never", "answer", "pause"])
+def test_a_domain_that_answers_no_read_while_the_others_have_gone_on_is_suspected(restart: str) -> None:
+    bench = behind_reads()
+    bench.tick(TICK_MS)
+    if restart != "never":
+        bench.run(APPLIED_MS - TICK_MS)
+        if restart == "answer":
+            bench.answer_read(1)
+        assert bench.tick(TICK_MS + (restart == "pause")) == []
+    assert bench.suspected_after(APPLIED_MS) == [NO_VOTE]
+
+
+def test_a_long_stall_timeout_also_applies_to_a_domain_that_is_busy_with_reads() -> None:
+    bench, output = behind_reads(), CoreOutput()
+    for elapsed_ms in (*range(0, 4 * APPLIED_MS, TICK_MS), 4 * APPLIED_MS):
+        assert output.proposals == []
+        bench.watch.on_timer(NOW_MS + elapsed_ms, APPLIED_MS, output)
+    assert [decode_entry(proposal) for proposal in output.proposals] == [NO_VOTE]
+
+
+@pytest.mark.parametrize("why", ["request is open", "no request", "no read", "passive"])
+def test_a_domain_is_not_behind_if_it_holds_up_no_agreed_request_with_reads(why: str) -> None:
+    bench = behind_reads(is_stable=why != "request is open")
+    feed = bench.feeds[ACTIVE]
+    if why == "no request":
+        feed.cursor = 2
+    elif why == "no read":
+        feed.reading.clear()
+    elif why == "passive":
+        feed.role = Role.PASSIVE
+    assert bench.run(2 * APPLIED_MS) == []
+
+
+def read_on(bench: Bench, for_ms: int) -> list[CellEntry]:
+    """Let the active domain answer a read on every tick, and send it another one."""
+    found = []
+    for _ in range(for_ms // TICK_MS):
+        token = max(bench.feeds[ACTIVE].reading)
+        bench.answer_read(token)
+        bench.read(token + 1)
+        found += bench.tick(TICK_MS)
+    return found
+
+
+@pytest.mark.parametrize("restart", ["never", "pause", "sleep"])
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_a_domain_that_answers_reads_but_no_sync_is_suspected(restart: str, is_blocking: bool) -> None:
+    bench = Bench()
+    feed = bench.feeds[ACTIVE]
+    feed.is_syncing, feed.is_blocking = True, is_blocking
+    bench.read(1)
+    bench.tick(TICK_MS)
+    read_on(bench, TICK_MS)
+    if restart != "never":
+        read_on(bench, APPLIED_MS)
+        feed.power = Power.SUSPENDED if restart == "sleep" else Power.RUNNING
+        bench.tick(TICK_MS + (restart == "pause"))
+        feed.power = Power.RUNNING
+    assert read_on(bench, APPLIED_MS + EXECUTION_MS - TICK_MS) == []
+    assert read_on(bench, TICK_MS) == [NO_SYNC]
+
+
+def test_a_read_is_not_mistaken_for_the_request_with_the_same_number() -> None:
+    """The read was sent after the sync, so it does not extend its time."""
+    bench = Bench()
+    bench.feeds[ACTIVE].is_syncing, bench.feeds[ACTIVE].lanes = True, 2
+    bench.execute(is_stable=False)
+    bench.tick(TICK_MS)
+    bench.feeds[ACTIVE].executing.clear()
+    bench.read(1, 2)
+    assert read_on(bench, APPLIED_MS + EXECUTION_MS + TICK_MS) == [NO_SYNC]
+
+
+@pytest.mark.parametrize(("is_reading", "is_executing"), [(True, True), (True, False), (False, True)])
+def test_a_request_is_behind_a_read_only_if_both_are_outstanding(is_reading: bool, is_executing: bool) -> None:
+    bench = Bench()
+    if is_reading:
+        bench.read(1)
+    if is_executing:
+        bench.execute(is_stable=False)
+    assert bench.watch.is_behind_read(bench.feeds[ACTIVE]) is (is_reading and is_executing)

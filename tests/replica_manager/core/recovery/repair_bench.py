@@ -34,7 +34,7 @@ GOOD, BAD = [b"part 0", b"part 1"], [b"part 0", b"other"]
 class Bench:
     """A server, mostly the first one, of a cell with two servers or more."""
 
-    def __init__(self, f: int = 1, *, is_immediate: bool = True, server: int = 0) -> None:
+    def __init__(self, f: int = 1, *, is_immediate: bool = True, server: int = 0, extra_active: int = 0) -> None:
         self.cell = CellState(f, 100)
         self.buffer = UpdateBuffer()
         self.feeds = {
@@ -42,7 +42,7 @@ class Bench:
         }
         for feed in self.feeds.values():
             feed.on_linked(1, 0)
-        settings = RepairSettings(is_immediate, TIMEOUT_MS, FEED, settle_ms=SETTLE_MS)
+        settings = RepairSettings(is_immediate, TIMEOUT_MS, FEED, settle_ms=SETTLE_MS, extra_active=extra_active)
         self.need = FreshNeed(server, settings, self.cell, self.feeds, self.buffer)
         self.booting = Booting(server, settings, self.cell, self.feeds, self.need)
         self.repair = Repair(server, settings, self.cell, self.feeds, self.buffer, self.need, self.booting)

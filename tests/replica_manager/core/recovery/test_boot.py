@@ -19,12 +19,15 @@ from replica_manager.core.cell.entries import (
     encode_entry,
 )
 from replica_manager.core.cell.recoveries import RESILIENT
+from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.execution.power import Power, PowerAction
+from replica_manager.core.execution.tentative_feed import TentativeFeed
 from replica_manager.core.output import FreshBoot
 from replica_manager.core.recovery.repair import BACKOFF_MS_MIN
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.modes import Determinism, mode_of
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.recovery.repair_bench import (
     A0,
@@ -387,3 +390,61 @@ def test_the_fresh_domain_waits_for_the_state_of_the_point() -> None:
     point = bench.begin_point()
     feed = bench.feeds[FRESH]
     assert (feed.cursor, feed.is_expecting) == (point, True)
+
+
+@pytest.mark.parametrize("determinism", ["strict", "best-effort"])
+def test_a_fresh_domain_executes_tentatively_only_under_best_effort_determinism(determinism: Determinism) -> None:
+    bench = Bench()
+    bench.cell.mode = mode_of("spare", 1, determinism)
+    assert isinstance(bench.feeds[bench.boot()], TentativeFeed) is (determinism == "best-effort")
+
+
+def test_a_server_that_stays_without_domains_repairs_even_if_repairs_are_left_to_recoveries() -> None:
+    bench = Bench(is_immediate=False)
+    bench.cell.version = FIRST_VERSION_OF_REVIVAL
+    for domain in (P0, A0):
+        bench.order(Stopped(domain, "killed", 0, 0))
+    bench.tick()
+    bench.tick(SETTLE_MS)
+    assert bench.booted() == [FRESH]
+
+
+@pytest.mark.parametrize(
+    ("version", "is_halted", "is_destroyed"), [(3, True, True), (3, False, False), (2, True, False)]
+)
+def test_a_domain_that_boots_the_image_of_a_halted_roll_out_is_destroyed_at_once(
+    version: int, is_halted: bool, is_destroyed: bool
+) -> None:
+    """Otherwise the next roll-out could run a second unproven image."""
+    bench = Bench()
+    bench.cell.version = version
+    bench.cell.recoveries.begin_step(0, Role.ACTIVE, "image-2", 1)
+    bench.tick()
+    if is_halted:
+        bench.cell.recoveries.current = None
+    assert bench.tick() == []
+    assert bench.output.power == ([(FRESH, PowerAction.DESTROY)] if is_destroyed else [])
+    assert (bench.feeds[FRESH].power is Power.GONE) is is_destroyed
+
+
+def test_the_boot_of_a_repair_is_not_interrupted_when_the_image_changes() -> None:
+    bench = Bench()
+    bench.cell.version = FIRST_VERSION_OF_REVIVAL
+    bench.boot()
+    bench.cell.roll_outs.settled[0] = "image-2"
+    bench.tick()
+    assert (bench.repair.fresh, bench.output.power) == (FRESH, [])
+
+
+def test_an_extra_active_domain_that_is_wanted_is_no_future_passive_replica() -> None:
+    bench = Bench(extra_active=1)
+    bench.order(Promote(P0, 0))
+    bench.tick()
+    bench.tick(SETTLE_MS)
+    assert bench.booted() == [FRESH]
+
+
+def test_a_failed_boot_does_not_abort_an_ordinary_recovery() -> None:
+    bench = Bench()
+    bench.repair.on_gone(begin_recovery(bench), "killed", bench.now_ms, bench.output)
+    assert (bench.ordered(), bench.repair.fresh) == ([], None)

@@ -282,3 +282,31 @@ def test_a_learner_whose_fresh_domain_has_ended_starts_over_after_a_snapshot() -
     bench.feeds[fresh].on_gone()
     bench.repair.on_skipped(bench.output)
     assert bench.output.must_rejoin
+
+
+@pytest.mark.parametrize(("version", "former_through", "is_retired"), [(3, 9, False), (3, 2, True), (2, 9, True)])
+def test_a_learner_retires_no_domain_before_it_has_read_the_entries_of_its_earlier_runs(
+    version: int, former_through: int, is_retired: bool
+) -> None:
+    """A domain that is starting at an old log position may have got a role since."""
+    bench = joining(former_through)
+    bench.cell.version = version
+    bench.order(RepairPoint([FRESH], 0, 1))
+    assert [entry.domain for entry in bench.tick() if isinstance(entry, Stopped)] == ([FRESH] if is_retired else [])
+
+
+def test_a_learner_that_has_not_heard_of_its_earlier_runs_boots_nothing() -> None:
+    bench = Bench()
+    bench.order(ServerLeft(0, True))
+    bench.need.is_joining = True
+    bench.tick()
+    assert bench.booted() == []
+
+
+def test_a_learner_whose_point_was_delivered_does_not_start_over() -> None:
+    bench = joining()
+    bench.tick()
+    (entry,) = bench.link(FRESH)
+    bench.order(entry)
+    bench.tick(TIMEOUT_MS)
+    assert not bench.output.must_rejoin

@@ -3,6 +3,8 @@
 Source: SPARE §4.5; docs/protocol.md, L10.
 """
 
+import pytest
+
 from exec_wrapper.protocol.wire import Pong
 from replica_manager.core.cell.entries import (
     DomainReady,
@@ -18,6 +20,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
 from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.recovery.repair import BACKOFF_MS_MAX
+from replica_manager.protocol.peer_messages import Part
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.recovery.repair_bench import (
     A0,
@@ -377,3 +380,68 @@ def test_states_that_differ_after_a_part_went_in_are_one_failure_however_many_pa
         ordered += bench.give(P1, other, count=count)
     assert [type(entry) for entry in ordered] == [Stopped]
     assert bench.told().count("repair_retried") == 1
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize(("version", "is_blamed"), [(2, True), (3, False)])
+def test_a_donor_whose_activation_may_have_cancelled_its_snapshot_is_not_suspected(
+    is_loaded: bool, version: int, is_blamed: bool
+) -> None:
+    """No suspicion ends the wait for it then, so the attempt fails."""
+    bench = Bench()
+    point = recovery_point(bench)
+    bench.cell.version = version
+    if is_loaded:
+        bench.fill()
+        bench.sync()
+        bench.give(A1, GOOD)
+    bench.cell.table.change(bench.cell.domains[P0], Role.ACTIVE, "offered", point + 1)
+    bench.tick()
+    entries = bench.tick(TIMEOUT_MS)
+    suspected = {entry.domain for entry in entries if isinstance(entry, Suspected)}
+    assert suspected == (set() if is_loaded else {A0, A1, P1}) | ({P0} if is_blamed else set())
+    failures = [type(entry) for entry in entries if not isinstance(entry, Suspected)]
+    assert failures == ([RecoveryAborted] if not is_loaded else [] if is_blamed else [Stopped])
+
+
+def test_a_loaded_domain_waits_for_the_suspicion_of_a_silent_donor_whose_role_has_not_changed() -> None:
+    bench = Bench()
+    point = recovery_point(bench)
+    bench.cell.version = 3
+    bench.fill()
+    bench.sync()
+    bench.cell.table.change(bench.cell.domains[P0], Role.ACTIVE, "offered", point + 1)
+    bench.cell.table.change(bench.cell.domains[A1], Role.ACTIVE, "offered", point)
+    bench.tick()
+    assert bench.tick(TIMEOUT_MS) == [Suspected(A1, "it did not send its snapshot in time", point)]
+
+
+def test_a_domain_whose_recovery_is_being_aborted_for_too_many_differences_gets_no_further_attempt() -> None:
+    bench = Bench()
+    recovery_point(bench)
+    for donor, parts in ((A0, GOOD), (A1, GOOD), (P0, BAD)):
+        bench.give(donor, parts)
+    bench.put_in()
+    bench.give(P1, BAD)
+    assert [bench.tick(TIMEOUT_MS) for _ in range(5)] == [[]] * 5
+    assert not bench.repair.lacks_donors
+
+
+def test_a_partly_loaded_domain_that_is_being_retired_does_not_serve_a_repair() -> None:
+    bench = Bench()
+    recovery_point(bench)
+    bench.agree()
+    bench.order(RecoveryAborted(1, "late"))
+    bench.lose_passive()
+    bench.ordered()
+    assert bench.tick() == []
+
+
+def test_a_damaged_part_for_a_domain_that_is_being_retired_is_ignored() -> None:
+    bench = Bench()
+    point = recovery_point(bench)
+    bench.agree()
+    bench.order(RecoveryAborted(1, "late"))
+    bench.told()
+    bench.repair.on_part(Part(point, A0, 0, b"damaged"), bench.output)
+    assert bench.told() == []

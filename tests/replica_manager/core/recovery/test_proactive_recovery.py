@@ -332,3 +332,36 @@ def test_the_end_of_a_step_of_a_roll_out_is_reported_and_is_no_recovery_of_its_o
     assert (event.kind, event.data["image"], event.data["place"]) == (kind, "image-2", "active")
     assert bench.recovery.last is None
     assert bench.recovery.is_due(START_MS + 1_000)
+
+
+@pytest.mark.parametrize(
+    ("is_recovering", "damage", "is_unhurried"),
+    [
+        (True, "", True),
+        (False, "", False),
+        (True, "suspected", False),
+        (True, "retired", False),
+        (True, "no passive replica", False),
+    ],
+)
+def test_a_recovery_is_unhurried_only_if_it_replaces_no_missing_or_suspected_replica(
+    is_recovering: bool, damage: str, is_unhurried: bool
+) -> None:
+    bench = Bench()
+    table, domains = bench.cell.table, bench.cell.domains
+    if is_recovering:
+        bench.begin(Renewal(0))
+    if damage == "suspected":
+        table.suspect(domains[OLD], "late")
+    elif damage == "retired":
+        table.change(domains[OLD], Role.RETIRED, "killed", 1)
+    elif damage:
+        table.change(domains[SUCCESSOR], Role.ACTIVE, "promoted", 1)
+    assert bench.recovery.is_unhurried is is_unhurried
+
+
+def test_the_timeout_of_a_recovery_resumes_when_the_first_domain_is_loaded() -> None:
+    bench = Bench(RecoverySettings(timeout_ms=5_000))
+    bench.begin(Renewal(0, FRESH), Renewal(1, "s1.g3", is_filled=True), point=5)
+    assert bench.tick(START_MS) == []
+    assert bench.tick(START_MS + 5_000) == [RecoveryAborted(1, "no progress for 5 s")]

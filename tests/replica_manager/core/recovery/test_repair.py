@@ -577,3 +577,43 @@ def test_a_repair_that_succeeds_forgets_former_failures() -> None:
     bench.tick(BACKOFF_MS_MIN)
     bench.tick(SETTLE_MS)
     assert len(bench.booted()) == 1
+
+
+def test_three_disagreements_in_a_row_show_that_donors_are_lacking_until_a_snapshot_is_agreed() -> None:
+    bench = Bench()
+    bench.begin_point()
+    for _ in range(3):
+        assert not bench.repair.lacks_donors
+        (entry,) = disagree(bench)
+        bench.order(entry)
+    assert bench.repair.lacks_donors
+    bench.tick(60_000)
+    (fresh,) = bench.booted()
+    (entry,) = bench.link(fresh)
+    bench.order(entry)
+    bench.agree()
+    assert not bench.repair.lacks_donors
+    bench.order(Stopped(fresh, "killed", 0, 0))
+    bench.tick(60_000)
+    (entry,) = bench.link(*bench.booted())
+    for _ in range(2):
+        bench.order(entry)
+        (entry,) = disagree(bench)
+    assert not bench.repair.lacks_donors, "they are counted from zero"
+
+
+def test_the_wait_for_an_earlier_request_does_not_extend_the_deadline_of_the_donors() -> None:
+    """Once one snapshot is complete, further parts count as progress only for as long as that one took."""
+    bench = Bench()
+    fresh = bench.boot()
+    bench.order(OpenClient(bytes(16), 0), is_stable=False)
+    (entry,) = bench.link(fresh)
+    bench.order(entry, is_stable=False)
+    bench.tick(100 * TIMEOUT_MS)
+    bench.settle()
+    state = [b"0", b"1", b"2"]
+    bench.give(A0, state)
+    bench.tick(1)
+    bench.tick(1)
+    bench.give(P1, state, count=1)
+    assert Suspected(P1, "it did not send its snapshot in time", bench.cell.sequence) in bench.tick(TIMEOUT_MS)

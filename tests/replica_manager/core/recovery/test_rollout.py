@@ -94,8 +94,9 @@ class Bench:
             feed.on_linked(6, 5)
             feed.state_format = 1
             self.booted[record.domain] = OLD
+        self.dissenters: set[DomainId] = set()
         self.driver = RollOutDriver(
-            server, PROVING_VOTES, self.cell, self.feeds, self.requests, self.buffer, self.booted, ()
+            server, PROVING_VOTES, self.cell, self.feeds, self.requests, self.buffer, self.booted, self.dissenters
         )
         self.output = CoreOutput()
 
@@ -274,3 +275,16 @@ def test_the_current_step_of_a_roll_out_is_described() -> None:
     assert bench.driver.describe() == "waiting: server 0 has no clean passive domain"
     current.leave_out(0, "late")
     assert bench.driver.describe() == "finishing"
+
+
+def test_a_domain_that_was_outvoted_proves_no_image() -> None:
+    bench = Bench()
+    bench.prove()
+    bench.dissenters.add(A0)
+    assert not any(isinstance(entry, ProveImage) for entry in bench.tick())
+
+
+def test_only_the_server_of_the_proving_domain_counts_its_votes() -> None:
+    bench = Bench(server=1)
+    bench.prove()
+    assert (bench.tick(), bench.driver.proof) == ([], None)
