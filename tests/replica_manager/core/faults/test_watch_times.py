@@ -132,9 +132,13 @@ def test_the_time_begins_with_the_first_look_at_a_domain(owed: dict[str, int]) -
     assert bench.tick(0) == []
 
 
-def test_the_first_request_of_all_is_not_late_at_the_first_look() -> None:
+@pytest.mark.parametrize("state", ["stable", "open", "behind a read"])
+def test_the_first_request_of_all_is_not_late_at_the_first_look(state: str) -> None:
     bench = Bench(is_watching=False)
-    bench.execute(is_stable=True)
+    bench.execute(is_stable=state != "open")
+    if state == "behind a read":
+        bench.feeds[ACTIVE].executing.clear()
+        bench.read(1)
     assert bench.tick(0) == []
     assert bench.stopped == []
 
