@@ -44,7 +44,7 @@ def test_a_server_resumes_when_the_other_has_heard_of_this_process(
     own: MemberId, other: MemberId, campaign_ms: int
 ) -> None:
     server, boot = restarted(own)
-    server.advance(1_000)
+    server.advance(200)
     server.receive(other, Starting(1, 1, 70, ((own.number, boot),)))
     server.clear()
     server.advance(campaign_ms)

@@ -6,7 +6,7 @@ from agreement.changes import ServerLeft, WitnessReplaced
 from agreement.identifiers import Ballot, MemberId
 from agreement.output import LeaderChanged, ServerSuspected
 from agreement.paxos.context import Role
-from agreement.paxos.messages import Accept, CatchUp, Forward, Nack, Prepare, Promise, Superseded
+from agreement.paxos.messages import Accept, CatchUp, Forward, Heartbeat, Nack, Prepare, Promise, Superseded
 from tests.agreement.scripted import FIRST, S0, S1, S2, W0, W1, ScriptedServer, batch, ending, leader
 
 NEVER_MS = 60_000
@@ -293,6 +293,18 @@ def test_a_leader_without_a_quorum_outbids_a_higher_ballot_only_after_a_timeout(
     assert server.sent(Prepare)[0].ballot == Ballot(8, S0)
 
 
+@pytest.mark.parametrize("cause", ["timeout", "refusal"])
+def test_a_new_ballot_is_in_force_before_the_next_input_even_if_no_output_was_taken(cause: str) -> None:
+    server = ScriptedServer(S1)
+    if cause == "timeout":
+        server.now_ms += 600
+        server.core.on_timer(server.now_ms)
+    else:
+        server.lead().core.receive(S0, Nack(1, 1, Ballot(1, S1), Ballot(2, S0)), server.now_ms)
+    server.receive(S0, Heartbeat(1, 1, FIRST if cause == "timeout" else Ballot(2, S0), -1, 1))
+    assert (server.core.leader, server.receivers(Nack)) == (None, [S0])
+
+
 def test_a_refusal_decides_no_slot() -> None:
     server = candidate()
     server.receive(S1, Nack(1, 1, FIRST, Ballot(7, S1)))
@@ -309,6 +321,16 @@ def test_the_leader_of_a_configuration_campaigns_at_once_in_the_next() -> None:
     server.want(WitnessReplaced(0, 2))
     server.vote(S1, through=0)
     assert server.sent(Prepare) == [Prepare(2, 1, FIRST, 0, server.core.configuration)]
+
+
+def test_a_leader_that_is_left_alone_campaigns_too_and_leads_once_its_ballot_is_durable() -> None:
+    server = leader()
+    server.want(ServerLeft(1, fenced=True))
+    server.is_disk_hung = True
+    server.vote(W0, through=0)
+    roles = [server.core.role]
+    server.sync()
+    assert [*roles, server.core.role] == [Role.CANDIDATE, Role.LEADER]
 
 
 def test_a_follower_has_no_leader_in_a_new_configuration_and_promises_to_any_candidate() -> None:

@@ -300,7 +300,7 @@ def test_a_pause_of_the_leader_does_not_count_as_silence_of_the_others() -> None
 
 
 def test_a_leader_steps_down_when_a_write_has_hung_for_the_crash_timeout_and_then_waits() -> None:
-    server = leader()
+    server = leader(election_ms=2_400)
     server.answering = {S1}
     server.advance(500)
     server.is_disk_hung = True
@@ -308,7 +308,7 @@ def test_a_leader_steps_down_when_a_write_has_hung_for_the_crash_timeout_and_the
     server.advance(2_100)
     (stepped_down_ms,) = server.reported_ms(LeaderChanged)
     assert stepped_down_ms == 2_550  # the first heartbeat after the write starts the count
-    server.advance(549)
+    server.advance(2_349)
     assert server.core.role is Role.FOLLOWER
 
 

@@ -263,6 +263,14 @@ def test_a_departing_server_repeats_the_decision_and_delivers_nothing() -> None:
     assert (server.delivered, server.core.is_member) == ([], True)
 
 
+def test_a_departing_server_asks_for_the_log_of_a_leader_that_knows_the_decision() -> None:
+    server = follower()
+    server.accept(0, ending(OWN_DEPARTURE))
+    server.heartbeat(decided=0)
+    server.advance(50)
+    assert server.sent(CatchUp, S0) == [CatchUp(1, 1, 0)]
+
+
 @pytest.mark.parametrize("news", ["superseded", "log"])
 def test_a_departing_server_leaves_when_another_server_knows_the_decision(news: str) -> None:
     server = departing()

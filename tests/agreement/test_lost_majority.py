@@ -6,6 +6,7 @@ from agreement.changes import ServerJoined, ServerLeft
 from agreement.identifiers import MemberId
 from agreement.paxos.records import PREFIX, PREFIX_END, read_storage, undo_departure
 from tests.agreement.local_cell import S0, S1, S2, W0, LocalCell
+from tests.agreement.scripted import ScriptedServer, ending
 
 
 def cell_of(tolerated_faults: int = 1) -> LocalCell:
@@ -99,3 +100,13 @@ def test_a_server_that_has_left_continues_from_just_before_its_departure() -> No
     cell.advance(10_000)
     assert cell.node(S1).configuration.server_ids == (S1,)
     assert entries(cell, S1) == [b"before"]
+
+
+def test_a_candidate_does_not_continue_without_a_lost_server_that_has_since_rejoined() -> None:
+    """The operator's declaration was about the former incarnation. The new one may be running behind a partition."""
+    server = ScriptedServer(S0)
+    server.restart(vouched=(1,))
+    server.learn(ending(ServerLeft(1, fenced=True)))
+    server.learn(ending(ServerJoined(1, 5, b"")))
+    server.advance(5_000)
+    assert not server.core.is_leader

@@ -6,6 +6,7 @@ from agreement.changes import ServerLeft, WitnessReplaced
 from agreement.errors import EntryTooLarge, NotAMember, ProposalQueueFull
 from agreement.identifiers import Ballot
 from agreement.paxos.messages import Forward, encode_message
+from agreement.paxos.origin import ENTRY_OVERHEAD_BYTES
 from tests.agreement.scripted import S0, S1, ScriptedServer, batch, ending, entry, follower
 
 
@@ -45,9 +46,10 @@ def test_no_entry_is_forwarded_before_the_restart_is_durable() -> None:
     server.restart()
     server.heartbeat()
     server.propose(b"x")
-    assert not server.sent(Forward)
+    server.advance(100)
     server.sync()
-    assert len(server.sent(Forward)) == 1
+    server.advance(250)
+    assert server.sent_ms(Forward) == [100, 350]
 
 
 @pytest.mark.parametrize(
@@ -56,6 +58,7 @@ def test_no_entry_is_forwarded_before_the_restart_is_durable() -> None:
         ([400, 400, 400, 400, 400], [[1, 2], [3, 4], [5]]),
         ([2_000, 10, 2_000], [[1], [2], [3]]),
         ([500, 500], [[1], [2]]),
+        ([500, 500 - ENTRY_OVERHEAD_BYTES] * 2, [[1, 2], [3, 4]]),
     ],
 )
 def test_a_long_queue_is_forwarded_in_parts(sizes: list[int], pieces: list[list[int]]) -> None:
@@ -158,3 +161,14 @@ def test_a_removed_server_drops_its_entries_and_takes_no_more() -> None:
     assert server.core.undelivered_count == 0
     with pytest.raises(NotAMember):
         server.propose(b"x")
+
+
+def test_an_entry_that_is_delivered_while_there_is_no_leader_leaves_no_timer() -> None:
+    server = follower()
+    server.propose(b"x")
+    server.learn(ending(WitnessReplaced(0, 2)))
+    server.advance(100)
+    election_ms = server.core.next_timer_ms()
+    server.learn(batch(1, origin=S1))
+    server.advance(100)
+    assert (server.core.undelivered_count, server.core.next_timer_ms()) == (0, election_ms)

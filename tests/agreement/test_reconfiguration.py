@@ -179,6 +179,30 @@ def test_only_a_fenced_peer_in_a_cell_without_witnesses_is_excused_from_the_quor
     assert server.delivered == [entry(1)]
 
 
+def test_a_server_that_declares_itself_fenced_still_needs_its_own_vote() -> None:
+    server = follower(has_witnesses=False)
+    server.want(fenced(1))
+    server.is_disk_hung = True
+    server.accept(0, batch(1))
+    server.vote(S0, through=0)
+    assert not server.delivered
+
+
+def test_a_server_outside_the_configuration_only_passes_fences_on() -> None:
+    server = follower(servers=3, has_witnesses=False)
+    server.learn(ending(evicted(1)))
+    server.want(fenced(0))
+    server.want(fenced(2))
+    assert still_requested(server) == [fenced(0), fenced(2)]
+
+
+def test_a_removed_server_cannot_declare_a_member_lost() -> None:
+    server = follower(servers=3)
+    server.learn(ending(evicted(1)))
+    server.restart(vouched=(2,))
+    assert not still_requested(server)
+
+
 def test_with_witnesses_a_fence_does_not_raise_the_quorum() -> None:
     server = leader(servers=3)
     server.want(fenced(2))
@@ -277,6 +301,12 @@ def test_with_two_silent_servers_the_leader_probes_the_witnesses_before_it_remov
     assert (server.changes_proposed(), len(server.sent(Accept, W0))) == ([], 1)  # only the timer can judge silence
     server.advance(50)
     assert server.changes_proposed() == [evicted(1)]
+
+
+def test_witnesses_are_not_probed_before_they_are_in_use() -> None:
+    server = leader(servers=3, witness_timeout_ms=2_500, election_ms=3_000)
+    server.advance(2_500)
+    assert server.sent_ms(Accept, S1) == [2_500]
 
 
 def test_without_witnesses_a_silent_server_may_be_evicted_although_another_is_silent_too() -> None:

@@ -9,6 +9,7 @@ from agreement.output import LimitReached, SnapshotInstalled
 from agreement.paxos.context import Role
 from agreement.paxos.messages import CatchUp, HeartbeatAck, LogPart, Nack, SnapshotPart, SnapshotPull
 from agreement.paxos.records import BaseRecord
+from agreement.paxos.snapshot_transfer import PULLS_MAX
 from tests.agreement.scripted import FIRST, S0, S1, S2, ScriptedServer, batch, ending, entry, follower
 
 SECOND = Ballot(2, S0)
@@ -136,9 +137,19 @@ def test_a_stalled_transfer_is_given_up_and_only_then_is_the_log_requested_again
     server.offer_snapshot(after_slots(server, 5), parts=2)
     server.advance(4_000)
     pulls_ms = server.sent_ms(SnapshotPull)
-    assert 2 < len(pulls_ms) < 12
+    assert len(pulls_ms) == 1 + PULLS_MAX
     assert [*pulls_ms, server.sent_ms(CatchUp)[0]] == [250 * count for count in range(len(pulls_ms) + 1)]
     assert set(pulled(server)) == {1}
+    server.offer_snapshot(after_slots(server, 5))
+    assert server.reported(SnapshotInstalled)
+
+
+def test_a_missing_part_is_requested_again_although_the_log_has_advanced_meanwhile() -> None:
+    server = lagging()
+    server.offer_snapshot(after_slots(server, 9), parts=2)
+    server.learn(*[batch()] * 4, first_slot=1)
+    server.advance(250)
+    assert server.sent_ms(SnapshotPull) == [0, 250]
 
 
 def test_each_part_that_arrives_renews_all_attempts() -> None:
@@ -293,3 +304,20 @@ def test_a_promise_made_after_a_lost_snapshot_holds_when_the_log_reaches_its_con
     server.learn(ending(REPLACED), first_slot=1)
     server.prepare(FIRST)
     assert server.sent(Nack) == [Nack(2, 1, FIRST, SECOND)]
+
+
+def test_outvoted_records_of_a_later_configuration_are_not_replayed_after_compaction_up_to_its_start() -> None:
+    server = lagging()
+    second = server.cell.after(REPLACED)
+    server.offer_snapshot(BaseRecord(second, 0, 2, ((0, 1),)))
+    server.accept(0, batch(2, payload=b"outvoted"))
+    server.heartbeat(SECOND, decided=0)
+    server.advance(500)
+    server.offer_snapshot(BaseRecord(second, 1, 3, ((0, 2),)))
+    server.accept(1, batch(3), SECOND, first=1)
+    assert len(server.reported(SnapshotInstalled)) == 2
+    server.restart()
+    server.learn(ending(REPLACED), first_slot=1)
+    server.compact(2)
+    server.restart()
+    assert (server.delivered, server.core.configuration) == ([], second)

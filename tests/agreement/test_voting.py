@@ -104,12 +104,13 @@ def test_a_repeated_proposal_is_answered_without_a_write(is_decided: bool) -> No
     assert (server.sent(Accepted), server.writes, server.sent(LogPart)) == ([Accepted(1, 1, FIRST, 0, 0)], [], [])
 
 
-def test_a_vote_from_before_a_restart_is_reported_when_the_proposal_is_repeated() -> None:
+def test_a_vote_from_before_a_restart_is_reported_and_counted_when_the_proposal_is_repeated() -> None:
     server = follower()
     server.accept(0, batch(1))
     server.restart()
+    server.vote(S0, through=0, ballot=FIRST)
     server.accept(0, batch(1))
-    assert server.sent(Accepted) == [Accepted(1, 1, FIRST, 0, 0)]
+    assert (server.sent(Accepted), server.delivered) == ([Accepted(1, 1, FIRST, 0, 0)], [entry(1)])
 
 
 def test_a_proposal_in_a_higher_ballot_replaces_the_vote() -> None:

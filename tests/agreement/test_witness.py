@@ -174,6 +174,7 @@ def test_a_proposal_for_a_released_slot_gets_no_vote_and_the_later_votes_are_rep
 def test_a_released_configuration_is_discarded_and_answered_with_the_current_one(is_restarted: bool) -> None:
     witness = ScriptedWitness()
     accept(witness, 0)
+    accept(witness, 1)
     accept(witness, 0, number=2)
     release(witness, -1, number=2)
     if is_restarted:

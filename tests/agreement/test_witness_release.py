@@ -51,6 +51,14 @@ def test_every_witness_of_the_cell_is_told_of_a_new_configuration_until_it_confi
     assert (server.sent_ms(Release, W0), server.sent_ms(Release, W1)) == ([50], [50, 300, 800, 1_800])
 
 
+def test_a_new_configuration_releases_no_slot_that_only_the_other_servers_have() -> None:
+    server = ScriptedServer(S0)
+    server.learn(ending(WitnessReplaced(0, 2)))
+    server.answering, server.peers_durable = {S1}, (2, 0)
+    server.lead().advance(50)
+    assert [release.through for release in server.sent(Release)] == [-1]
+
+
 def test_a_silent_witness_is_still_told_once_a_minute() -> None:
     server = leader_of_the_second_configuration(
         heartbeat_ms=10_000, election_ms=20_000, crash_timeout_ms=30_000, resend_ms=40_000
