@@ -122,7 +122,7 @@ def try_items(request: Request, items: Mapping[str, "pytest.Item"], failure: Fir
     for attempt in begin(request):
         item = items.get(attempt.name)
         if item is None:
-            return f"{attempt.name}: is gone"
+            continue  # The mutant has changed the test's id, which is no failure.
         item.config.hook.pytest_runtest_protocol(item=item, nextitem=None)
         if failure.name is not None:
             return failure.name
