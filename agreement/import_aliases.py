@@ -5,7 +5,7 @@ uses only current paths, as every member of a cell does, never loads these table
 this package depends on no other one.
 """
 
-import importlib
+import importlib.util
 import sys
 from collections.abc import Mapping, Sequence
 from functools import reduce
@@ -25,7 +25,9 @@ def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) 
 
     Args:
         package: name of a top-level package.
-        modules: the current path of each former module. An empty path stands for a former package.
+        modules: the current path of each former module. An empty path stands for a former package. So does
+            `PACKAGE.*`, which also says where those of its modules are that have kept their names.
+
         names: the current `module:name` of each former `module:name` that was renamed or lives in another module.
             A former name may be `Class.member`.
     """
@@ -60,16 +62,17 @@ class _AliasImporter:
         self._names = names
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._modules:
+        if (current := self._current_path(name)) is None:
             return None
-        return ModuleSpec(name, self, is_package=not self._modules[name])  # type: ignore[arg-type]
+        return ModuleSpec(name, self, is_package=not current)  # type: ignore[arg-type]
+
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, placeholder: ModuleType) -> None:
         former = placeholder.__name__
-        current = self._modules[former]
+        current = self._current_path(former)
         module = importlib.import_module(current, self._package) if current else placeholder
         for former_name, current_name in self._names.items():
             former_module, _, attribute = former_name.partition(":")
@@ -77,6 +80,15 @@ class _AliasImporter:
                 *owners, last = attribute.split(".")
                 setattr(reduce(getattr, owners, module), last, self._resolve(current_name))
         sys.modules[former] = module
+
+    def _current_path(self, name: str) -> str | None:
+        """Return where a former module is now, an empty path for a former package, and None for any other name."""
+        if name in self._modules:
+            return "" if self._modules[name].endswith("*") else self._modules[name]
+        package, _, module = name.rpartition(".")
+        pattern = self._modules.get(package, "")
+        path = pattern.replace("*", module)
+        return path if pattern.endswith("*") and importlib.util.find_spec(path, self._package) else None
 
     def _resolve(self, name: str) -> object:
         module, _, attribute = name.partition(":")
