@@ -108,7 +108,8 @@ def connect(config: Config, member: MemberId, timeout_s: float = ANSWER_TIMEOUT_
     except ControlTimeout:
         raise
     except ControlUnavailable as error:
-        if is_local(config, member) and not (_is_foreign_socket(error) and os.path.exists(operator_file(config))):
+        is_foreign_socket = isinstance(error.__cause__, PermissionError)
+        if is_local(config, member) and not (is_foreign_socket and os.path.exists(operator_file(config))):
             raise
     else:
         return _introduce(client) if _via.get() else client
@@ -227,7 +228,3 @@ def _introduce(client: ControlClient) -> ControlClient:
             client.close()
             raise
     return client
-
-
-def _is_foreign_socket(error: ControlUnavailable) -> bool:
-    return isinstance(error.__cause__, PermissionError)

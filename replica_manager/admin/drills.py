@@ -7,7 +7,6 @@ import contextlib
 import secrets
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 import msgspec
 
@@ -93,7 +92,7 @@ def run_drill(
         ControlUnavailable: a server did not respond before the fault, or the domain's server did not afterwards.
     """
     order = plan_drill(config, kind, domain, wait_s=wait_s)
-    host, parameters = int(server_of(DomainId(order.domain))), _parameters(order)
+    host, parameters = int(server_of(DomainId(order.domain))), msgspec.structs.asdict(order)
     with contextlib.ExitStack() as stack:
         clients = {}
         for server in sorted(one.id for one in config.server):
@@ -114,17 +113,13 @@ def _connect(config: Config, server: int) -> ControlClient:
     return connect(config, MemberId.server(server), ANSWER_TIMEOUT_S)
 
 
-def _parameters(order: DrillOrder) -> dict[str, Any]:
-    return msgspec.structs.asdict(order)
-
-
 def _has_probe(config: Config) -> bool:
     return config.service.listen == "http" and bool(config.drills.probe_path)
 
 
 def _check(client: ControlClient, server: int, order: DrillOrder) -> None:
     try:
-        client.call("drill_check", **_parameters(order))
+        client.call("drill_check", **msgspec.structs.asdict(order))
     except RequestRefused as error:
         if error.code != "not_found":
             raise

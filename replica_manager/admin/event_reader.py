@@ -185,7 +185,11 @@ class _Follower:
                     self._copy(member, client)
                 if self._config.cell.kind == "one-machine" or self._stopped.wait(RECONNECT_S):
                     return
-                client = self._reconnect(member)
+                try:
+                    client = connect(self._config, member, ANSWER_TIMEOUT_S)
+                except ControlError:
+                    client = None
+
         finally:
             self.arrived.put((member, None))
 
@@ -194,12 +198,6 @@ class _Follower:
         self._stopped.set()
         while not self.arrived.empty():
             self.arrived.get_nowait()
-
-    def _reconnect(self, member: MemberId) -> ControlClient | None:
-        try:
-            return connect(self._config, member, ANSWER_TIMEOUT_S)
-        except ControlError:
-            return None
 
     def _copy(self, member: MemberId, client: ControlClient) -> None:
         since_id = self._newest_id.get(member, -1)

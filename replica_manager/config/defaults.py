@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from images.manifest import stored_image_name
-from replica_manager.config.address_plan import plan_addresses
+from replica_manager.config.address_plan import AddressPlan, Endpoint, plan_addresses
 from replica_manager.config.findings import Report
 from replica_manager.config.schema import CellSection, Config, HypervisorSection, ServerSection, WitnessSection
 from replica_manager.protocol.modes import mode_of
@@ -129,13 +129,9 @@ def _complete_server(server: ServerSection, config: Config, cell: CellSection, d
 
 def _with_addresses(config: Config) -> Config:
     """Return the one-machine cell `config` with automatically assigned addresses."""
-    if config.cell.network == "loopback":
-        is_framed_apart = config.service.listen == "http"
-        servers = [_on_loopback(server, is_framed_apart=is_framed_apart) for server in config.server]
-        witnesses = [_witness_on_loopback(witness) for witness in config.witness]
-        return replace(config, server=servers, witness=witnesses)
+    is_loopback = config.cell.network == "loopback"
     try:
-        plan = plan_addresses(config)
+        plan = _loopback_plan(config) if is_loopback else plan_addresses(config)
     except ValueError:
         return config  # an id is out of range; `member_rules` reports that
     return replace(
@@ -146,6 +142,7 @@ def _with_addresses(config: Config) -> Config:
                 public_address=one.public_address or str(plan.public[one.id]),
                 framed_address=one.framed_address or (str(plan.framed[one.id]) if plan.framed else ""),
                 private_address=one.private_address or str(plan.private[MemberId.server(one.id)]),
+                admin_address=one.admin_address or (str(_loopback(LOOPBACK_ADMIN_PORT, one.id)) if is_loopback else ""),
             )
             for one in config.server
         ],
@@ -156,24 +153,16 @@ def _with_addresses(config: Config) -> Config:
     )
 
 
-def _on_loopback(server: ServerSection, *, is_framed_apart: bool) -> ServerSection:
-    framed = _loopback(LOOPBACK_FRAMED_PORT, server.id) if is_framed_apart else ""
-    return replace(
-        server,
-        public_address=server.public_address or _loopback(LOOPBACK_PUBLIC_PORT, server.id),
-        framed_address=server.framed_address or framed,
-        private_address=server.private_address or _loopback(LOOPBACK_PRIVATE_PORT, server.id),
-        admin_address=server.admin_address or _loopback(LOOPBACK_ADMIN_PORT, server.id),
-    )
+def _loopback_plan(config: Config) -> AddressPlan:
+    public = {one.id: _loopback(LOOPBACK_PUBLIC_PORT, one.id) for one in config.server}
+    framed = {one.id: _loopback(LOOPBACK_FRAMED_PORT, one.id) for one in config.server}
+    private = {MemberId.server(one.id): _loopback(LOOPBACK_PRIVATE_PORT, one.id) for one in config.server}
+    private |= {MemberId.witness(one.id): _loopback(LOOPBACK_WITNESS_PORT, one.id) for one in config.witness}
+    return AddressPlan(public, framed if config.service.listen == "http" else {}, private)
 
 
-def _witness_on_loopback(witness: WitnessSection) -> WitnessSection:
-    address = witness.private_address or _loopback(LOOPBACK_WITNESS_PORT, witness.id)
-    return replace(witness, private_address=address)
-
-
-def _loopback(first_port: int, member: int) -> str:
-    return f"127.0.0.1:{first_port + member}"
+def _loopback(first_port: int, member: int) -> Endpoint:
+    return Endpoint("127.0.0.1", first_port + member)
 
 
 def _default_runtime_dir(name: str) -> str:

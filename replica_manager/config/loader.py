@@ -34,7 +34,9 @@ def load(path: Path) -> Config:
         ConfigError: the file cannot be read or has errors. `findings` lists all of them.
     """
     config, report = examine(path)
-    _raise_errors(path, report)
+    if any(finding.severity == "error" for finding in report.findings):
+        raise ConfigError(str(path), report.in_file_order())
+
     return config
 
 
@@ -114,9 +116,3 @@ def read_text(path: Path) -> str | Finding:
         return decode_text(content)
     except NotText as error:
         return Finding("error", error.line, "", str(error), error.hint)
-
-
-def _raise_errors(path: Path, report: Report) -> None:
-    findings = report.in_file_order()
-    if any(finding.severity == "error" for finding in findings):
-        raise ConfigError(str(path), findings)

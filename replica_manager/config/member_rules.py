@@ -2,7 +2,7 @@
 
 import itertools
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from agreement.identifiers import MemberId
@@ -29,8 +29,19 @@ OWN_ADDRESSES = frozenset(("127.0.0.1", "::1", "localhost", ANY_ADDRESS, "::"))
 
 def check_members(config: Config, report: Report) -> None:
     """Report missing or conflicting member settings in the complete configuration `config`."""
-    for rule in _RULES:
-        rule(config, report)
+    _check_server_count(config, report)
+    _check_witness_count(config, report)
+    _check_ids(config, report)
+    _check_addresses(config, report)
+    _check_wildcards(config, report)
+    _check_chosen_addresses(config, report)
+    _check_framed_addresses(config, report)
+    _check_hosts(config, report)
+    _check_reach(config, report)
+    _check_fault_domains(config, report)
+    _check_storage(config, report)
+    _check_socket_length(config, report)
+    _check_directories_apart(config, report)
 
 
 def _check_server_count(config: Config, report: Report) -> None:
@@ -68,11 +79,9 @@ def _check_witness_count(config: Config, report: Report) -> None:
 
 
 def _check_ids(config: Config, report: Report) -> None:
-    groups: Sequence[tuple[str, Sequence[ServerSection | WitnessSection]]] = (
-        ("server", config.server),
-        ("witness", config.witness),
-    )
-    for section, members in groups:
+    for section in ("server", "witness"):
+        members: Sequence[ServerSection | WitnessSection] = getattr(config, section)
+
         seen: dict[int, int] = {}
         for index, member in enumerate(members):
             path: KeyPath = (section, index, "id")
@@ -84,21 +93,22 @@ def _check_ids(config: Config, report: Report) -> None:
             seen.setdefault(member.id, index)
 
 
+def _members(config: Config) -> dict[KeyPath, ServerSection | WitnessSection]:
+    """Return the section of each server and then of each witness, by its key path."""
+    return {(kind, index): one for kind in ("server", "witness") for index, one in enumerate(getattr(config, kind))}
+
+
 def _addresses(config: Config) -> Iterator[tuple[KeyPath, str, str]]:
     """Yield the key path, the text and the host or namespace of every address.
 
     Two equal `OWN_ADDRESSES` conflict only within the same host or namespace.
     """
     has_own_networks = config.cell.kind == "one-machine" and config.cell.network == "namespaces"
-    for index, server in enumerate(config.server):
-        place = f"s{index}" if has_own_networks else server.host
+    for path, member in _members(config).items():
+        place = render_path(path) if has_own_networks else member.host
         for key in ("public_address", "framed_address", "private_address", "publish", "admin_address", MANAGEMENT):
-            if text := getattr(server, key):
-                yield ("server", index, key), text, "" if key == "publish" else place
-    for index, witness in enumerate(config.witness):
-        for key in ("private_address", "admin_address", MANAGEMENT):
-            if text := getattr(witness, key):
-                yield ("witness", index, key), text, f"w{index}" if has_own_networks else witness.host
+            if text := getattr(member, key, ""):  # a witness has only some of them
+                yield (*path, key), text, "" if key == "publish" else place
 
 
 def _check_addresses(config: Config, report: Report) -> None:
@@ -144,9 +154,7 @@ def _check_chosen_addresses(config: Config, report: Report) -> None:
         return  # an id is out of range; `_check_ids` reports that
     hint = "remove this key; use `publish` to open a port of this machine to clients"
     for path, text, _ in _addresses(config):
-        member = (
-            MemberId.server(_id_at(config, path)) if path[0] == "server" else MemberId.witness(_id_at(config, path))
-        )
+        member = (MemberId.server if path[0] == "server" else MemberId.witness)(_members(config)[path[:2]].id)
         chosen = {
             "public_address": plan.public.get(member.number),
             "framed_address": plan.framed.get(member.number),
@@ -156,11 +164,6 @@ def _check_chosen_addresses(config: Config, report: Report) -> None:
             report.error(
                 path, "a one-machine cell with namespaces assigns its addresses itself", hint, uses=(KIND, NETWORK)
             )
-
-
-def _id_at(config: Config, path: KeyPath) -> int:
-    members: Sequence[ServerSection | WitnessSection] = config.server if path[0] == "server" else config.witness
-    return members[int(path[1])].id
 
 
 def _check_framed_addresses(config: Config, report: Report) -> None:
@@ -221,18 +224,14 @@ def _check_fault_domains(config: Config, report: Report) -> None:
     """Warn about members that share a host or rack: one failure there counts as two faults."""
     if config.cell.kind != "hosts":
         return
-    members: list[tuple[KeyPath, ServerSection | WitnessSection]] = [
-        *((("server", index), server) for index, server in enumerate(config.server)),
-        *((("witness", index), witness) for index, witness in enumerate(config.witness)),
-    ]
-    for key, what in (("host", "host"), ("rack", "rack")):
+    for key in ("host", "rack"):
         seen: dict[str, KeyPath] = {}
-        for path, member in members:
+        for path, member in _members(config).items():
             value = getattr(member, key)
             if value and (other := seen.setdefault(value, path)) != path:
                 report.warning(
                     (*path, key),
-                    f"on the same {what} `{value}` as {other[0]}[{other[1]}]: if it fails, two members fail at once",
+                    f"on the same {key} `{value}` as {other[0]}[{other[1]}]: if it fails, two members fail at once",
                 )
 
 
@@ -255,7 +254,7 @@ def _check_storage(config: Config, report: Report) -> None:
             path = ("server", index, "storage")
             other = seen.setdefault(directory, path)
             # Default directories are named after the id. A missing or repeated id has its own error.
-            if other != path and (report.is_given(path) or server.id != _id_at(config, other)):
+            if other != path and (report.is_given(path) or server.id != _members(config)[other[:2]].id):
                 report.error(path, f"{directory} is already used by server[{other[1]}]", uses=(other, KIND))
 
 
@@ -282,20 +281,3 @@ def _check_directories_apart(config: Config, report: Report) -> None:
             "must differ from state_dir, because `spare cell down` empties runtime_dir",
             uses=(("cell", "state_dir"),),
         )
-
-
-_RULES: Sequence[Callable[[Config, Report], None]] = (
-    _check_server_count,
-    _check_witness_count,
-    _check_ids,
-    _check_addresses,
-    _check_wildcards,
-    _check_chosen_addresses,
-    _check_framed_addresses,
-    _check_hosts,
-    _check_reach,
-    _check_fault_domains,
-    _check_storage,
-    _check_socket_length,
-    _check_directories_apart,
-)

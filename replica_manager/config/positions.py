@@ -7,7 +7,7 @@ Source: TOML 1.0.0.
 import re
 import tomllib
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 KeyPath = tuple[str | int, ...]
 """Keys and list indices from the top of the file: `("server", 1, "id")`."""
@@ -16,11 +16,13 @@ _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _BARE_VALUE = re.compile(r"[^,\]}\n#]*")
 _BLANK = re.compile(r"[ \t]*")
 _BLANK_LINES = re.compile(r"(?:[ \t\r\n]|#[^\n]*)*")
-_STRINGS = (
-    re.compile(r'"""(?:\\.|[^\\])*?"""(?:"{1,2}(?!"))?', re.DOTALL),
-    re.compile(r"'''.*?'''(?:'{1,2}(?!'))?", re.DOTALL),
-    re.compile(r'"(?:\\.|[^"\\\n])*"'),
-    re.compile(r"'[^'\n]*'"),
+_SEPARATORS = re.compile(r"(?:[ \t\r\n,]|#[^\n]*)*")
+_STRING = re.compile(
+    r'"""(?:\\.|[^\\])*?"""(?:"{1,2}(?!"))?'
+    r"|'''.*?'''(?:'{1,2}(?!'))?"
+    r'|"(?:\\.|[^"\\\n])*"'
+    r"|'[^'\n]*'",
+    re.DOTALL,
 )
 
 
@@ -105,16 +107,8 @@ class _Scanner:
     def _key(self) -> str:
         if self._text[self._at] not in "\"'":
             return self._skip(_BARE_KEY)
-        quoted = self._string()
+        quoted = self._skip(_STRING)
         return str(tomllib.loads(f"key = {quoted}")["key"])
-
-    def _string(self) -> str:
-        for pattern in _STRINGS:
-            match = pattern.match(self._text, self._at)
-            if match is not None:
-                self._at = match.end()
-                return match.group()
-        raise AssertionError("a string that tomllib accepted is always terminated")
 
     def _key_value(self, table: KeyPath) -> None:
         start = self._at
@@ -129,37 +123,24 @@ class _Scanner:
     def _value(self, path: KeyPath) -> None:
         first = self._text[self._at]
         if first in "\"'":
-            self._string()
+            self._skip(_STRING)
         elif first == "[":
-            self._array(path)
+            for index, start in enumerate(self._elements("]")):
+                self._note((*path, index), start)
+                self._value((*path, index))
+
         elif first == "{":
-            self._inline_table(path)
+            for _ in self._elements("}"):
+                self._key_value(path)
+
         else:
             self._skip(_BARE_VALUE)
 
-    def _array(self, path: KeyPath) -> None:
+    def _elements(self, closing: str) -> Iterator[int]:
+        """Yield the start of each element of an array or inline table. The caller reads the element."""
         self._at += 1
-        index = 0
-        while True:
-            self._skip(_BLANK_LINES)
-            if self._text[self._at] == "]":
-                self._at += 1
-                return
-            if self._text[self._at] == ",":
-                self._at += 1
-                continue
-            self._note((*path, index), self._at)
-            self._value((*path, index))
-            index += 1
-
-    def _inline_table(self, path: KeyPath) -> None:
+        self._skip(_SEPARATORS)
+        while self._text[self._at] != closing:
+            yield self._at
+            self._skip(_SEPARATORS)
         self._at += 1
-        while True:
-            self._skip(_BLANK_LINES)
-            if self._text[self._at] == "}":
-                self._at += 1
-                return
-            if self._text[self._at] == ",":
-                self._at += 1
-                continue
-            self._key_value(path)

@@ -8,7 +8,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 
 from images.typed_text import hidden_character
@@ -56,8 +56,19 @@ _VARIABLE = re.compile(r"\$\{?[A-Za-z_]\w*\}?|%[A-Za-z_]{2,}%")
 
 def check_values(config: Config, report: Report) -> None:
     """Report values of the complete configuration `config` that contradict each other."""
-    for rule in _RULES:
-        rule(config, report)
+    _check_mode(config, report)
+    _check_determinism(config, report)
+    _check_driver(config, report)
+    _check_network(config, report)
+    _check_fencing(config, report)
+    _check_fault_injection(config, report)
+    _check_approval(config, report)
+    _check_state_disk(config, report)
+    _check_sizes(config, report)
+    _check_times(config, report)
+    check_unused(config, report)
+    check_request_size(config, report)
+    check_http(config, report)
 
 
 def _check_mode(config: Config, report: Report) -> None:
@@ -262,12 +273,9 @@ def _check_sizes(config: Config, report: Report) -> None:
                 ),
                 uses=(frame,),
             )
-    _at_most(report, ("updates", "refresh_bytes_max"), updates.refresh_bytes_max,
-             ("updates", "buffer_bytes_max"), updates.buffer_bytes_max)  # fmt: skip
-    _at_most(report, ("updates", "refresh_updates_max"), updates.refresh_updates_max,
-             ("updates", "buffer_entries_max"), updates.buffer_entries_max)  # fmt: skip
-    _at_most(report, ("limits", "open_requests_max"), limits.open_requests_max,
-             ("updates", "buffer_entries_max"), updates.buffer_entries_max)  # fmt: skip
+    _at_most(config, report, ("updates", "refresh_bytes_max"), ("updates", "buffer_bytes_max"))
+    _at_most(config, report, ("updates", "refresh_updates_max"), ("updates", "buffer_entries_max"))
+    _at_most(config, report, ("limits", "open_requests_max"), ("updates", "buffer_entries_max"))
     if updates.buffer_bytes_max < limits.frame_bytes_max:
         report.error(
             ("updates", "buffer_bytes_max"),
@@ -307,11 +315,12 @@ def _check_times(config: Config, report: Report) -> None:
             ),
             uses=(("timeouts", "crash_ms"),),
         )
-    _at_most(report, ("timeouts", "stall_start_ms"), times.stall_start_ms,
-             ("timeouts", "stall_max_ms"), times.stall_max_ms)  # fmt: skip
+    _at_most(config, report, ("timeouts", "stall_start_ms"), ("timeouts", "stall_max_ms"))
 
 
-def _at_most(report: Report, path: KeyPath, value: int, bound_path: KeyPath, bound: int) -> None:
+def _at_most(config: Config, report: Report, path: tuple[str, str], bound_path: tuple[str, str]) -> None:
+    value, bound = (getattr(getattr(config, section), key) for section, key in (path, bound_path))
+
     if value > bound:
         report.error(path, f"{value} is more than {bound_path[-1]} = {bound}", uses=(bound_path,))
 
@@ -434,20 +443,3 @@ def _paths(config: Config) -> Iterator[tuple[KeyPath, str]]:
     for index, server in enumerate(config.server):
         for directory in server.storage:
             yield ("server", index, "storage"), directory
-
-
-_RULES: Sequence[Callable[[Config, Report], None]] = (
-    _check_mode,
-    _check_determinism,
-    _check_driver,
-    _check_network,
-    _check_fencing,
-    _check_fault_injection,
-    _check_approval,
-    _check_state_disk,
-    _check_sizes,
-    _check_times,
-    check_unused,
-    check_request_size,
-    check_http,
-)

@@ -18,6 +18,7 @@ can prevent a bootstrap but not cause one. Rule 3 is not used, because it rests 
 
 import dataclasses
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from itertools import combinations
 
 from agreement.identifiers import MemberId
@@ -240,8 +241,10 @@ def without_faulty_hosts(survey: Survey, try_plan: Callable[[Survey], object]) -
         suspects = [survey.host_of(one) for one in survey.members if survey.may_be_left_out(one)]
         for count in range(1, survey.config.cell.f + 1):
             for names in combinations(suspects, count):
-                if _succeeds(reduced := leaving_out(survey, names, str(error)), try_plan):
-                    return reduced
+                with suppress(DeployError):
+                    try_plan(reduced := leaving_out(survey, names, str(error)))
+                    if reduced.tolerates_missing_hosts:
+                        return reduced
         raise
     return survey
 
@@ -250,11 +253,3 @@ def leaving_out(survey: Survey, names: Collection[str], reason: str) -> Survey:
     """Return the survey as if these hosts could not be inspected."""
     hosts = {name: HostFacts(error=reason) if name in names else host for name, host in survey.hosts.items()}
     return dataclasses.replace(survey, hosts=hosts)
-
-
-def _succeeds(survey: Survey, try_plan: Callable[[Survey], object]) -> bool:
-    try:
-        try_plan(survey)
-    except DeployError:
-        return False
-    return survey.tolerates_missing_hosts

@@ -4,13 +4,11 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
+from replica_manager.config.paths import SOCKET_PATH_BYTES_MAX as SOCKET_PATH_BYTES_MAX
 from replica_manager.hypervisor.interface import (
     DomainRefused,
     DomainSpec,
 )
-
-SOCKET_PATH_BYTES_MAX: Final = 107
-"""`sun_path` holds 108 bytes, including the terminating NUL. Source: unix(7)."""
 
 
 def check_channel_path(spec: DomainSpec) -> None:

@@ -327,7 +327,7 @@ def _as_hypervisor_error(what: str, kind: type[HypervisorError] = HypervisorErro
 def _start_event_thread() -> None:
     """Run libvirt's process-wide event loop in a thread until the process exits."""
     # Without this handler, libvirt also prints every handled error to stderr.
-    libvirt.registerErrorHandler(_ignore_error, None)
+    libvirt.registerErrorHandler(lambda _context, _error: None, None)
     libvirt.virEventRegisterDefaultImpl()
     threading.Thread(target=_run_events, name="libvirt-events", daemon=True).start()
 
@@ -335,10 +335,6 @@ def _start_event_thread() -> None:
 def _run_events() -> None:
     while True:
         libvirt.virEventRunDefaultImpl()
-
-
-def _ignore_error(_context: object, _error: object) -> None:
-    return
 
 
 def _report_close(_connection: object, reason: int, on_lost: Callable[[str], None]) -> None:

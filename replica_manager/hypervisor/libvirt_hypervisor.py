@@ -156,7 +156,7 @@ class LibvirtHypervisor:
             self._form.check(spec)
             # The console file is not deleted with the domain, because it shows why the domain stopped.
             belongings = Belongings([spec.disk_path], [spec.channel_path])
-            record = MachineRecord(spec.domain_id, self._name(spec.domain_id), spec, belongings)
+            record = MachineRecord(spec.domain_id, self._options.name_prefix + spec.domain_id, spec, belongings)
             self._records[spec.domain_id] = record
         elif record.spec not in (None, spec):
             raise DomainRefused(f"Domain {spec.domain_id} is already defined with another specification.")
@@ -209,9 +209,6 @@ class LibvirtHypervisor:
         return {record.domain_id: _observation(record, states) for record in self._records.values()}
 
     # -- names and serialisation of operations
-
-    def _name(self, domain_id: DomainId) -> str:
-        return self._options.name_prefix + domain_id
 
     def _domain_id(self, name: str) -> DomainId | None:
         """Return the domain id for a libvirt name, or None if that domain does not belong to this server."""

@@ -187,14 +187,12 @@ def locked(directory: Path, cell: str) -> Iterator[None]:
     except OSError as error:
         message = f"backups cannot be written to {directory}: {error.strerror}"
         raise BackupError(message, "name a directory that this user can write") from error
-    try:
+    with open(descriptor, "wb"):
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise BackupRunning(f"another backup to {directory} is running", "wait until it has finished") from None
         yield
-    finally:
-        os.close(descriptor)
 
 
 # -- which backups are kept, and when the next one is due ------------------------------------------------------

@@ -113,13 +113,13 @@ def _check_privileges(config: Config, report: Report) -> None:
 
 
 def _check_containers(report: Report) -> None:
-    driver: KeyPath = ("hypervisor", "driver")
+
     if os.geteuid() != 0:
-        report.error(driver, "containers need root", 'run as root, or set driver = "libvirt"')
+        report.error(_DRIVER, "containers need root", 'run as root, or set driver = "libvirt"')
     missing = missing_controllers(read_hierarchies(MOUNT_TABLE.read_text()))
     if missing:
         report.error(
-            driver,
+            _DRIVER,
             f"containers need control groups, but these are not mounted on this machine: {', '.join(missing)}",
             'mount them, or set driver = "libvirt"',
         )

@@ -107,7 +107,11 @@ class AccelerationChooser:
         remembered = read_choice(self._cache_file, boot_id())
         if remembered is not None:
             return remembered
-        choice = _choice_after(boot_probe(kernel, "kvm", self._emulator))
+        if failure := boot_probe(kernel, "kvm", self._emulator):
+            choice = AccelerationChoice("qemu", f"with KVM {failure}")
+        else:
+            choice = AccelerationChoice("kvm", "the probe guest ran successfully")
+
         write_choice(self._cache_file, boot_id(), choice)
         return choice
 
@@ -178,12 +182,6 @@ def _read(cache_file: Path, boot: str) -> dict[str, Any]:
     except (FileNotFoundError, ValueError):
         return {}
     return document if isinstance(document, dict) and document.get("boot") == boot else {}
-
-
-def _choice_after(failure: str) -> AccelerationChoice:
-    if failure:
-        return AccelerationChoice("qemu", f"with KVM {failure}")
-    return AccelerationChoice("kvm", "the probe guest ran successfully")
 
 
 def _probe_command(kernel: Path, initrd: Path, accelerator: str, emulator: str) -> list[str]:

@@ -79,22 +79,16 @@ class AuditFile:
             OSError: the disk failed. The head is unchanged.
         """
         # Use a separate descriptor, because another thread may close the main one meanwhile.
-        descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            os.fdatasync(descriptor)
-        finally:
-            os.close(descriptor)
+        with self._path.open("rb", buffering=0) as file:
+            os.fdatasync(file.fileno())
         self._write_head(head)
 
     def _write_head(self, head: Head) -> None:
         content = head.encode()
         assert len(content) == HEAD_BYTES
-        descriptor = os.open(self._head_path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
-        try:
+        with open(os.open(self._head_path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "wb", buffering=0) as file:
             # An in-place write within one sector is atomic: a power failure leaves either the old head or the new one.
-            os.pwrite(descriptor, content, 0)
-        finally:
-            os.close(descriptor)
+            os.pwrite(file.fileno(), content, 0)
 
     def close(self) -> None:
         """Close the file."""

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
 
 import msgspec
 
@@ -101,7 +100,9 @@ class AlarmHook:
     async def _call(self, kind: str, event: Event, left_out: int) -> None:
         text = self._event_text(event.kind, event.data, event.text)
         event = msgspec.structs.replace(event, text=text[:TEXT_CHARACTERS_MAX])
-        document = msgspec.json.encode(_document(self._cell, kind, event, left_out)) + b"\n"
+        # The command's standard input has the alarm and the whole event.
+        alarm = {"schema": 1, "cell": self._cell, "alarm": kind, "left_out": left_out}
+        document = msgspec.json.encode(alarm | msgspec.to_builtins(event)) + b"\n"
         environment = {"SPARE_CELL_NAME": self._cell, "SPARE_ALARM": kind, "SPARE_SERVER": str(event.server)}
         arguments = alarm_words(self._settings.command, kind, event)
         failure = await run_command(arguments, environment, document, self._settings.limit_ms / 1000)
@@ -127,8 +128,3 @@ def alarm_words(command: Sequence[str], kind: str, event: Event) -> list[str]:
     """Return the command line for one alarm: the configured command, the alarm kind, the server id and the text."""
     # Part of the text may come from untrusted sources, and an argument cannot contain a NUL character.
     return [*command, kind, str(event.server), event.text.replace("\0", "")]
-
-
-def _document(cell: str, kind: str, event: Event, left_out: int) -> dict[str, Any]:
-    """Return the JSON document for the command's standard input: the alarm and the whole event."""
-    return {"schema": 1, "cell": cell, "alarm": kind, "left_out": left_out, **msgspec.to_builtins(event)}

@@ -144,7 +144,7 @@ class EventLog:
         self._next_id += 1
         self._ring.append(event)
         if self._file:
-            self._file.append(event.id, _encode(event))
+            self._file.append(event.id, msgspec.json.encode(event) + b"\n")
             is_past = kind in REPLAYED_EVENTS and self._is_replaying is not None and self._is_replaying()
             if (alarm := alarm_of(kind, values)) and "drill" not in values and not is_past:
                 self._file.mark_alarm(alarm)
@@ -176,7 +176,3 @@ def plain(value: Any) -> Any:
     if isinstance(value, dict):
         return {str(key): plain(element) for key, element in list(value.items())[:100]}
     return str(value)[:VALUE_CHARACTERS_MAX]
-
-
-def _encode(event: Event) -> bytes:
-    return msgspec.json.encode(event) + b"\n"

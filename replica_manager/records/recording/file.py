@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 from replica_manager.records.recording.format import (
     ENTRY_HEAD_BYTES,
@@ -65,14 +65,11 @@ class Recording:
                     self.torn_bytes = len(head)
                     return
                 kind, length = decode_entry_head(head)
-                body = self._body(file, kind, length)
+                if length > (limit := self.head.frame_bytes_max + ENTRY_OVERHEAD_BYTES):
+                    raise MalformedRecording(f"an entry of kind {kind} has {length} bytes, but the limit is {limit}")
+                body = file.read(length)
+
                 if len(body) < length:
                     self.torn_bytes = len(head) + len(body)
                     return
                 yield decode_body(kind, body)
-
-    def _body(self, file: BinaryIO, kind: int, length: int) -> bytes:
-        limit = self.head.frame_bytes_max + ENTRY_OVERHEAD_BYTES
-        if length > limit:
-            raise MalformedRecording(f"an entry of kind {kind} has {length} bytes, but the limit is {limit}")
-        return file.read(length)

@@ -117,13 +117,9 @@ def _remove_abandoned(path: Path) -> None:
     """Delete the temporary files that killed writers left for `path`, because they contain the service's data."""
     for partial in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}{SUFFIX}"):
         # Skip a file that a running writer has locked, or that belongs to another user.
-        with contextlib.suppress(OSError):
-            descriptor = os.open(partial, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                partial.unlink()
-            finally:
-                os.close(descriptor)
+        with contextlib.suppress(OSError), open(os.open(partial, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            partial.unlink()
 
 
 class OpenStateFile:
