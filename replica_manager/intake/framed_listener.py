@@ -5,12 +5,11 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, cast
 
 from exec_wrapper.protocol.wire import new_tuple
-from replica_manager.intake.arrival import Arrival
 from replica_manager.intake.forwarding import IpAddress
-from replica_manager.intake.front_door import ClientListener, FrontDoor, peer_of
+from replica_manager.intake.front_door import ClientListener, Connection, FrontDoor, peer_of
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.port import IntakePort
-from replica_manager.intake.unread_replies import STUCK, Backlog
+from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
@@ -39,20 +38,22 @@ MESSAGES_PER_TURN = 256
 """How many messages of one connection are handled before yielding to the event loop. One read can hold 36,000."""
 
 
-class FramedConnection(asyncio.Protocol):
+class FramedConnection(Connection):
     """One client connection; a `ReplySink`."""
+
+    _listener: "FramedListener"
 
     def __init__(self, listener: "FramedListener") -> None:
         """Create the protocol for one connection of `listener`."""
-        self._listener = listener
+        super().__init__(listener)
+
         self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX, listener.door.new_buffer)
         self._port = listener.port
-        self._arrival = Arrival(listener.held)
-        self._transport: asyncio.Transport | None = None
+
         self._out: list[bytes] = []
         self._postponed: Sequence[bytes] = ()
         """Messages deferred to the next iteration of the event loop. Reading is paused until they are handled."""
-        self._backlog = Backlog()
+
         self._began_ms = listener.now_ms()
         self._has_sent_message = self._was_partial = False
 
@@ -67,14 +68,6 @@ class FramedConnection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._writer = PacedWriter(self._transport)
         self._port = self._listener.port_for(peer_of(transport))
-
-    def pause_writing(self) -> None:
-        """Stop sending, because the transport's write buffer is full."""
-        self._writer.pause()
-
-    def resume_writing(self) -> None:
-        """Continue sending, because the transport's write buffer has drained."""
-        self._writer.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers and unregister it."""
@@ -140,12 +133,6 @@ class FramedConnection(asyncio.Protocol):
         else:
             self._send(ServerList(self._listener.list_servers()))
 
-    def reject(self, reason: str) -> None:
-        """Abort the connection and report `reason`."""
-        if self._transport is not None:
-            self._listener.on_rejected(reason)
-            self._transport.abort()
-
     def sweep(self, now_ms: float, *, is_place_needed: bool) -> None:
         """Abort the connection if it leaves replies unread, sends too slowly, or is unused while the listener
         is full.
@@ -157,21 +144,6 @@ class FramedConnection(asyncio.Protocol):
             self.reject("a request was not completed in time")
         elif is_place_needed and not self._has_sent_message and now_ms - self._began_ms > SILENT_MS_MAX:
             self.reject("the client has never sent a message, and the connection limit is reached")
-
-    @property
-    def unread_bytes(self) -> int:
-        """The reply bytes that are still buffered in this process."""
-        return 0 if self._transport is None else self._writer.unsent_bytes
-
-    @property
-    def spooled_bytes(self) -> int:
-        """The part of `unread_bytes` that is in files."""
-        return 0 if self._transport is None else self._writer.spooled_bytes
-
-    def close(self) -> None:
-        """Abort the connection, because the server is stopping."""
-        if self._transport is not None:
-            self._transport.abort()
 
     # -- ReplySink ---------------------------------------------------------------------------------------------
 

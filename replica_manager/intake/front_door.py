@@ -5,15 +5,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 from replica_manager.config.schema import Config
-from replica_manager.intake.arrival import PARTIAL_MS_MAX, HeldBytes
+from replica_manager.intake.arrival import PARTIAL_MS_MAX, Arrival, HeldBytes
 from replica_manager.intake.forwarding import ForwardedHeaders, IpAddress, IpNetwork, Origin, is_among, parse_ip
 from replica_manager.intake.http_head import DEFAULT_LIMITS, EditHeaders, HeadLimits
+from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.port import IntakePort
 from replica_manager.intake.site_certificate import SiteCertificate
-from replica_manager.intake.unread_replies import Reader, UnreadReplies
+from replica_manager.intake.unread_replies import Backlog, UnreadReplies
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 from replica_manager.protocol.requests import ReplySink
 
@@ -74,12 +75,45 @@ def peer_of(transport: asyncio.BaseTransport) -> IpAddress | None:
     return parse_ip(name[0]) if isinstance(name, tuple) else None
 
 
-class Connection(ReplySink, Reader, Protocol):
-    """What a listener needs from its connections."""
+class Connection(asyncio.Protocol, ReplySink):
+    """What the connections of both listeners share. A subclass sets `_transport` and `_writer` when it is connected."""
+
+    _writer: PacedWriter
+
+    def __init__(self, listener: "ClientListener[Any]") -> None:
+        self._listener = listener
+        self._transport: asyncio.Transport | None = None
+        self._arrival = Arrival(listener.held)
+        self._backlog = Backlog()
+
+    def pause_writing(self) -> None:
+        """Stop sending, because the transport's write buffer is full."""
+        self._writer.pause()
+
+    def resume_writing(self) -> None:
+        """Continue sending, because the transport's write buffer has drained."""
+        self._writer.resume()
+
+    @property
+    def unread_bytes(self) -> int:
+        """The reply bytes that are still buffered in this process."""
+        return 0 if self._transport is None else self._writer.unsent_bytes
+
+    @property
+    def spooled_bytes(self) -> int:
+        """The part of `unread_bytes` that is in files."""
+        return 0 if self._transport is None else self._writer.spooled_bytes
+
+    def reject(self, reason: str) -> None:
+        """Abort the connection and report `reason`."""
+        if self._transport is not None:
+            self._listener.on_rejected(reason)
+            self._transport.abort()
 
     def close(self) -> None:
-        """Abort the connection."""
-        ...
+        """Abort the connection, because the server is stopping."""
+        if self._transport is not None:
+            self._transport.abort()
 
 
 ConnectionT = TypeVar("ConnectionT", bound=Connection)

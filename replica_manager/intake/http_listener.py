@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from typing import cast
 
 from replica_manager.intake import front_door
-from replica_manager.intake.arrival import BYTES_PER_S_MIN, Arrival
+from replica_manager.intake.arrival import BYTES_PER_S_MIN
 from replica_manager.intake.client_stream import ClientStream, StreamError
-from replica_manager.intake.front_door import ClientListener
+from replica_manager.intake.front_door import ClientListener, Connection
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
-from replica_manager.intake.unread_replies import STUCK, Backlog
+from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome, Submission
@@ -34,17 +34,19 @@ _LATE = "a request was not completed in time"
 _STOPPING = "not executed, because this listener is shutting down; try again"
 
 
-class HttpConnection(asyncio.Protocol):
+class HttpConnection(Connection):
     """One client connection; a `ReplySink`."""
+
+    _listener: "HttpListener"
 
     def __init__(self, listener: "HttpListener") -> None:
         """Create the protocol for one connection of `listener`."""
-        self._listener = listener
+        super().__init__(listener)
+
         self._framer = HttpFramer(
             listener.request_bytes_max, listener.door.new_buffer, limits=listener.door.head_limits
         )
-        self._arrival = Arrival(listener.held)
-        self._transport: asyncio.Transport | None = None
+
         self._waiting: deque[HttpRequest] = deque()
         self._is_paused = False
         """Whether parsing is paused because `PIPELINED_MAX` is exceeded. The framer may hold further requests."""
@@ -58,7 +60,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_ending = False
         """Whether the last reply has been written."""
         self._is_lingering = False
-        self._backlog = Backlog()
+
         self._active_ms = listener.now_ms()
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
@@ -68,8 +70,9 @@ class HttpConnection(asyncio.Protocol):
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._stream = ClientStream(self._transport, self._listener.door)
+        self._writer = self._stream.writer
         if not self._listener.admit(self):
-            self._stream.writer.write(error_reply(503, "too many connections", is_last=True))
+            self._writer.write(error_reply(503, "too many connections", is_last=True))
             self._transport.close()
             self._transport = None
         elif self._listener.is_finishing:
@@ -77,18 +80,10 @@ class HttpConnection(asyncio.Protocol):
         elif not self._stream.is_open:
             self._arrival.note(is_partial=True, is_new=True, now_ms=self._active_ms)
 
-    def pause_writing(self) -> None:
-        """Stop sending, because the transport's write buffer is full."""
-        self._stream.writer.pause()
-
-    def resume_writing(self) -> None:
-        """Continue sending, because the transport's write buffer has drained."""
-        self._stream.writer.resume()
-
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers and unregister it."""
         self._transport = None
-        self._stream.writer.discard()
+        self._writer.discard()
         self._framer = HttpFramer(0)  # free the buffer: a pending request may keep this object alive
         self._arrival.end()
         self._listener.release(self)
@@ -168,7 +163,7 @@ class HttpConnection(asyncio.Protocol):
             elif self._framer.wants_continue:
                 # Not earlier: the client would take it for an interim reply to a request that is still pending.
                 self._framer.wants_continue = False
-                self._stream.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                self._writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
                 self._arrival.restart_clock(self._listener.now_ms())
             return
         self._current = self._waiting.popleft()
@@ -191,7 +186,7 @@ class HttpConnection(asyncio.Protocol):
     def _end(self, rejection: bytes) -> None:
         """Send `rejection`, which may be empty, after the last reply, and close the connection."""
         self._is_ending = True
-        self._stream.writer.write(rejection)
+        self._writer.write(rejection)
         if rejection and not self._has_client_ended:
             # Wait one iteration of the event loop, so that the rejection has been handed to the kernel.
             asyncio.get_running_loop().call_soon(self._linger)
@@ -272,29 +267,13 @@ class HttpConnection(asyncio.Protocol):
         is_last = self._current.is_last or ends_connection(reply, is_head_request=self._is_head_request)
         self._current = None
         self._active_ms = self._listener.now_ms()
-        self._stream.writer.write(reply)
+        self._writer.write(reply)
         self._backlog.look(self.unread_bytes, len(reply), self._active_ms)
         if is_last:
             self._waiting.clear()
             self._stop_reading(b"")
         self._maybe_submit()
         self._listener.unread.note(self)
-
-    @property
-    def unread_bytes(self) -> int:
-        """The reply bytes that are still buffered in this process."""
-        return 0 if self._transport is None else self._stream.writer.unsent_bytes
-
-    @property
-    def spooled_bytes(self) -> int:
-        """The part of `unread_bytes` that is in files."""
-        return 0 if self._transport is None else self._stream.writer.spooled_bytes
-
-    def reject(self, reason: str) -> None:
-        """Abort the connection and report `reason`."""
-        if self._transport is not None:
-            self._listener.on_rejected(reason)
-            self._transport.abort()
 
     def sweep(self, now_ms: float) -> None:
         """Close the connection if its client has been idle, sent too slowly or left replies unread for too long."""
@@ -341,11 +320,6 @@ class HttpConnection(asyncio.Protocol):
         else:
             return  # already closing
         self._maybe_submit()
-
-    def close(self) -> None:
-        """Abort the connection, because the server is stopping."""
-        if self._transport is not None:
-            self._transport.abort()
 
 
 class HttpListener(ClientListener[HttpConnection]):
