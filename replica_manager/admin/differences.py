@@ -1,5 +1,6 @@
 """Finds where two masked texts first differ, and cuts an excerpt of each. No I/O."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from replica_manager.admin.evidence import CONTEXT_BYTES, MaskedText
@@ -30,9 +31,7 @@ def first_differing_block(one: MaskedText, other: MaskedText) -> int | None:
     """Return the index of the first block that differs; None if the texts are equal."""
     if one.block_digests == other.block_digests:
         return None
-    pairs = enumerate(zip(one.block_digests, other.block_digests, strict=False))
-    shorter = min(len(one.block_digests), len(other.block_digests))
-    return next((index for index, (left, right) in pairs if left != right), shorter)
+    return _common_length(one.block_digests, other.block_digests)
 
 
 def excerpts(one: MaskedText, other: MaskedText) -> tuple[int, bool, Excerpt, Excerpt]:
@@ -41,7 +40,7 @@ def excerpts(one: MaskedText, other: MaskedText) -> tuple[int, bool, Excerpt, Ex
     Both windows must be those of `first_differing_block`.
     """
     left, right = one.window, other.window
-    at = _equal_bytes(left, right)
+    at = _common_length(left, right)
     opening = left.rfind(b"[masked", max(0, at - _MARKER_BYTES + 1), at)
     is_masked = opening >= 0 and all(MARKER.match(window, opening) for window in (left, right))
     if is_masked:
@@ -53,7 +52,7 @@ def excerpts(one: MaskedText, other: MaskedText) -> tuple[int, bool, Excerpt, Ex
     return one.start + at, is_masked, _cut(one, at, lengths[0], after_bytes), _cut(other, at, lengths[1], after_bytes)
 
 
-def _equal_bytes(left: bytes, right: bytes) -> int:
+def _common_length(left: Sequence[object], right: Sequence[object]) -> int:
     pairs = enumerate(zip(left, right, strict=False))
     return next((index for index, (one, other) in pairs if one != other), min(len(left), len(right)))
 
@@ -61,7 +60,7 @@ def _equal_bytes(left: bytes, right: bytes) -> int:
 def _changed_lengths(left: bytes, right: bytes) -> tuple[int, int]:
     """Return how many bytes of each side precede the nearest place at which both match again."""
     is_whole = max(len(left), len(right)) < CONTEXT_BYTES
-    tail = _equal_bytes(left[::-1], right[::-1]) if is_whole else 0
+    tail = _common_length(left[::-1], right[::-1]) if is_whole else 0
     places = [(len(left) - tail, len(right) - tail)]
     for start in range(len(left) - MATCH_BYTES + 1):
         if (found := right.find(left[start : start + MATCH_BYTES])) >= 0:

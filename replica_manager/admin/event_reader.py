@@ -9,7 +9,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
@@ -227,7 +226,7 @@ def _no_member_responds(config: Config, errors: Mapping[MemberId, ControlError])
 
 
 def _from_member(config: Config, member: MemberId, query: EventQuery) -> Sequence[Event]:
-    path = _local_file(config, member)
+    path = CellPaths.of(config).member_event_file(member) if is_local(config, member) else None
     try:
         with connect(config, member, ANSWER_TIMEOUT_S) as client:
             events = valid_events(client.call("events", limit=min(query.limit, EVENTS_AT_ONCE_MAX), kinds=query.kinds))
@@ -246,10 +245,6 @@ def _from_member(config: Config, member: MemberId, query: EventQuery) -> Sequenc
     # want to know why the previous process exited.
     first = events[0]["id"] if events else math.inf
     return [*(event for event in _parse(content, query) if event["id"] < first), *events][-query.limit :]
-
-
-def _local_file(config: Config, member: MemberId) -> Path | None:
-    return CellPaths.of(config).member_event_file(member) if is_local(config, member) else None
 
 
 def _parse(content: bytes | None, query: EventQuery) -> Sequence[Event]:

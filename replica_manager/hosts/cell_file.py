@@ -17,7 +17,7 @@ from replica_manager.config.loader import examine
 from replica_manager.config.member_rules import OWN_ADDRESSES
 from replica_manager.config.schema import CellSection, Config, ServerSection, WitnessSection
 from replica_manager.hosts.errors import DeployError
-from replica_manager.protocol.addresses import parse_address
+from replica_manager.protocol.addresses import Address, parse_address
 
 DATA_DIRECTORY = "/var/lib/spare"
 PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT = 7700, 7701, 7800
@@ -48,7 +48,7 @@ class Host(NamedTuple):
         if name.count(":") == 1 or "]:" in name:
             raise DeployError(f"the host {name!r} has a port", hint)
         try:
-            return cls(parse_address(_with_port(name.removeprefix("[").removesuffix("]"), 1)).host, user)
+            return cls(parse_address(Address(name.removeprefix("[").removesuffix("]"), 1).text).host, user)
         except ValueError as error:
             raise DeployError(str(error), hint) from error
 
@@ -142,7 +142,7 @@ def move_member(text: str, member: MemberId, host: Host, private: str = "", publ
         is_public = key in _CLIENT_KEYS or (address.host != peers and address.host in clients)
         chosen = (public if is_public else "") or private
         if chosen or is_moved:
-            table[key] = _with_port(Host.parse(chosen).name if chosen else host.name, address.port)
+            table[key] = Address(Host.parse(chosen).name if chosen else host.name, address.port).text
     if is_moved or host.user:
         user = host.user or (Host.parse(table["ssh"]).user if table.get("ssh") else "")
         table["host"] = host.name
@@ -171,14 +171,10 @@ def is_loopback(address: str) -> bool:
 
 def _section(kind: str, number: int, host: Host, ports: dict[str, int], exposes_metrics: bool) -> str:
     lines = [f"[[{kind}]]", f"id = {number}", f'host = "{host.name}"', *([f'ssh = "{host}"'] if host.user else [])]
-    lines += [f'{key}_address = "{_with_port(host.name, port)}"' for key, port in ports.items()]
+    lines += [f'{key}_address = "{Address(host.name, port).text}"' for key, port in ports.items()]
     admin_host = host.name if exposes_metrics else "127.0.0.1"
-    lines.append(f'admin_address = "{_with_port(admin_host, ADMIN_PORTS[kind])}"')
+    lines.append(f'admin_address = "{Address(admin_host, ADMIN_PORTS[kind]).text}"')
     return "\n" + "".join(f"{line}\n" for line in lines)
-
-
-def _with_port(name: str, port: int) -> str:
-    return f"[{name}]:{port}" if ":" in name else f"{name}:{port}"
 
 
 def _require_valid(text: str) -> None:

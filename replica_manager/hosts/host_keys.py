@@ -18,7 +18,7 @@ from images.manifest import file_digest
 from replica_manager.admin.connections import key_directory
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files, replace_member_key
 from replica_manager.admin.pki.certificates import key_id_of
-from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files

@@ -1,4 +1,4 @@
-/* The chain of epochs of pbft and rebft, as in agreement/pbft/epochs.py, and in trust.py, verdict.py and
+/* The chain of epochs of pbft and rebft, as in agreement/pbft/epochs.py, and in verdict.py and
  * membership_plan.py of replica_manager/admin/byzantine/.
  *
  * An intruder holds one host at a time, copies every key on its disk, and keeps them for ever. It leaves when the

@@ -15,8 +15,7 @@ from replica_manager.admin.audit.comparison import runs_of
 from replica_manager.protocol.control_roles import rule_of
 from replica_manager.protocol.identifiers import DomainId, generation_of, server_of
 from replica_manager.protocol.reasons import SERVER_JOINED
-from replica_manager.records.audit.chain import Chain
-from replica_manager.records.audit.record import (
+from replica_manager.records.audit.chain import (
     CHANGES_DROPPED,
     COMMAND_KINDS,
     COMMAND_REFUSED,
@@ -26,6 +25,7 @@ from replica_manager.records.audit.record import (
     ROLES_READ,
     ROLL_OUT_KINDS,
     AuditRecord,
+    Chain,
 )
 
 _DOMAIN = re.compile(r"s\d+\.g\d+", re.ASCII)

@@ -14,14 +14,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from replica_manager.records.audit.chain import Chain
-from replica_manager.records.audit.record import (
+from replica_manager.records.audit.chain import (
     AGREED_KINDS,
     CHANGES_DROPPED,
     COMMAND_KINDS,
     LOG_OPENED,
     ROLES_READ,
     AuditRecord,
+    Chain,
 )
 
 GRACE_US = 10_000_000
@@ -125,11 +125,8 @@ def _grouped(recorded: Mapping[int, Contents]) -> Iterator[tuple[Sequence[int], 
 
 def _describe_group(servers: Sequence[int], contents: Contents) -> str:
     names = ", ".join(f"server {server}" for server in servers)
-    return f"{names} recorded {_describe(contents.values()) if contents else 'nothing'}"
-
-
-def _describe(records: Iterable[AuditRecord]) -> str:
-    return " and ".join(f"({describe(record.kind, record.data)})" for record in records)
+    changes = " and ".join(f"({describe(record.kind, record.data)})" for record in contents.values())
+    return f"{names} recorded {changes or 'nothing'}"
 
 
 def describe(kind: str, data: Mapping[str, Any]) -> str:

@@ -13,7 +13,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership
 from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure, Request
-from replica_manager.admin.byzantine import trust
+from replica_manager.admin.byzantine import verdict
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, checked_report, reached, shortened
 from replica_manager.admin.cell_view import ASK_TIMEOUT_S, no_server_responds
 from replica_manager.admin.connections import connect
@@ -99,7 +99,7 @@ def current_membership(config: Config) -> Membership:
 
     # If the cell has shrunk since the trusted epoch, all its servers together must suffice.
     needed = min(needed_count(config, trusted), len(config.server))
-    if not (later := trust.believed(ask_servers(config, follow), needed)):
+    if not (later := verdict.believed(ask_servers(config, follow), needed)):
         return trusted
     if os.access(directory, os.W_OK):
         signing_files.write_handovers(directory, [*known, *later])
@@ -107,8 +107,8 @@ def current_membership(config: Config) -> Membership:
 
 
 def needed_count(config: Config, membership: Membership) -> int:
-    """Return how many servers must agree, given the cell file; see `trust.needed_count`."""
-    return trust.needed_count(config.cell.f, membership)
+    """Return how many servers must agree, given the cell file; see `verdict.needed_count`."""
+    return verdict.needed_count(config.cell.f, membership)
 
 
 def give_command(config: Config, membership: Membership, command: Command | Reconfigure) -> int:

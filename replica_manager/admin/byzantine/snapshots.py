@@ -19,8 +19,7 @@ from replica_manager.admin.byzantine.orders import (
     give_command,
     polls,
 )
-from replica_manager.admin.byzantine.trust import needed_count
-from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, shortened
+from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, needed_count, shortened
 from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.byzantine.messages import Manifest, StateWanted

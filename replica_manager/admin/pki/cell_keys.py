@@ -10,7 +10,7 @@ from replica_manager.admin.connections import members_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, key_id_of
-from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.key_files import (
     HANDOVERS,
     MEMBERSHIP,

@@ -17,8 +17,7 @@ from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
 from replica_manager.admin.members import ask_members, in_parallel
 from replica_manager.admin.pki.certificates import identity_of, is_due, key_id_of
 from replica_manager.admin.pki.errors import KeysError
-from replica_manager.admin.pki.keys import recertify
-from replica_manager.admin.pki.pem_files import certificate_bytes, load_certificate, utc_now
+from replica_manager.admin.pki.keys import certificate_bytes, load_certificate, recertify, utc_now
 from replica_manager.config.key_files import MEMBER_SERVER_NAME, REVOKED, member_files, member_name, revoked_keys
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config

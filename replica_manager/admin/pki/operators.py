@@ -22,7 +22,7 @@ from replica_manager.admin.pki.certificates import (
     leaf_certificate,
 )
 from replica_manager.admin.pki.errors import KeysError
-from replica_manager.admin.pki.pem_files import (
+from replica_manager.admin.pki.keys import (
     certificate_bytes,
     key_bytes,
     load_certificate,

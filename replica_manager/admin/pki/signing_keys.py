@@ -8,8 +8,7 @@ from cryptography import x509
 
 from agreement.pbft.membership import OPERATOR, Client, Membership, Server, client_name_of
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, leaf_certificate
-from replica_manager.admin.pki.keys import load_authority
-from replica_manager.admin.pki.pem_files import certificate_bytes, key_bytes, new_key, utc_now, write_private
+from replica_manager.admin.pki.keys import certificate_bytes, key_bytes, load_authority, new_key, utc_now, write_private
 from replica_manager.byzantine.configured import rules_of
 from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files

@@ -27,6 +27,7 @@ from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
     read_hierarchies,
     used_hierarchies,
 )
+from replica_manager.system.processes import wait_for
 
 PIDS_MAX: Final = 4096
 """The limit on processes and threads per container, so that a fork bomb cannot stop the host or other containers."""
@@ -170,17 +171,15 @@ class Partition:
         freezers = [freezer for group in self._groups(container) if (freezer := freezer_of(group)) is not None]
         if not freezers:
             raise HypervisorError(f"Container {container} cannot be suspended: it has exited.")
-        deadline_s = time.monotonic() + FREEZE_TIMEOUT_S
+
         for freezer in freezers:
             freezer.set(True)
-        while not all(freezer.is_done for freezer in freezers):
-            if time.monotonic() > deadline_s:
-                self.thaw(container)
-                raise HypervisorError(
-                    f"Container {container} did not freeze within {FREEZE_TIMEOUT_S:g} s; a process may be "
-                    "waiting for a hanging disk."
-                )
-            time.sleep(_FREEZE_POLL_S)
+        if not wait_for(lambda: all(freezer.is_done for freezer in freezers), FREEZE_TIMEOUT_S, _FREEZE_POLL_S):
+            self.thaw(container)
+            raise HypervisorError(
+                f"Container {container} did not freeze within {FREEZE_TIMEOUT_S:g} s; a process may be "
+                "waiting for a hanging disk."
+            )
 
     def _groups(self, container: str | None = None) -> Iterator[Path]:
         """Yield the cgroups that libvirt created for one container, or for all."""

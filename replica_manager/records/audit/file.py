@@ -8,8 +8,7 @@ per year. Repeated reads and refusals are recorded only once an hour.
 import os
 from pathlib import Path
 
-from replica_manager.records.audit.chain import HEAD_BYTES, Head, decode_head
-from replica_manager.records.audit.record import GENESIS
+from replica_manager.records.audit.chain import GENESIS, HEAD_BYTES, Head, decode_head
 from replica_manager.system.durable_files import sync_directory
 
 

@@ -31,7 +31,7 @@ from replica_manager.protocol.control_messages import (
     encode,
 )
 from replica_manager.protocol.control_roles import ADMIN, FORBIDDEN, LOCAL, MEMBER, VIA, is_allowed, rule_of
-from replica_manager.records.audit.record import COMMAND, COMMAND_REFUSED
+from replica_manager.records.audit.chain import COMMAND, COMMAND_REFUSED
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.event_loop import cancel_all
 

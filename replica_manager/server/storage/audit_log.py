@@ -18,9 +18,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import DomainRecord
-from replica_manager.records.audit.chain import End, Head, read_chain
-from replica_manager.records.audit.file import AuditFile
-from replica_manager.records.audit.record import (
+from replica_manager.records.audit.chain import (
     AGREED_KINDS,
     BORN,
     CHANGES_DROPPED,
@@ -31,9 +29,13 @@ from replica_manager.records.audit.record import (
     RECORDS_LOST,
     ROLES_READ,
     AuditRecord,
+    End,
+    Head,
     content_of,
     encode,
+    read_chain,
 )
+from replica_manager.records.audit.file import AuditFile
 from replica_manager.records.events.log import plain
 from replica_manager.system.event_loop import Report
 

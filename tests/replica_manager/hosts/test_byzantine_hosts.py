@@ -9,8 +9,7 @@ import pytest
 
 from replica_manager.admin.checks.preflight import check_certificate
 from replica_manager.admin.pki.certificates import key_id_of
-from replica_manager.admin.pki.keys import renew
-from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.admin.pki.keys import load_certificate, renew
 from replica_manager.config.findings import Report
 from replica_manager.config.key_files import revoked_keys
 from replica_manager.config.loader import load

@@ -8,7 +8,7 @@ import pytest
 
 from images.manifest import file_digest
 from replica_manager.admin.pki.certificates import key_id_of
-from replica_manager.admin.pki.pem_files import load_certificate
+from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.key_files import revoked_keys
 from replica_manager.config.loader import load
 from replica_manager.hosts.errors import DeployError

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from replica_manager.admin.audit.changes import changes_of, generations_of
 from replica_manager.admin.audit.comparison import compare
-from replica_manager.records.audit.chain import read_chain
-from replica_manager.records.audit.record import (
+from replica_manager.records.audit.chain import (
     CHANGES_DROPPED,
     GENESIS,
     LINE_TORN,
@@ -20,6 +19,7 @@ from replica_manager.records.audit.record import (
     ROLES_READ,
     AuditRecord,
     encode,
+    read_chain,
 )
 from tests.replica_manager.records.audit.logs import FILLED, RETIRED, STARTING, Change, ServerLog, cell_at
 

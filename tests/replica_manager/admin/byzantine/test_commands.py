@@ -17,7 +17,7 @@ from replica_manager.admin.fault_model import INSTEAD
 from replica_manager.admin.pki.signing_keys import create_key
 from replica_manager.cli.root import COMMANDS, spare
 from replica_manager.config.signing_files import read_secrets
-from replica_manager.records.audit.record import GENESIS, AuditRecord, encode
+from replica_manager.records.audit.chain import GENESIS, AuditRecord, encode
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from tests.replica_manager.admin.byzantine.fake_servers import (
     PARTS,

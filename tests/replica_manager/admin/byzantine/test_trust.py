@@ -6,7 +6,7 @@ import pytest
 
 from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import OPERATOR
-from replica_manager.admin.byzantine.trust import believed
+from replica_manager.admin.byzantine.verdict import believed
 from replica_manager.config import signing_files
 from replica_manager.config.key_files import HANDOVERS
 from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of

@@ -10,7 +10,7 @@ from replica_manager.admin import connections
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.cell_keys import ensure_keys, host_files, replace_member_key
 from replica_manager.admin.pki.errors import KeysError
-from replica_manager.admin.pki.pem_files import utc_now
+from replica_manager.admin.pki.keys import utc_now
 from replica_manager.config.loader import load
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.schema import Config

@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.records.audit.chain import check_head, read_chain
-from replica_manager.records.audit.record import GENESIS, chain, encode, parse
+from replica_manager.records.audit.chain import GENESIS, chain, check_head, encode, parse, read_chain
 from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog
 
 Edit = Callable[[list[bytes]], list[bytes]]

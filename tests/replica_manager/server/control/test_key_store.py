@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import authority_certificate
-from replica_manager.admin.pki.pem_files import certificate_bytes, load_certificate, load_key, new_key, utc_now
+from replica_manager.admin.pki.keys import certificate_bytes, load_certificate, load_key, new_key, utc_now
 from replica_manager.config.key_files import revoked_keys
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.key_store import KeyStore

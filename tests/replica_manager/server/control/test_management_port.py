@@ -19,7 +19,7 @@ from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.cell_keys import replace_member_key
 from replica_manager.admin.pki.certificates import key_id_of, leaf_certificate, names_of
 from replica_manager.admin.pki.distribution import distribute, renew_members
-from replica_manager.admin.pki.pem_files import certificate_bytes, key_bytes, load_certificate, load_key, utc_now
+from replica_manager.admin.pki.keys import certificate_bytes, key_bytes, load_certificate, load_key, utc_now
 from replica_manager.config.key_files import MEMBER_SERVER_NAME, member_files, revoked_keys
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import CellPaths

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.pki import keys, pem_files
+from replica_manager.admin.pki import keys
 from replica_manager.config.key_files import identity_uri
 from replica_manager.server.peers import transport as peer_transport
 from replica_manager.server.peers.connection import PeerConnection
@@ -190,9 +190,9 @@ def test_a_member_of_another_cell_with_the_same_authority_key_is_refused(tmp_pat
     key, authority = keys.load_authority(directory, "shop")
     other = keys.ec.generate_private_key(keys.ec.SECP256R1())
     names = keys.subject_names("bank", S1, ())
-    certificate = keys.member_certificate(S1, other, names, key, authority, pem_files.utc_now(), 1)
-    (tmp_path / "x.key").write_bytes(pem_files.key_bytes(other))
-    (tmp_path / "x.crt").write_bytes(pem_files.certificate_bytes(certificate))
+    certificate = keys.member_certificate(S1, other, names, key, authority, keys.utc_now(), 1)
+    (tmp_path / "x.key").write_bytes(keys.key_bytes(other))
+    (tmp_path / "x.crt").write_bytes(keys.certificate_bytes(certificate))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

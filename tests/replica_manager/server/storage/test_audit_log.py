@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.records.audit.chain import check_head
+from replica_manager.records.audit.chain import BORN, check_head
 from replica_manager.records.audit.file import AuditFile
-from replica_manager.records.audit.record import BORN
 from replica_manager.server.storage.audit_log import WAITING_MAX, AuditLog
 from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
 
