@@ -27,7 +27,6 @@ def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) 
         package: name of a top-level package.
         modules: the current path of each former module. An empty path stands for a former package. So does
             `PACKAGE.*`, which also says where those of its modules are that have kept their names.
-
         names: the current `module:name` of each former `module:name` that was renamed or lives in another module.
             A former name may be `Class.member`.
     """
@@ -65,7 +64,6 @@ class _AliasImporter:
         if (current := self._current_path(name)) is None:
             return None
         return ModuleSpec(name, self, is_package=not current)  # type: ignore[arg-type]
-
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

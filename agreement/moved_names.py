@@ -14,7 +14,6 @@ MODULES = {
     ".node": ".paxos.node",
     ".origin": ".paxos.origin",
     ".paxos.departure": ".paxos.records",
-
     ".paxos.tally": ".paxos.quorum",
     ".pbft.roles": ".pbft.voting",
     ".pbft.supplying": ".pbft.catching_up",

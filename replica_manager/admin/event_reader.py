@@ -188,7 +188,6 @@ class _Follower:
                     client = connect(self._config, member, ANSWER_TIMEOUT_S)
                 except ControlError:
                     client = None
-
         finally:
             self.arrived.put((member, None))
 

@@ -36,7 +36,6 @@ def load(path: Path) -> Config:
     config, report = examine(path)
     if any(finding.severity == "error" for finding in report.findings):
         raise ConfigError(str(path), report.in_file_order())
-
     return config
 
 

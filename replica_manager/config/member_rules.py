@@ -81,7 +81,6 @@ def _check_witness_count(config: Config, report: Report) -> None:
 def _check_ids(config: Config, report: Report) -> None:
     for section in ("server", "witness"):
         members: Sequence[ServerSection | WitnessSection] = getattr(config, section)
-
         seen: dict[int, int] = {}
         for index, member in enumerate(members):
             path: KeyPath = (section, index, "id")

@@ -128,11 +128,9 @@ class _Scanner:
             for index, start in enumerate(self._elements("]")):
                 self._note((*path, index), start)
                 self._value((*path, index))
-
         elif first == "{":
             for _ in self._elements("}"):
                 self._key_value(path)
-
         else:
             self._skip(_BARE_VALUE)
 

@@ -320,7 +320,6 @@ def _check_times(config: Config, report: Report) -> None:
 
 def _at_most(config: Config, report: Report, path: tuple[str, str], bound_path: tuple[str, str]) -> None:
     value, bound = (getattr(getattr(config, section), key) for section, key in (path, bound_path))
-
     if value > bound:
         report.error(path, f"{value} is more than {bound_path[-1]} = {bound}", uses=(bound_path,))
 

@@ -46,14 +46,11 @@ class FramedConnection(Connection):
     def __init__(self, listener: "FramedListener") -> None:
         """Create the protocol for one connection of `listener`."""
         super().__init__(listener)
-
         self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX, listener.door.new_buffer)
         self._port = listener.port
-
         self._out: list[bytes] = []
         self._postponed: Sequence[bytes] = ()
         """Messages deferred to the next iteration of the event loop. Reading is paused until they are handled."""
-
         self._began_ms = listener.now_ms()
         self._has_sent_message = self._was_partial = False
 

@@ -42,11 +42,9 @@ class HttpConnection(Connection):
     def __init__(self, listener: "HttpListener") -> None:
         """Create the protocol for one connection of `listener`."""
         super().__init__(listener)
-
         self._framer = HttpFramer(
             listener.request_bytes_max, listener.door.new_buffer, limits=listener.door.head_limits
         )
-
         self._waiting: deque[HttpRequest] = deque()
         self._is_paused = False
         """Whether parsing is paused because `PIPELINED_MAX` is exceeded. The framer may hold further requests."""
@@ -60,7 +58,6 @@ class HttpConnection(Connection):
         self._is_ending = False
         """Whether the last reply has been written."""
         self._is_lingering = False
-
         self._active_ms = listener.now_ms()
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------

@@ -113,7 +113,6 @@ def _check_privileges(config: Config, report: Report) -> None:
 
 
 def _check_containers(report: Report) -> None:
-
     if os.geteuid() != 0:
         report.error(_DRIVER, "containers need root", 'run as root, or set driver = "libvirt"')
     missing = missing_controllers(read_hierarchies(MOUNT_TABLE.read_text()))

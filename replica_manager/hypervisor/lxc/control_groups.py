@@ -171,7 +171,6 @@ class Partition:
         freezers = [freezer for group in self._groups(container) if (freezer := freezer_of(group)) is not None]
         if not freezers:
             raise HypervisorError(f"Container {container} cannot be suspended: it has exited.")
-
         for freezer in freezers:
             freezer.set(True)
         if not wait_for(lambda: all(freezer.is_done for freezer in freezers), FREEZE_TIMEOUT_S, _FREEZE_POLL_S):

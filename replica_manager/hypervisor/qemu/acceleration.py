@@ -111,7 +111,6 @@ class AccelerationChooser:
             choice = AccelerationChoice("qemu", f"with KVM {failure}")
         else:
             choice = AccelerationChoice("kvm", "the probe guest ran successfully")
-
         write_choice(self._cache_file, boot_id(), choice)
         return choice
 

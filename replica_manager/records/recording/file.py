@@ -68,7 +68,6 @@ class Recording:
                 if length > (limit := self.head.frame_bytes_max + ENTRY_OVERHEAD_BYTES):
                     raise MalformedRecording(f"an entry of kind {kind} has {length} bytes, but the limit is {limit}")
                 body = file.read(length)
-
                 if len(body) < length:
                     self.torn_bytes = len(head) + len(body)
                     return
