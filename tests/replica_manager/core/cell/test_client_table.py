@@ -1,5 +1,7 @@
 """The limit of the client table: which client is evicted, and when."""
 
+from hashlib import sha256
+
 from replica_manager.core.cell.client_table import PAYLOAD_DIGEST_BYTES, ClientTable, Verdict
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 
@@ -67,3 +69,10 @@ def test_a_new_client_has_sent_nothing_that_could_be_repeated() -> None:
 
 def sequence(number: int) -> bytes:
     return number.to_bytes(8)
+
+
+def test_a_row_is_a_client_id_two_numbers_and_half_a_digest_in_every_release() -> None:
+    table, client = ClientTable(2), ClientId(bytes(24))
+    table.open(client, 1)
+    table.judge(client, 4, b"p", 9)
+    assert table.encode() == client + (4).to_bytes(8) + (9).to_bytes(8) + sha256(b"p").digest()[:16]

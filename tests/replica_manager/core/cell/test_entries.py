@@ -8,8 +8,13 @@ import pytest
 
 from agreement.paxos.messages import Entry, ServerLeft
 from replica_manager.core.cell.entries import (
+    FRAGMENT_TAG,
+    TAG_BYTE,
     CellEntry,
+    ClockAccepted,
+    Ended,
     EntryError,
+    Fragment,
     HaltRollOut,
     NextBooted,
     Offer,
@@ -18,22 +23,27 @@ from replica_manager.core.cell.entries import (
     RecoveryPoint,
     RepairPoint,
     Request,
+    SkipConsent,
     Stopped,
     VersionRaised,
+    Void,
     command_name,
     decode_entry,
     encode_entry,
     is_known_to,
     is_offer,
 )
+from replica_manager.protocol.version import NEWEST_VERSION
 
 REQUEST = Request(bytes(24), 1, 1_000, bytes(16), b"read")
+FRAGMENT = Fragment(1, 1, 9, 0, 1_000, b"part")
 
 
 @pytest.mark.parametrize(
     ("entry", "written"),
     [
         (Stopped("s0.g1", "killed", 7), [3, "s0.g1", "killed", 7, 0]),
+        (Ended("s0.g1", "killed", 7), [40, "s0.g1", "killed", 7, 0, 0]),
         (RecoveryPoint("checkpoint", 7, 5), [6, "checkpoint", 7, 5, 0]),
         (RepairPoint(["s0.g3"], 1, 7), [13, ["s0.g3"], 1, 7, "", 0]),
         (RecoveryBegun("resilient", 2, 5), [19, "resilient", 2, 5, -1, "", ""]),
@@ -69,3 +79,22 @@ def test_commands_have_names_for_operators() -> None:
     assert command_name(Entry(0, 1, 1, encode_entry(OpenClient(bytes(16), 0)))) == "OpenClient"
     assert command_name(Entry(0, 1, 1, encode_entry(REQUEST))) == "Request, not executed"
     assert command_name(ServerLeft(1, True)) == "ServerLeft"
+
+
+@pytest.mark.parametrize(
+    ("entry", "since"),
+    [
+        (REQUEST, 1),
+        (SkipConsent(1, 1, True, [], True), 2),
+        (Void(1, "timeout"), 3),
+        (FRAGMENT, 3),
+        (ClockAccepted(1), 4),
+    ],
+)
+def test_an_entry_is_known_from_the_version_that_introduced_it(entry: CellEntry, since: int) -> None:
+    versions = range(1, NEWEST_VERSION + 1)
+    assert [version for version in versions if is_known_to(version, encode_entry(entry))] == [*versions[since - 1 :]]
+
+
+def test_a_fragment_is_recognised_without_decoding_it() -> None:
+    assert encode_entry(FRAGMENT)[TAG_BYTE] == FRAGMENT_TAG

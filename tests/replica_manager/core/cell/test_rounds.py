@@ -98,3 +98,11 @@ def test_progress_does_not_close_a_general_round() -> None:
     rounds.open(0, 1, position=10)
     rounds.drop_through(100)
     assert rounds.current is not None
+
+
+def test_a_round_for_all_requests_is_never_forgotten_for_being_stable() -> None:
+    """Its accepted offer may end any stall that was reported before."""
+    rounds = Rounds()
+    rounds.maybe_accept(rounds.open(0, 1, 4).number, 6)
+    rounds.drop_through(2)
+    assert rounds.is_obsolete(Stalled(3, 5, [], 1, True))

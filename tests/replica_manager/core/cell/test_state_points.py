@@ -62,3 +62,8 @@ def test_a_snapshot_position_stays_open_until_its_last_fresh_domain_is_done() ->
     assert rest.domains == (second,)
     assert (rest.point, rest.donors, rest.host, rest.attempt) == (9, ("s1.g2",), 0, 2)
     assert rest.without(second) is None
+
+
+def test_a_checkpoint_has_no_host_and_is_a_first_attempt() -> None:
+    """Servers of different releases hash these values."""
+    assert StatePoint(7, "checkpoint", (), 5).row() == [7, "checkpoint", (), 5, (), -1, 0, 1]

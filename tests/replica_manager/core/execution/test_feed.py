@@ -988,3 +988,80 @@ def test_nothing_is_asked_of_the_hypervisor_for_a_domain_that_is_gone_or_not_lin
     assert bench.feed.plan_power(bench.buffer) is None
     bench.feed.is_linked, bench.feed.power = True, Power.GONE
     assert bench.feed.plan_power(bench.buffer) is None
+
+
+def test_the_frame_after_a_snapshot_continues_from_the_commands_that_the_snapshot_covered() -> None:
+    bench = Bench(Role.ACTIVE)
+    bench.order(is_request=False)
+    bench.feed.request_state(bench.order(is_request=False), 1)
+    bench.order()
+    assert bench.pump() == [TakeState(0, 2, 1), Execute(1, 3, 1, bytes(32), b"p")]
+
+
+def test_one_request_for_a_sync_causes_one_sync() -> None:
+    bench = Bench(Role.PASSIVE)
+    bench.settle(b"u", b"u")
+    bench.pump()
+    bench.feed.on_applied(2)
+    bench.feed.request_sync()
+    assert bench.pump() == [Sync()]
+    bench.feed.on_synced(3)
+    assert bench.pump() == []
+    bench.feed.request_sync()
+    assert bench.pump() == [], "nothing has changed since"
+
+
+def test_a_domain_that_was_active_from_the_start_does_not_wait_for_a_survivor() -> None:
+    bench = Bench(Role.ACTIVE)
+    bench.order()
+    record = bench.requests.get(bench.order())
+    assert record is not None
+    record.deadly_at = 3
+    assert len(bench.pump()) == 2
+
+
+@pytest.mark.parametrize(("role", "is_sync_first"), [(Role.STARTING, True), (Role.PASSIVE, False)])
+def test_a_fresh_domain_that_has_caught_up_once_syncs_although_more_updates_wait(
+    role: Role, is_sync_first: bool
+) -> None:
+    """Under steady writes it would otherwise never get its role."""
+    bench = Bench(role)
+    bench.feed.await_state(1)
+    bench.feed.on_filled()
+    kinds = []
+    for _ in range(3):
+        bench.settle(b"u", b"u")
+        kinds.append([type(frame) for frame in bench.pump()])
+        bench.feed.on_applied(bench.buffer.prefix)
+        if Sync in kinds[-1]:
+            bench.feed.on_synced(bench.feed.cursor)
+    assert kinds == [[ApplyUpdates], [Sync, ApplyUpdates] if is_sync_first else [ApplyUpdates], [ApplyUpdates]]
+
+
+def test_a_domain_that_has_answered_nothing_may_sync_nothing() -> None:
+    bench = Bench(Role.STARTING)
+    bench.feed.await_state(1)
+    bench.feed.on_filled()
+    assert bench.pump() == [Sync()]
+    bench.feed.on_synced(1)
+    assert bench.feed.is_state_durable
+
+
+def test_a_passive_replica_stays_awake_if_the_log_waits_for_its_first_unsynced_update() -> None:
+    bench = Bench(Role.PASSIVE)
+    bench.settle(b"u", b"u")
+    bench.pump()
+    bench.feed.on_applied(2)
+    bench.buffer.wanted_on_disk = 1
+    assert bench.feed.plan_power(bench.buffer) is None
+
+
+def test_an_active_domain_is_sent_no_batch_for_a_stable_command() -> None:
+    bench = Bench(Role.ACTIVE)
+    bench.buffer.take_in(bench.order(is_request=False), b"")
+    assert (bench.pump(), bench.feed.confirmed) == ([], 1)
+
+
+def test_a_rewind_that_was_not_requested_is_misuse() -> None:
+    with pytest.raises(FeedMisuse, match="Rewound"):
+        Bench(Role.ACTIVE).feed.on_rewound(1)

@@ -129,3 +129,19 @@ def test_a_domain_owes_an_answer_to_other_work_too(work: str) -> None:
         bench.feed.rewinding_to = 1
     bench.pump()
     assert bench.feed.awaited == (bench.feed.domain, 0)
+
+
+def test_a_domain_is_not_held_up_by_its_snapshot_before_it_has_answered_earlier_requests() -> None:
+    bench = Bench(Role.ACTIVE)
+    bench.feed.is_blocking = True
+    bench.order()
+    bench.feed.request_state(bench.order(is_request=False), 1)
+    assert kinds(bench) == [Execute, TakeState]
+    held_up = [bench.feed.is_held_up]
+    bench.feed.on_executed(1, has_update=False)
+    assert [*held_up, bench.feed.is_held_up] == [False, True]
+
+
+def test_until_its_wrapper_reports_otherwise_a_domain_has_one_lane_and_no_reads() -> None:
+    feed = Bench(Role.ACTIVE).feed
+    assert (feed.lanes, feed.read_prefixes, feed.owes_readable) == (1, (), False)

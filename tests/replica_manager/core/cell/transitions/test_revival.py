@@ -527,6 +527,7 @@ def _restart_after_crashes(cell: Cell, crashed: list[DomainId], answered: int = 
         pytest.param([A0, A1], 0, 0, (1, 2, 3, 9), [P1], id="one claims more"),
         pytest.param([A0, A1], 0, 0, (5, 1, 1, 1), [], id="none claims it"),
         pytest.param([A0, A1], 0, 0, (7, 6, 1, 1), [], id="a correct one has executed it"),
+        pytest.param([A0, A1], 0, 0, (2, 1, 1, 1), [], id="one claims an earlier request"),
         pytest.param([A0], 0, 0, (6, 5, 5, 5), [], id="it crashed only one"),
         pytest.param([A0, A1], 5, 0, (6, 5, 5, 5), [], id="it may have been answered"),
     ],
@@ -567,3 +568,42 @@ def test_a_domain_that_claims_a_held_request_stays_at_version_2() -> None:
     cell.begin()
     cell.come_back({P1: 6})
     assert cell.role_of(P1) is not Role.RETIRED
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_from_version_2_a_request_on_any_disk_is_settled(version: int) -> None:
+    cell = Cell(version=version)
+    cell.begin()
+    assert cell.come_back({A0: 6}).settled_through == 5
+
+
+def test_crashes_at_a_request_that_was_stable_everywhere_do_not_count_against_a_domain_that_has_it() -> None:
+    cell = Cell()
+    cell.report(stable=5)
+    _restart_after_crashes(cell, [A0, A1])
+    cell.come_back({A0: 6})
+    assert cell.role_of(A0) is not Role.RETIRED
+
+
+def test_a_revived_domain_that_is_then_retired_for_another_reason_is_not_revived_again() -> None:
+    cell = Cell()
+    cell.crash(P0, P1)
+    cell.begin()
+    cell.order(Stopped(P0, "no disk", 0))
+    assert cell.revivable() == []
+
+
+def test_a_crashed_domain_that_received_a_skipped_request_is_not_revived() -> None:
+    cell = Cell()
+    cell.crash(P0, P1)
+    cell.order(Resolve(5, "skip", 9))
+    for server, executed in enumerate(([P0], [])):
+        cell.order(SkipConsent(5, 9, True, list(executed), True), server)
+    assert cell.revivable() == [P1]
+
+
+def test_a_restart_with_the_position_of_the_last_completion_as_its_token_is_outdated() -> None:
+    cell = Cell()
+    cell.begin()
+    cell.come_back()
+    assert cell.order(RestartBegun(cell.state.restarted_at)) == ()

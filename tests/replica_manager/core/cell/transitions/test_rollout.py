@@ -32,6 +32,7 @@ from replica_manager.core.cell.entries import (
     RecoveryAborted,
     RecoveryBegun,
     RecoveryPoint,
+    RepairPoint,
     RestartBegun,
     Restarted,
     RollOutBegun,
@@ -43,6 +44,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
 from replica_manager.core.cell.rollouts import Done, RollOut, RollOuts, RollPlan, RollStep, Waiting
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.core.cell.transitions.rollout import _maybe_raise_format, plan_of
 from replica_manager.protocol.identifiers import DomainId
@@ -464,3 +466,70 @@ def test_a_rollback_includes_the_servers_that_were_left_out() -> None:
     assert (roll_out.servers, roll_out.left_out) == ((0,), {1: "it left the cell"})
     roll_out.turn_back("enough")
     assert (roll_out.servers, roll_out.proving, roll_out.halted) == ((0, 1), "", "enough")
+
+
+@pytest.mark.parametrize(("version", "effect"), [(1, RollOutBegan), (2, RollOutRefused)])
+def test_from_version_2_a_cell_without_passive_replicas_refuses_a_roll_out(version: int, effect: type) -> None:
+    cell = Cell()
+    cell.state = CellState(1, 10, mode="appbft")
+    cell.order(VersionRaised(version, 0))
+    cell.order(SettleImage(0, OLD, 1))
+    assert isinstance(cell.order(RollOutBegun(5, [(0, NEW)]))[0], effect)
+    assert cell.order(RecoveryBegun(RESILIENT, 1, 6)) == (RecoveryRefused(6),)
+
+
+@pytest.mark.parametrize(("version", "has_ended"), [(1, True), (2, False)])
+def test_from_version_2_a_rollback_waits_for_a_domain_that_booted_the_new_image(version: int, has_ended: bool) -> None:
+    cell = Cell()
+    cell.order(VersionRaised(version, 0))
+    cell.roll(0, 1)
+    cell.order(RepairPoint([FRESH], 0, cell.state.sequence, NEW, 1))
+    cell.order(HaltRollOut(1, "enough"))
+    assert (cell.state.roll_outs.current is None) is has_ended
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_step_ends_when_its_domain_is_retired_for_its_unproven_image(version: int) -> None:
+    cell = Cell()
+    cell.order(VersionRaised(version, 0))
+    cell.roll(0, 1)
+    cell.replace(FRESH)
+    cell.order(ServerLeft(1, True))
+    assert (cell.role_of(FRESH), cell.state.recoveries.current) == (Role.RETIRED, None)
+
+
+def test_a_step_records_the_position_that_the_new_domain_must_reach() -> None:
+    cell = Cell()
+    current = cell.roll(0, 1)
+    cell.replace(FRESH)
+    assert cell.state.recoveries.current is not None
+    assert (cell.state.recoveries.current.renewals[0].switched_at, current.ended_at) == (cell.state.sequence, 0)
+
+
+def test_at_version_1_a_restart_waits_even_for_a_domain_retired_for_its_unproven_image() -> None:
+    """Releases of that version do, and the states of the servers must not diverge (decision 0026)."""
+    cell = Cell()
+    cell.prove(A0)
+    cell.order(RestartBegun(90))
+    cell.order(Restarted(P0, 3, 90, 7))
+    cell.order(ServerLeft(1, True))
+    assert cell.state.restarting is not None
+
+
+def test_the_step_that_a_halt_aborts_is_no_failure_of_the_rollback() -> None:
+    cell = Cell()
+    current = cell.roll(0, 1)
+    cell.replace(FRESH)
+    cell.order(Stopped(FRESH, "killed", 0))
+    assert (bool(current.halted), current.failures) == (True, {})
+
+
+def test_a_step_that_replaces_a_passive_replica_ends_with_its_switch() -> None:
+    cell, second = Cell(), DomainId("s0.g4")
+    cell.roll(0, 1)
+    cell.replace(FRESH)
+    cell.order(Stopped(A0, "replaced", 0))
+    cell.order(ProveImage(FRESH, 1, 30))
+    cell.replace(second)
+    assert [cell.role_of(domain) for domain in (P0, second)] == [Role.RETIRED, Role.PASSIVE]
+    assert cell.state.recoveries.current is None

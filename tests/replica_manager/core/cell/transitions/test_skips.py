@@ -64,8 +64,9 @@ class Cell(OrderedCell):
 
 def test_a_crash_names_the_range_of_requests_that_may_have_caused_it() -> None:
     cell = Cell()
-    assert RequestKilled(5, 7, 0) in cell.order(Ended(A0, "killed", 10, 5, 7))
-    assert RequestHeld(5, 11, 1) in cell.order(Stopped(A1, "killed", 11, 5))
+    effects = cell.order(Ended(A0, "killed", 10, 5, 7)) + cell.order(Stopped(A1, "killed", 11, 5))
+    assert [one for one in effects if isinstance(one, RequestKilled)] == [RequestKilled(5, 7, 0)]
+    assert [one for one in effects if isinstance(one, RequestHeld)] == [RequestHeld(5, 11, 1)]
 
 
 @pytest.mark.parametrize(("version", "is_held"), [(1, True), (2, False), (3, False)])
@@ -230,3 +231,9 @@ def test_a_best_effort_cell_refuses_skips(action: str, objection: str) -> None:
     cell.advance(10)
     assert cell.order(Resolve(REQUEST, action, TOKEN)) == (RequestResolved(REQUEST, action, TOKEN, objection),)
     assert cell.order(SkipConsent(REQUEST, TOKEN, True, [], True)) == ()
+
+
+def test_no_request_of_a_new_cell_is_in_doubt() -> None:
+    cell = OrderedCell()
+    cell.advance(1)
+    assert cell.order(AutoResolve(1, "skip", TOKEN)) != ()
