@@ -103,7 +103,8 @@ def events(
     "--verify",
     "is_verified",
     is_flag=True,
-    help="Verify the audit logs instead. The exit code is 1 if they are not intact, and 3 if one cannot be fetched.",
+    help="List no changes, but check that the hashes in each audit log match its records. "
+    "The exit code is 1 if they are not intact, and 3 if one cannot be fetched.",
 )
 @click.option("--all", "is_all", is_flag=True, help="Also show routine reads, such as status.")
 @click.pass_obj
