@@ -10,6 +10,7 @@ preceding feed frame on this connection covered (for the first frame, the wrappe
 detect a gap.
 """
 
+import json
 from typing import NamedTuple, Tuple, Union
 
 PROTOCOL_VERSION = 1
@@ -24,7 +25,11 @@ READ_PREFIXES_MAX = 64
 NOTICES_TOKEN = 2**64 - 2
 """After its `Pong` for a `Ping` with this token, a wrapper may send `Notice` frames on this connection."""
 STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
-"""The kinds of `Notice`."""
+"""The kinds of `Notice` about the service itself."""
+UNLISTED_CALL, EFFECT_ABANDONED, OUTBOX_FULL, JOB_DEAD = "unlisted_call", "effect_abandoned", "outbox_full", "job_dead"
+"""The kinds of `Notice` that report one incident each. The text of the first two is `METHOD URL`, without the query."""
+OUTBOX = "outbox"
+"""The kind of `Notice` whose text is an `OutboxReport`."""
 OPERATOR_PREFIX = b"\x00SPARE-OPERATOR "
 """Begins the payload of a management command or a periodic job. A manager refuses it from clients."""
 new_tuple = tuple.__new__
@@ -247,11 +252,38 @@ class Notice(NamedTuple):
     """Tells the operator about the service. It is only the domain's claim, and is not voted on.
 
     `STRAY_CHANGE` reports one change that was undone. `WARM_UP_FAILED` and `REQUESTS_FAILING` report a condition, which
-    an empty text ends. Other kinds are ignored.
+    an empty text ends. The remaining kinds concern mail, outside calls and jobs. A manager ignores unknown kinds.
     """
 
     kind: str
     text: str
+
+
+class OutboxReport(NamedTuple):
+    """The state of a domain's outbox. A wrapper sends it whenever it changes, and it replaces the previous report.
+
+    Times are agreed times, in microseconds since 1970-01-01 UTC.
+    """
+
+    waiting: int = 0
+    """The mails and deferred calls that are still to be delivered."""
+    failed: int = 0
+    """Those that have failed for good, and stay until an operator retries or deletes them."""
+    used_bytes: int = 0
+    bytes_max: int = 0
+    oldest_us: int = 0
+    """When the oldest waiting item was queued; 0 if none waits."""
+    gateway_us: int = 0
+    """When this domain last executed a message of a gateway; 0 if it has not since it started."""
+    lacks_relay: bool = False
+    """Whether mail waits, and the gateway has said that it has no relay."""
+    error: str = ""
+    """Why the latest attempt to deliver an item that is still in the outbox has failed."""
+
+    def notice(self) -> Notice:
+        """Return the report as a JSON object. The error is reduced to what fits `TEXT_BYTES_MAX`."""
+        error = "".join(one if " " <= one <= "~" else "?" for one in self.error[:300])
+        return Notice(OUTBOX, json.dumps(self._replace(error=error)._asdict()))
 
 
 class Failed(NamedTuple):
