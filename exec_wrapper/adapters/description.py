@@ -137,6 +137,18 @@ class Step:
 
 
 @dataclass(frozen=True)
+class OutsideRule:
+    """A rule that allows HTTP calls to the outside."""
+
+    url: str
+    """`SCHEME://HOST[:PORT][/PREFIX]`, as the operator wrote it."""
+    methods: List[str]
+    kind: str
+    """One of "deferred", "lookup" and "effect"."""
+    timeout_ms: int = 10_000
+
+
+@dataclass(frozen=True)
 class Description:
     """Everything that the generic adapter knows about a service."""
 
@@ -180,6 +192,13 @@ class Description:
     """Names of headers that are removed from the service's replies."""
     framings: List[str] = field(default_factory=list)
     """Keys of `framings.FRAMINGS`, which are applied to the service's replies."""
+    outside: List[OutsideRule] = field(default_factory=list)
+    gateway_keys: List[str] = field(default_factory=list)
+    """The Ed25519 public keys whose messages the adapter accepts, in hexadecimal."""
+    outside_address: str = "127.0.0.1"
+    """The IPv4 address that `/etc/hosts` gives for the hosts of `outside`. The adapter adds it to `lo`."""
+    outside_certificate: str = ""
+    """A PEM file with the certificate for those hosts and its key. Empty if no rule uses HTTPS."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -12,6 +12,7 @@ from exec_wrapper.adapters import description as guest
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from images.overlay import WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
+from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
 from images.services.secrets import SALT, ensure_secrets
 from images.services.web_presets import nginx_process, setting_text, socket_address, web_tier
@@ -66,18 +67,18 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
         OSError: a source cannot be read, or a secret cannot be written.
     """
     secrets = ensure_secrets(secrets_directory, service.secrets)
-    recipe = compile_recipe(service, directory)
+    recipe = compile_recipe(service, directory, public_keys(secrets_directory) if service.has_rules else ())
     lock = _npm_lock(service)
     command_timeout_s = max((command.timeout_s for command in service.command), default=0)
     wrapped = WrappedService(secrets, service.request_timeout_s, command_timeout_s, lock.path if lock else "")
     return ImageDefinition(service.name, recipe, None, False, directory, wrapped)
 
 
-def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
-    """Return the image recipe of a checked description."""
+def compile_recipe(service: ServiceDescription, directory: Path, gateway_keys: Sequence[str] = ()) -> Recipe:
+    """Return the image recipe of a checked description, given the public keys of its gateway."""
     web = web_tier(service)
     database_packages = (package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind])
-    generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service).to_json()}
+    generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     return Recipe(
         name=service.name,
         summary=service.summary,
@@ -106,7 +107,7 @@ def compile_recipe(service: ServiceDescription, directory: Path) -> Recipe:
     )
 
 
-def compile_description(service: ServiceDescription) -> guest.Description:
+def compile_description(service: ServiceDescription, gateway_keys: Sequence[str] = ()) -> guest.Description:
     """Return the generic adapter's runtime description for a checked `service.toml`."""
     web = web_tier(service)
     databases = [database_server(kind, database) for kind, database in _databases(service).items()]
@@ -142,6 +143,8 @@ def compile_description(service: ServiceDescription) -> guest.Description:
         dropped_headers=[*web.dropped_headers, *service.replies.drop_headers],
         framings=list(service.replies.framing),
         restart_after=service.restart_after,
+        outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
+        gateway_keys=list(gateway_keys),
     )
 
 

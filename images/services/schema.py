@@ -43,6 +43,20 @@ Line = Annotated[str, _text(r"[^\0\r\n]+", "one line")]
 Setting = Line | int | bool
 SettingName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_.-]*", "the form of a setting's name")]
 Script = Annotated[str, _text(r"\s*[^\0\s][^\0]*", "shell commands")]
+_HOST: Final = r"[A-Za-z0-9](?:[A-Za-z0-9.-]{0,251}[A-Za-z0-9])?"
+_PORT: Final = r"[1-9][0-9]{0,4}"
+HostAndPort = Annotated[str, _text(rf"(?:{_HOST}|\[[0-9a-fA-F:]+\]):{_PORT}", "the form HOST:PORT")]
+OutsideUrl = Annotated[
+    str,
+    _text(
+        rf"https?://{_HOST}(?::{_PORT})?(?:/[A-Za-z0-9._~!$&'()+,;=:@%/-]{{0,1000}})?",
+        "the form https://HOST/PATH, without a user, a query or a wildcard",
+    ),
+]
+Sender = Annotated[str, _text(rf"[A-Za-z0-9.!#$%&'+/=?^_`{{|}}~-]{{0,64}}@{_HOST}", "the form NAME@DOMAIN or @DOMAIN")]
+Method = Literal["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
+CallKind = Literal["deferred", "lookup", "effect"]
+PerMinute = Annotated[int, Meta(ge=1, le=1_000_000)]
 
 
 class Php(Struct, frozen=True):
@@ -198,6 +212,46 @@ class Periodic(Struct, frozen=True):
     """Instead of `path`: the name of a management command, and its arguments."""
 
 
+class Mail(Struct, frozen=True):
+    """How the gateway delivers the service's mail. None of this enters the image."""
+
+    senders: list[Sender]
+    """Mail leaves only from these addresses. `@DOMAIN` stands for every address of that domain."""
+    relay: HostAndPort | None = None
+    """The SMTP server that gets all mail. If None, mail waits in the outbox."""
+    tls: Literal["starttls", "implicit", "none"] = "starttls"
+    user: Line | None = None
+    password: Identifier | None = None
+    """The name of one of the gateway's secrets."""
+    ca_file: Line | None = None
+    """Certificates to trust instead of the system's, relative to the description."""
+    address: HostAndPort | None = None
+    """Where to connect instead of `relay`, whose host must still match the certificate."""
+    per_minute: PerMinute = 600
+
+
+class Outside(Struct, frozen=True):
+    """A rule that allows HTTP calls. Only `url`, `methods`, `kind` and `timeout_s` enter the image."""
+
+    url: OutsideUrl
+    """The scheme, host and port of the calls, and a prefix of their path."""
+    methods: list[Method] = ["GET", "POST"]
+    kind: CallKind | None = None
+    """If None, GET and HEAD are lookups, and the other methods are effects."""
+    secret: Identifier | None = None
+    """The name of one of the gateway's secrets, which it puts into `header` or `field`."""
+    header: HeaderName | None = None
+    prefix: Annotated[str, _text(r"[ -~]{0,200}", "at most 200 printable ASCII characters")] = ""
+    """Precedes the secret in `header`, such as `Bearer `."""
+    field: Annotated[str, _text(r"[A-Za-z0-9_.\[\]-]{1,100}", "the form of a form field's name")] | None = None
+    address: HostAndPort | None = None
+    """Where to connect instead of the URL's host and port. Only this may be an address that is not public."""
+    ca_file: Line | None = None
+    """As in `Mail`."""
+    timeout_s: Annotated[int, Meta(ge=1, le=300)] = 10
+    per_minute: PerMinute = 600
+
+
 class ServiceDescription(Struct, frozen=True):
     """One `service.toml`."""
 
@@ -245,6 +299,13 @@ class ServiceDescription(Struct, frozen=True):
     replies: Replies = Replies()
     restart_after: Literal["never", "write", "request"] = "never"
     """After these requests the application starts again, so that its counters and caches do not affect the next."""
+    mail: Mail | None = None
+    outside: list[Outside] = []
+
+    @property
+    def has_rules(self) -> bool:
+        """Whether the service needs a gateway."""
+        return self.mail is not None or bool(self.outside)
 
 
 # -- the shipped descriptions --------------------------------------------------------------------------------

@@ -27,14 +27,23 @@ def ensure_secrets(directory: Path, names: Iterable[str]) -> dict[str, bytes]:
         RecipeInvalid: a secret is empty.
         OSError: the directory cannot be written.
     """
+    found = {}
+    for name in (*names, SALT):
+        create_secret(directory, name)
+        found[name] = read_secret(directory, name).encode()
+    return found
+
+
+def create_secret(directory: Path, name: str) -> None:
+    """Generate a secret of 64 hexadecimal digits in a private directory, unless it exists.
+
+    Raises:
+        OSError: the directory cannot be written.
+    """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory.chmod(0o700)
     _create(directory / ".gitignore", "*\n")
-    found = {}
-    for name in (*names, SALT):
-        _create(directory / name, secrets.token_hex(_SECRET_BYTES) + "\n")
-        found[name] = read_secret(directory, name).encode()
-    return found
+    _create(directory / name, secrets.token_hex(_SECRET_BYTES) + "\n")
 
 
 def read_secret(directory: Path, name: str) -> str:

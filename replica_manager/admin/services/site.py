@@ -1,12 +1,15 @@
 """A site: a checked service description with its files and secrets, ready to be built."""
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from images.build import build_definition
 from images.catalog import Catalog, Image
+from images.errors import RecipeInvalid
 from images.progress import Report
 from images.services.compiler import define_service
+from images.services.gateway import SETTINGS_FILE, GatewaySettings, gateway_settings, read_gateway_settings
 from images.services.schema import DESCRIPTION_FILE, TEMPLATES, ServiceDescription, template_names
 from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from replica_manager.admin.services.description_check import load_description
@@ -33,6 +36,17 @@ class Site:
         """Return a secret; it exists once the site has been created or built."""
         return read_secret(self.secrets_directory, name)
 
+    def gateway_settings(self) -> GatewaySettings:
+        """Return the settings of the site's gateway.
+
+        Raises:
+            RecipeInvalid: the description has no rules, or a secret is missing or unusable.
+        """
+        if not self.description.has_rules:
+            hint = "Add [mail], [[outside]] or [[worker]] to the description, and build its image again."
+            raise RecipeInvalid(f"The service {self.description.name} has no rules for a gateway.", hint)
+        return gateway_settings(self.description, self.directory, self.secrets_directory)
+
 
 def description_path(place: Path) -> Path:
     """Return the path of the service description, given either the file or its directory."""
@@ -54,3 +68,15 @@ def open_site(place: Path | str, catalog: Catalog) -> Site:
     if directory.parent == TEMPLATES.resolve():
         return Site(description, directory, catalog.directory / ".secrets" / description.name)
     return Site(description, directory, directory / SECRETS_DIRECTORY_NAME)
+
+
+def open_gateway(place: Path | str, catalog: Catalog) -> GatewaySettings:
+    """Return the gateway's settings from a place as for `open_site`, or from what `write_gateway_settings` wrote.
+
+    Raises:
+        ConfigError: see `open_site`.
+        RecipeInvalid: see `Site.gateway_settings` and `read_gateway_settings`.
+    """
+    if Path(place).suffix == ".json" or os.path.exists(Path(place, SETTINGS_FILE)):
+        return read_gateway_settings(Path(place))
+    return open_site(place, catalog).gateway_settings()
