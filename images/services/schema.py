@@ -7,7 +7,7 @@ Field names are the keys of the file. Rules that involve several keys are in
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 DESCRIPTION_FILE: Final = "service.toml"
 SERVICE_USER: Final = "www-data"
@@ -235,7 +235,7 @@ class Outside(Struct, frozen=True):
 
     url: OutsideUrl
     """The scheme, host and port of the calls, and a prefix of their path."""
-    methods: list[Method] = ["GET", "POST"]
+    methods: list[Method] = field(default_factory=lambda: ["GET", "POST"])
     kind: CallKind | None = None
     """If None, GET and HEAD are lookups, and the other methods are effects."""
     secret: Identifier | None = None
