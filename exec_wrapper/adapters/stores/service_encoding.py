@@ -2,10 +2,13 @@
 
 update = (name, the store's update)*         as fields; unchanged stores are left out
 state  = ("S" name, ("R" record)*)*, "E"     as fields, cut into parts
+
+A store with the attribute `is_optional` is left out of the state while it is empty. A service can therefore gain such a
+store by an ordinary upgrade: until the store is used, the old and the new image have equal states.
 """
 
-from itertools import groupby
-from typing import Dict, Iterable, Iterator, Mapping, Sequence, Tuple
+from itertools import chain, groupby, islice
+from typing import Container, Dict, FrozenSet, Iterable, Iterator, Mapping, Sequence, Tuple
 
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.store import Store, StoreError
@@ -31,48 +34,61 @@ def split_update(update: bytes, names: Sequence[str]) -> Dict[str, bytes]:
     return updates
 
 
+def optional_names(stores: Mapping[str, Store]) -> FrozenSet[str]:
+    """Return the names of the stores that a state leaves out while they are empty."""
+    return frozenset(name for name, store in stores.items() if getattr(store, "is_optional", False))
+
+
 def state_fields(stores: Mapping[str, Store]) -> Iterator[bytes]:
     """Read the live stores and yield the fields of their state."""
+    optional = optional_names(stores)
     for name in sorted(stores):
-        yield _STORE + name.encode()
-        for record in stores[name].snapshot_records():
-            yield _RECORD + record
+        records = iter(stores[name].snapshot_records())
+        first = list(islice(records, 1))
+        if first or name not in optional:
+            yield _STORE + name.encode()
+            yield from (_RECORD + record for record in chain(first, records))
     yield _END
 
 
-def split_state(fields: Iterable[bytes], names: Sequence[str]) -> Iterator[Tuple[str, Iterator[bytes]]]:
+def split_state(
+    fields: Iterable[bytes], names: Sequence[str], optional: Container[str] = ()
+) -> Iterator[Tuple[str, Iterator[bytes]]]:
     """Yield each store's name and records. Consume a store's records before advancing to the next store.
+
+    An `optional` store that the state lacks has no records.
 
     Raises:
         StoreError: the fields are not a complete state of the stores `names`.
     """
-    for name, group in groupby(_label(fields, sorted(names)), key=lambda labelled: labelled[0]):
+    for name, group in groupby(_label(fields, names, optional), key=lambda labelled: labelled[0]):
         yield name, (field[1:] for _, field in group if field.startswith(_RECORD))
 
 
-def checked_fields(fields: Iterable[bytes], names: Sequence[str]) -> Iterator[bytes]:
+def checked_fields(fields: Iterable[bytes], names: Sequence[str], optional: Container[str] = ()) -> Iterator[bytes]:
     """Yield the fields unchanged, and validate them as `split_state` does."""
-    for _, field in _label(fields, sorted(names)):
-        yield field
+    yield from (field for _, field in _label(fields, names, optional) if field)
     yield _END
 
 
-def _label(fields: Iterable[bytes], names: Sequence[str]) -> Iterator[Tuple[str, bytes]]:
-    index = -1
+def _label(fields: Iterable[bytes], names: Sequence[str], optional: Container[str]) -> Iterator[Tuple[str, bytes]]:
+    """Yield each field with the name of its store, and an empty field for each optional store that is left out."""
+    expected, current = sorted(names), None
     remaining = iter(fields)
     for field in remaining:
-        if field == _END:
-            if index + 1 < len(names):
-                raise StoreError("the state lacks the store %r" % names[index + 1])
-            if next(remaining, None) is not None:
-                raise StoreError("the state continues after its end")
-            return
-        if field.startswith(_STORE):
-            index += 1
-            name = field[1:].decode(errors="replace")
-            if index >= len(names) or name != names[index]:
-                raise StoreError("the state has a store %r, but this service has %s" % (name[:80], list(names)))
-        elif index < 0 or not field.startswith(_RECORD):
+        if field == _END or field.startswith(_STORE):
+            current = None if field == _END else field[1:].decode(errors="replace")
+            while expected and expected[0] != current and expected[0] in optional:
+                yield expected.pop(0), b""
+            if current is None:
+                if expected:
+                    raise StoreError("the state lacks the store %r" % expected[0])
+                if next(remaining, None) is not None:
+                    raise StoreError("the state continues after its end")
+                return
+            if not expected or expected.pop(0) != current:
+                raise StoreError("the state has a store %r, but this service has %s" % (current[:80], sorted(names)))
+        elif current is None or not field.startswith(_RECORD):
             raise StoreError("the state was not written by the generic adapter")
-        yield names[index], field
+        yield current, field
     raise StoreError("the state is truncated")

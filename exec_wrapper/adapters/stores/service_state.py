@@ -40,6 +40,7 @@ from exec_wrapper.adapters.stores.service_encoding import (
     STATE_FORMAT,
     checked_fields,
     join_updates,
+    optional_names,
     split_state,
     split_update,
     state_fields,
@@ -124,6 +125,7 @@ class ServiceState:
         if len(self.stores) != len(stores):
             raise StoreError("two stores have the same name: %s" % sorted(store.name for store in stores))
         self._names = list(self.stores)
+        self._optional = optional_names(self.stores)
         self._file_names = [name for name, store in self.stores.items() if not isinstance(store, DatabaseStore)]
         self._directory = directory
         self._compaction_bytes_min = compaction_bytes_min
@@ -364,10 +366,11 @@ class ServiceState:
 
     def set_state(self, point: int, parts: Iterator[bytes]) -> None:
         """Replace the whole state, atomically and durably. After a failure the durable state is the previous one."""
-        self._next_journal = self._write_snapshot(point, checked_fields(read_fields(parts), self._names))
+        fields = checked_fields(read_fields(parts), self._names, self._optional)
+        self._next_journal = self._write_snapshot(point, fields)
         try:
             self._unknown.update(self._names)
-            for name, records in split_state(self._next_journal.snapshot(), self._names):
+            for name, records in split_state(self._next_journal.snapshot(), self._names, self._optional):
                 self._load(name, records)
         except BaseException:
             self._drop_next_journal()
@@ -390,7 +393,7 @@ class ServiceState:
 
     def describe_state(self, parts: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
         """Yield a readable label and the value of each row or file in the parts of `take_state`."""
-        for name, records in split_state(read_fields(parts), self._names):
+        for name, records in split_state(read_fields(parts), self._names, self._optional):
             for label, value in self.stores[name].describe_state(records):
                 yield "%s: %s" % (name, label), value
 
@@ -488,7 +491,7 @@ class ServiceState:
             if isinstance(self.stores[name], DatabaseStore) and self._copies.is_exposed(name):
                 raise RestartNeeded("the database of the store %s must be rebuilt" % name)
             self._copies.keep(name)
-        for name, records in split_state(journal.snapshot(), self._names):
+        for name, records in split_state(journal.snapshot(), self._names, self._optional):
             if name in self._unknown:
                 self._load(name, records)
         for sequence, update in chain(journal.updates(), self._open_pending.updates(journal.cursor, self._cursor)):

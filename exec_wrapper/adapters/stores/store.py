@@ -41,7 +41,10 @@ class Change(NamedTuple):
 
 
 class Store(Protocol):
-    """A directory or database that holds state. Calls come one at a time, while the service is idle."""
+    """A directory or database that holds state. Calls come one at a time, while the service is idle.
+
+    A store may also have the attribute `is_optional`; see `service_encoding`.
+    """
 
     @property
     def name(self) -> str:

@@ -3,7 +3,7 @@
 import random
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -290,3 +290,25 @@ def test_power_cuts_that_also_hit_the_live_stores_or_follow_a_new_state(disk: Pa
     cut_off(disk)
     start_again()
     assert service.position == (2, states[2])
+
+
+def test_a_service_gains_an_optional_store_with_its_journal_and_snapshots(start: Start, tmp_path: Path) -> None:
+    old = start()
+    old.execute(2)
+    old.state.sync()
+    before = old.position
+    old.state.close()
+    added = [FileSubject(tmp_path / name, name) for name in ("first-added", "next", "upper")]
+    for subject in added:
+        vars(subject.store)["is_optional"] = True
+        subject.change(1)  # What the image has in the store is not part of the state.
+    stores = [old.pages.store, old.media.store, *(subject.store for subject in added)]
+    with closing(ServiceState(old.journal.parent, stores, nullcontext)) as state:
+        state.open()
+        assert (state.cursor(), parts_of(state)) == before
+        added[1].change(2)
+        assert state.capture(3)
+        with pytest.raises(StoreError, match="the state has a store 'next'"):
+            start("second").state.set_state(4, iter(parts_of(state)))
+        state.set_state(3, iter(before[1]))
+        assert parts_of(state) == before[1]
