@@ -146,6 +146,13 @@ class Database(Struct, frozen=True):
     """Additional server settings."""
 
 
+class Redis(Struct, frozen=True):
+    """Preset: Redis at 127.0.0.1:6379, without a password. With the release `trixie`, the server is Valkey."""
+
+    expire_every_s: Annotated[int, Meta(ge=1, le=86400)] = 60
+    """How often expired keys are deleted. The service never sees them, so this only frees their memory."""
+
+
 class Http(Struct, frozen=True):
     """Where the service listens, if no preset provides the web server."""
 
@@ -301,6 +308,7 @@ class ServiceDescription(Struct, frozen=True):
     """After these requests the application starts again, so that its counters and caches do not affect the next."""
     mail: Mail | None = None
     outside: list[Outside] = []
+    redis: Redis | None = None
 
     @property
     def has_rules(self) -> bool:
