@@ -12,3 +12,10 @@ scrape_configs:
       # The `admin_address` of every server and witness.
       - targets: ['192.0.2.10:7300', '192.0.2.11:7300', '192.0.2.12:7350']
         labels: {cell: shop}
+
+  # Only for a service with mail, outside calls or workers.
+  # - job_name: spare-gateway
+  #   static_configs:
+  #     # The `admin_address` in [gateway], on each of its hosts.
+  #     - targets: ['192.0.2.10:7380', '192.0.2.11:7380']
+  #       labels: {cell: shop}

@@ -93,9 +93,9 @@ groups:
         expr: |
           count by (cell, alarm) (
             spare_last_alarm_age_seconds{
-              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error"
+              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned"
             } < 900 or increase(spare_alarms_total{
-              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error"
+              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned"
             }[15m]) > 0
           )
         labels: {severity: critical}
@@ -110,17 +110,50 @@ groups:
             spare_last_alarm_age_seconds{
               alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied"
+              alarm!~"update_not_applied|effect_abandoned|mail_failed"
             } < 900 or increase(spare_alarms_total{
               alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied"
+              alarm!~"update_not_applied|effect_abandoned|mail_failed"
             }[15m]) > 0
           )
         labels: {severity: warning}
         annotations:
           summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.alarm }}'
+
+      - alert: SpareGatewayMissing
+        expr: max by (cell) (spare_conditions{kind="no_gateway"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No gateway polls cell {{ $labels.cell }}, so mail, outside calls and jobs wait.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
+
+      # The servers do not notice the loss of one gateway of two.
+      - alert: SpareGatewayDown
+        expr: up{job="spare-gateway"} == 0 or spare_gateway_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Gateway {{ $labels.instance }} is down, or cell {{ $labels.cell }} does not accept it.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
+
+      - alert: SpareMailWaits
+        expr: max by (cell, kind) (spare_conditions{kind=~"no_relay|mail_delayed"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Mail or webhooks of cell {{ $labels.cell }} are not delivered: {{ $labels.kind }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
+
+      # These two last until an operator has acted, unlike the alarms of the same names.
+      - alert: SpareOutboxNeedsAttention
+        expr: max by (cell, kind) (spare_conditions{kind=~"mail_failed|outbox_full"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The outbox of cell {{ $labels.cell }} has the condition {{ $labels.kind }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.kind }}'
 
       # Only servers of mode spare count requests and stalls.
       - alert: SpareRequestsRejected

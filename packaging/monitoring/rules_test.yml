@@ -313,3 +313,25 @@ tests:
             exp_annotations:
               summary: Cell shop raised the alarm repair_failing.
               runbook_url: https://wiki.example/spare#repair_failing
+
+  - name: a standby gateway is lost, mail fails and waits, and then no gateway is left
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="g", job="spare-gateway"}', values: '0x30'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="mail_failed"}', values: '0x9 1x9 0x10'}
+      - {series: 'spare_last_alarm_age_seconds{cell="shop", instance="a", alarm="mail_failed"}', values: '_x10 0+60x20'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="mail_delayed"}', values: '1x19 0x10'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="no_gateway"}', values: '0x19 1x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="SpareGatewayDown"}', value: 1}
+          - {labels: '{alertname="SpareMailWaits"}', value: 1}
+          - {labels: '{alertname="SpareOutboxNeedsAttention"}', value: 1}
+      - expr: *firing
+        eval_time: 24m
+        exp_samples:
+          - {labels: '{alertname="SpareGatewayDown"}', value: 1}
+          - {labels: '{alertname="SpareGatewayMissing"}', value: 1}

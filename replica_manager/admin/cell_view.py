@@ -116,6 +116,20 @@ class CellView:
     def _reported_conditions(self) -> Iterable[Mapping[str, str]]:
         return (one for answer in self.answers.values() for one in answer.get("conditions", ()))
 
+    @property
+    def outbox(self) -> dict[str, int] | None:
+        """The size of the outbox; None if it is unknown or not in use.
+
+        Each figure is the highest that enough servers report, so a server that may lie cannot change it.
+        """
+        reports = [one["outbox"] for one in self.answers.values() if one.get("outbox")]
+        liars_max = self.verdict.needed - 1 if self.verdict else 0
+        if len(reports) <= liars_max:
+            return None
+        keys = ("waiting", "failed", "used_bytes", "bytes_max")
+        found = {key: sorted((one[key] for one in reports), reverse=True)[liars_max] for key in keys}
+        return found if any(found.values()) else None
+
     def state_of(self, server: int) -> str:
         """Return the state that a server reports, or `no answer` or `replaced`; on another host, `not live` or
         `unknown`.

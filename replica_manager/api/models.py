@@ -136,6 +136,16 @@ class Confirmed(Model):
     """Now, for `safety` and for `liveness`."""
 
 
+class Outbox(Model):
+    """The mails and webhooks that have not been delivered."""
+
+    waiting: int
+    failed: int
+    """These stay until an operator retries or deletes them."""
+    used_bytes: int
+    bytes_max: int
+
+
 class Cell(Model):
     """The cell at one moment."""
 
@@ -159,6 +169,8 @@ class Cell(Model):
     """Null without traffic, and in every mode but `spare`."""
     confirmed: Confirmed | None = None
     """Null in other modes. In these, everything in `servers` but `state` and `is_leader` is that server's claim."""
+    outbox: Outbox | None = None
+    """Null if the service does not use it, or too few servers report it."""
 
 
 class Sample(Model):

@@ -16,6 +16,7 @@ from replica_manager.api.models import (
     CpuSaving,
     Domain,
     Guarantee,
+    Outbox,
     Server,
     Step,
     Task,
@@ -55,6 +56,7 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         progress=list(_tasks(view)),
         cpu=saving if config.cell.mode == "spare" else None,
         confirmed=Confirmed(**{key: facts[key] for key in Confirmed.model_fields}) if facts else None,
+        outbox=Outbox(**outbox) if (outbox := view.outbox) else None,
     )
 
 

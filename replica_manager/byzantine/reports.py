@@ -75,6 +75,16 @@ class Clock(Struct, frozen=True):
     service_ahead_us: Annotated[int, Meta(ge=0, le=2**53)]
 
 
+class Outbox(Struct, frozen=True):
+    """What the server's active domain says about its outbox; see `wire.OutboxReport`."""
+
+    waiting: Number
+    failed: Number
+    used_bytes: Number
+    bytes_max: Number
+    oldest_us: Number
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """The answer to `status`. Keys that a SPARE server has too mean the same here."""
 
@@ -117,6 +127,7 @@ class Report(Struct, frozen=True, kw_only=True):
     rss_bytes: Number = 0
     uptime_s: Amount = 0
     counters: Annotated[dict[Name, Amount], Meta(max_length=100)] = {}
+    outbox: Outbox | None = None
 
 
 class Explanation(Struct, frozen=True):

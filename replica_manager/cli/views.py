@@ -47,6 +47,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "keeper": view.keeper,
         "trouble": trouble_lines(view),
         "domains": view.domains(),
+        "outbox": view.outbox,
         **({"confirmed": view.newest, "version": None} if view.verdict else {}),
     }
 
@@ -74,6 +75,9 @@ def status_tables(view: CellView, *, is_all: bool = False) -> Any:
     elif newest:
         agreed = f"votes needed {newest.get('threshold')}  leader {newest.get('leader') or 'none'}"
         parts.append(paragraph(f"{agreed}  configuration {newest.get('configuration')}  version {version_of(newest)}"))
+    if outbox := view.outbox:
+        used = f"{bytes_text(outbox['used_bytes'])} of {bytes_text(outbox['bytes_max'])}"
+        parts.append(paragraph(f"outbox: {outbox['waiting']} waiting, {outbox['failed']} failed, {used}"))
     parts += [Text(), server_table(view)]
     if view.answers:
         parts += [Text(), domain_table(view, is_all=is_all)]

@@ -1,7 +1,7 @@
 """The types that describe a server's health. They import no server code, so that commands can use them."""
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -48,6 +48,11 @@ class Kind(enum.StrEnum):
     CLOCK_SKEW = "clock_skew"
     CLOCK_JUMPED = "clock_jumped"
     SERVICE_TIME_AHEAD = "service_time_ahead"
+    NO_GATEWAY = "no_gateway"
+    NO_RELAY = "no_relay"
+    MAIL_DELAYED = "mail_delayed"
+    MAIL_FAILED = "mail_failed"
+    OUTBOX_FULL = "outbox_full"
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))
@@ -84,6 +89,10 @@ class Health:
     def with_effect(self, effect: Effect) -> list[Condition]:
         """Return the conditions that have `effect`."""
         return [one for one in self.conditions if one.effect is effect]
+
+    def with_warnings(self, warnings: Iterable[Condition]) -> "Health":
+        """Return this health with further conditions, which do not change the state."""
+        return Health(self.state, self.faults_tolerated_now, (*self.conditions, *warnings))
 
     @property
     def takes_commands(self) -> bool:

@@ -28,6 +28,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.clock_monitor import ClockMonitor
@@ -448,4 +449,10 @@ class ReplicaServer:
                 ),
             )
         )
+        health = health.with_warnings(self.service_watch.outbox_warnings(self.active_domains))
         return self.service_watch.judge(health, with_state, self.core.cell.sequence, self.tally.split_count)
+
+    @property
+    def active_domains(self) -> list[str]:
+        """The domains of this server that execute requests."""
+        return [one.domain for one in self.core.cell.domains_in(Role.ACTIVE) if one.domain in self.core.feeds]

@@ -1,7 +1,7 @@
 // The panels that show the cell as it is now: guarantee, members, CPU and activity.
 
 import { h } from "./dom.js";
-import { bytes, count, empty, icon, percent, status, time } from "./parts.js";
+import { bytes, count, empty, icon, number, percent, status, time } from "./parts.js";
 
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
@@ -96,6 +96,15 @@ export function cpu(cell) {
     h("details", {}, h("summary", {}, "Method"), h("p.note", {}, saving.method)),
   ];
 }
+
+export const outbox = ({ waiting, failed, used_bytes: used, bytes_max: limit }) => [
+  h("p.counts", {},
+    status(waiting ? "info" : "ok", `${number(waiting)} waiting`),
+    status(failed ? "critical" : "ok", `${number(failed)} failed`)),
+  h("div.meter.own", {},
+    h("span", {}, "Space used"), h("span", {}, `${percent(used / (limit || 1))} of ${bytes(limit)}`),
+    h("progress", { value: used, max: limit || 1, "aria-label": "Space used" })),
+];
 
 export function activity(progress, operations) {
   // While the cell itself reports progress, a running operation would only repeat it.

@@ -57,6 +57,12 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("update_not_applied", "update_not_applied"),
     # The service does not fit.
     AlarmRule("stray_change", "stray_change"),
+    # Mail, an outside call or a job needs attention.
+    AlarmRule("unlisted_call", "unlisted_call"),
+    AlarmRule("effect_abandoned", "effect_abandoned"),
+    AlarmRule("mail_failed", "mail_failed"),
+    AlarmRule("outbox_full", "outbox_full"),
+    AlarmRule("job_dead", "job_dead"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
     AlarmRule("server_left", "membership_changed", lambda data: data.get("left_server") is not None),

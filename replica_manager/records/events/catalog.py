@@ -152,6 +152,13 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("alarm_failed", "The alarm command failed.", "alarm reason"),
         Entry("events_suppressed", "Events were dropped, because too many of one kind occurred.", "of_kind count"),
     ),
+    "Mail, outside calls and jobs": (
+        Entry("unlisted_call", "The service made a call that no rule allows; it failed.", "domain call rule"),
+        Entry("effect_abandoned", "A request was interrupted during a call that may have been made.", "domain call"),
+        Entry("mail_failed", "A mail or webhook has failed for good, and stays in the outbox.", "domain failed reason"),
+        Entry("outbox_full", "The outbox has refused a mail or webhook.", "domain reason"),
+        Entry("job_dead", "A job that kept failing was moved to the dead list.", "domain reason"),
+    ),
     "Host and storage": (
         Entry("acceleration_chosen", "KVM or emulation was chosen.", "is_fallback"),
         Entry("host_warning", "QEMU is unconfined, CPU weights cannot be set, or a full disk paused a VM."),

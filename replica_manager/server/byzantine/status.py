@@ -64,8 +64,7 @@ class StatusSource:
     def health(self) -> Health:
         """The server's own judgement."""
         status = self._core.status()
-        health = self._judge(status)
-        health = Health(health.state, health.faults_tolerated_now, (*health.conditions, *self._warnings(status)))
+        health = self._judge(status).with_warnings(self._warnings(status))
         with_state = [one.domain for one in status.domains if status.has_state and one.role != "starting"]
         health = self._server.service_watch.judge(
             health, with_state, status.executed_sequence, self._server.split_count
@@ -78,6 +77,7 @@ class StatusSource:
     def _warnings(self, status: CoreStatus) -> Iterator[Condition]:
         yield from (Condition(Effect.WARNING, Kind.CLOCK_SKEW, text) for text in status.wrong_clocks.values())
         yield from self.clock.conditions
+        yield from self._server.service_watch.outbox_warnings(_active_domains(status))
         if old := [client_name_of(one) for one in status.jobs_wait_for if self._server.links.is_of_version_1(one)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
             yield Condition(Effect.WARNING, Kind.VERSION_HELD_BACK, text)
@@ -172,6 +172,7 @@ class StatusSource:
             "clients": len(server.links.clients),
             "operator_number": status.operator_number,
             "domains": [self._domain(one) for one in status.domains],
+            "outbox": server.service_watch.outbox_figures(_active_domains(status)),
             **self._recovery(status),
             "import": None if server.state_import is None else server.state_import.report(),
             "certificate": certificate_report(member_files(CellPaths.of(config).keys, self._own)),
@@ -214,3 +215,7 @@ class StatusSource:
             "client_bytes_sent": links.client_counters.sent_byte_count,
             "client_bytes_received": links.client_counters.received_byte_count,
         }
+
+
+def _active_domains(status: CoreStatus) -> list[str]:
+    return [one.domain for one in status.domains if one.role == "active"]

@@ -176,6 +176,7 @@ class ServerHandlers:
             "drills": None if self._drill_report is None else self._drill_report(),
             "silent_servers": self._silent_servers(),
             "domains": domain_reports(core, server.domains.observed, suspended_s),
+            "outbox": server.service_watch.outbox_figures(server.active_domains),
             "last_refresh": server.last_refresh,
             "refreshes": server.refresh_count,
             "counters": self._counters(),

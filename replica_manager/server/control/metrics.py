@@ -119,6 +119,17 @@ _SERVER_MEASURES = (
         ("last_backup_s",),
     ),
     _Measure("spare_backup_interval_seconds", "Configured time between backups; 0 if none.", ("backup_interval_s",)),
+    _Measure("spare_outbox_waiting", "Mails and webhooks that wait for delivery.", ("outbox", "waiting")),
+    _Measure("spare_outbox_failed", "Mails and webhooks that have failed, and need an operator.", ("outbox", "failed")),
+    _Measure("spare_outbox_bytes", "Size of the waiting and the failed items.", ("outbox", "used_bytes")),
+    _Measure("spare_outbox_limit_bytes", "Size limit of the outbox; 0 until it is used.", ("outbox", "bytes_max")),
+    _Measure(
+        "spare_outbox_oldest_timestamp_seconds",
+        "Unix time when the oldest waiting item was queued; 0 if none waits.",
+        ("outbox", "oldest_us"),
+        False,
+        1e-6,
+    ),
 )
 _LINK_UP = _Measure("spare_link_up", "Whether the link to another member is open.", ("up",))
 _DISK_MEASURES = (

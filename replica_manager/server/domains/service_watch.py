@@ -8,14 +8,15 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 MEMORY_S: Final = 300.0
@@ -26,7 +27,6 @@ STRAY_MEMORY_S: Final = 3600.0
 """A stray change raises no alarm if one of its kind has done so within this time."""
 _STRAYS_MAX: Final = 16
 _DOMAINS_MAX: Final = 16
-_TEXT_CHARACTERS_MAX: Final = 300
 
 
 @dataclass(slots=True)
@@ -37,6 +37,7 @@ class _Claims:
     warm_up_failure: str = ""
     failure: str = ""
     failure_s: float = 0.0
+    outbox: OutboxClaim = field(default_factory=OutboxClaim)
 
 
 class ServiceWatch:
@@ -59,6 +60,7 @@ class ServiceWatch:
         self._claims: OrderedDict[str, _Claims] = OrderedDict()
         self._strays: dict[str, float] = {}
         self._samples: deque[tuple[float, int, int]] = deque()
+        self._outbox = OutboxWatch(record, clock)
 
     def listener(self, domain: str) -> Callable[[Notice], None]:
         """Return the receiver for the notices of a domain that has just booted."""
@@ -69,7 +71,7 @@ class ServiceWatch:
         return partial(self._on_notice, domain, claims)
 
     def _on_notice(self, domain: str, claims: _Claims, notice: Notice) -> None:
-        text = "".join(one if one.isprintable() else "?" for one in notice.text[:_TEXT_CHARACTERS_MAX])
+        text = printable(notice.text)
         if notice.kind == STRAY_CHANGE:
             self._on_stray(domain, text)
         elif notice.kind == REQUESTS_FAILING:
@@ -82,6 +84,8 @@ class ServiceWatch:
                 self._record("warm_up_failed", domain=domain, reason=text)
                 if self._on_failed_fill is not None:
                     self._on_failed_fill(f"on {domain}, {text}")
+        else:
+            self._outbox.on_notice(domain, claims.outbox, notice.kind, notice.text)
 
     def _on_stray(self, domain: str, text: str) -> None:
         now_s, kind = self._clock(), re.sub(r"\d+", "", text)
@@ -109,6 +113,14 @@ class ServiceWatch:
         conditions = (*health.conditions, *(Condition(Effect.DEGRADED, kind, text) for text, kind in texts.items()))
         state = "degraded" if health.state == "serving" else health.state
         return Health(state, health.faults_tolerated_now, conditions)
+
+    def outbox_warnings(self, active: Iterable[str]) -> list[Condition]:
+        """Return the conditions about mail. Only the `active` local domains count, since a passive one lags."""
+        return self._outbox.warnings(self._claims[one].outbox for one in active if one in self._claims)
+
+    def outbox_figures(self, active: Iterable[str]) -> dict[str, Any] | None:
+        """Return the size of the outbox; None if no local domain is `active`."""
+        return figures(self._claims[one].outbox for one in active if one in self._claims)
 
     def _is_often_disputed(self, request_count: int, dispute_count: int) -> bool:
         samples, now_s = self._samples, self._clock()
