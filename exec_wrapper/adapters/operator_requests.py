@@ -17,6 +17,8 @@ COMMAND = "command"
 JOB = "job"
 SCHEDULE = "schedule"
 """Asks for the periodic jobs; the reply's body is a JSON object with the interval of each, in seconds."""
+OUTBOX = "outbox"
+"""Its name is `list`, `retry` or `delete`, and its arguments are ids; see `outside.outbox.Outbox.operate`."""
 
 
 class OperatorRequest(NamedTuple):
@@ -40,5 +42,5 @@ def decode_operator_request(payload: bytes) -> Optional[OperatorRequest]:
         "".join([request.name, request.input, *request.arguments]).encode()
     except (TypeError, ValueError, RecursionError):
         return None
-    is_valid = request.kind in (COMMAND, JOB, SCHEDULE) and not any("\0" in argument for argument in request.arguments)
+    is_valid = request.kind in (COMMAND, JOB, SCHEDULE, OUTBOX) and "\0" not in "".join(request.arguments)
     return request if is_valid else None

@@ -1,0 +1,54 @@
+"""The records of the store `outside` as one request sees them, together with the changes that it makes. No I/O."""
+
+import hashlib
+from typing import Dict, List, Mapping, Optional
+
+from exec_wrapper.service_adapter import RequestContext
+
+Writes = Dict[str, Optional[bytes]]
+"""The new value of each changed key; None deletes the key, which exists."""
+
+
+class Records:
+    """Collects changes instead of making them, so that the adapter can undo the service's changes first.
+
+    A key is a file name: parts separated by dots, of which the last is usually an id.
+    """
+
+    def __init__(self, stored: Mapping[str, bytes]) -> None:
+        """Start without changes."""
+        self._stored = stored
+        self.writes: Writes = {}
+
+    def get(self, key: str) -> Optional[bytes]:
+        """Return the value, or None."""
+        return self.writes[key] if key in self.writes else self._stored.get(key)
+
+    def __getitem__(self, key: str) -> bytes:
+        """Return the value of a key that exists."""
+        value = self.get(key)
+        assert value is not None, "the record %s is missing" % key
+        return value
+
+    def __setitem__(self, key: str, value: bytes) -> None:
+        """Create or replace a record."""
+        self.writes[key] = value
+
+    def delete(self, key: str) -> None:
+        """Delete a record if it exists."""
+        if key in self._stored:
+            self.writes[key] = None
+        else:
+            self.writes.pop(key, None)
+
+    def select(self, *starts: str) -> List[str]:
+        """Return the keys that begin with one of `starts`, sorted."""
+        keys = [key for key in self._stored if key.startswith(starts) and key not in self.writes]
+        return sorted(
+            keys + [key for key, value in self.writes.items() if value is not None and key.startswith(starts)]
+        )
+
+
+def new_id(context: RequestContext, number: int) -> str:
+    """Return the request's id with this number. It is equal on all replicas, and does not reveal the seed."""
+    return hashlib.sha256(b"outside %d %d " % (context.sequence, number) + context.seed).hexdigest()[:20]
