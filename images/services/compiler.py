@@ -12,6 +12,7 @@ from exec_wrapper.adapters import description as guest
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from images.overlay import WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
+from images.services import outside
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
 from images.services.secrets import SALT, ensure_secrets
@@ -26,6 +27,7 @@ _DATABASE_PACKAGES: Final = {
     "postgresql": ("postgresql", "python3-psycopg2"),
 }
 _SERVERS: Final = {"mariadb": mariadb_server, "postgresql": postgresql_server}
+_GUNICORN: Final = "/usr/bin/gunicorn"
 _SKIPPED_SOURCES: Final = frozenset({".git", "__pycache__"})
 _ENTRY: Final = 'exec python3 -m exec_wrapper.adapters serve --link "$SPARE_LINK" --image "$SPARE_IMAGE"'
 
@@ -67,15 +69,19 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
         OSError: a source cannot be read, or a secret cannot be written.
     """
     secrets = ensure_secrets(secrets_directory, service.secrets)
-    recipe = compile_recipe(service, directory, public_keys(secrets_directory) if service.has_rules else ())
+    keys, hosts = public_keys(secrets_directory) if service.has_rules else (), outside.hosts(service, "https")
+    certificate = outside.certificate_for(hosts, secrets_directory).read_text(encoding="ascii") if hosts else ""
+    recipe = compile_recipe(service, directory, keys, certificate)
     lock = _npm_lock(service)
     command_timeout_s = max((command.timeout_s for command in service.command), default=0)
     wrapped = WrappedService(secrets, service.request_timeout_s, command_timeout_s, lock.path if lock else "")
     return ImageDefinition(service.name, recipe, None, False, directory, wrapped)
 
 
-def compile_recipe(service: ServiceDescription, directory: Path, gateway_keys: Sequence[str] = ()) -> Recipe:
-    """Return the image recipe of a checked description, given the public keys of its gateway."""
+def compile_recipe(
+    service: ServiceDescription, directory: Path, gateway_keys: Sequence[str] = (), certificate: str = ""
+) -> Recipe:
+    """Return the image recipe of a checked description, given its gateway's public keys and its hosts' certificate."""
     web = web_tier(service)
     database_packages = (package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind])
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
@@ -87,7 +93,9 @@ def compile_recipe(service: ServiceDescription, directory: Path, gateway_keys: S
         memory_mib=service.memory_mib,
         disk_mib=service.disk_mib,
         # Sorted, because the list is the key of the package layer.
-        packages=tuple(sorted({*_BASE_PACKAGES, *web.packages, *database_packages, *service.packages})),
+        packages=tuple(
+            sorted({*_BASE_PACKAGES, *web.packages, *database_packages, *service.packages, *outside.packages(service)})
+        ),
         kernel_package="linux-image-cloud-amd64",
         modules=("virtio_pci", "virtio_blk", "virtio_console", "virtio_rng", "ext4"),
         # The hypervisor confines the guest. See also `images.build`.
@@ -96,13 +104,19 @@ def compile_recipe(service: ServiceDescription, directory: Path, gateway_keys: S
         requirements=service.requirements,
         files=(
             *(RecipeFile(path, content) for path, content in generated.items()),
+            *outside.files(certificate),
             *(
                 compiled
                 for file in filter(None, (*service.file, _npm_lock(service)))
                 for compiled in _recipe_files(file, directory)
             ),
         ),
-        steps=(RecipeStep("preparing the root file system", _CLEAN_UP), RecipeStep("setting the service up", _SET_UP)),
+        steps=(
+            RecipeStep("preparing the root file system", _CLEAN_UP),
+            *outside.steps_before_set_up(service),
+            RecipeStep("setting the service up", _SET_UP),
+            *outside.steps_after_set_up(service, state_directories(service)),
+        ),
         not_reproducible=("/* # set-up steps use the real time, random values and the site's secrets",),
     )
 
@@ -114,6 +128,8 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
     application = [*_own_processes(service), *web.processes]
     if service.restart_after != "never":
         application = [_restartable(process) for process in application]
+    elif service.outside:  # Workers are replaced after every call, which is faster than restarting gunicorn.
+        application = [_restartable(one) if one.command[0] == _GUNICORN else one for one in application]
     directories = state_directories(service)
     own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
     steps_before = [_step(service, step) for step in service.step if step.before_start]
@@ -145,6 +161,8 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         restart_after=service.restart_after,
         outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
         gateway_keys=list(gateway_keys),
+        outside_address=outside.ADDRESS if service.outside else guest.Description.outside_address,
+        outside_certificate=outside.CERTIFICATE_PATH if outside.hosts(service, "https") else "",
     )
 
 
@@ -152,7 +170,7 @@ def _restartable(process: guest.Process) -> guest.Process:
     """The presets' nginx keeps nothing, and a new worker of their gunicorn is a fork of the loaded application."""
     if process.restart_on_rewind or process.replace_workers or process == nginx_process():
         return process
-    if process.command[0] == "/usr/bin/gunicorn":
+    if process.command[0] == _GUNICORN:
         return replace(process, replace_workers=True, preloads_application=True)
     return replace(process, restart_on_rewind=True)
 
@@ -218,6 +236,8 @@ def _environment(service: ServiceDescription) -> dict[str, str]:
         "STATE_DIRECTORIES": ":".join(service.state),
         "PYTHONDONTWRITEBYTECODE": "1",
     }
+    if outside.hosts(service, "https"):
+        environment["NODE_EXTRA_CA_CERTS"] = outside.AUTHORITY_PATH
     environment |= {**web_tier(service).environment, **service.environment}
     if service.requirements is not None:
         environment["PYTHONPATH"] = ":".join(filter(None, (environment.get("PYTHONPATH"), WHEELS_ROOT)))

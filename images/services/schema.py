@@ -56,6 +56,9 @@ OutsideUrl = Annotated[
 Sender = Annotated[str, _text(rf"[A-Za-z0-9.!#$%&'+/=?^_`{{|}}~-]{{0,64}}@{_HOST}", "the form NAME@DOMAIN or @DOMAIN")]
 Method = Literal["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
 CallKind = Literal["deferred", "lookup", "effect"]
+SecretName = Annotated[
+    str, _text(r"[a-z][a-z0-9_]{0,31}", "the form api_key: not the secret itself, but its file in secrets/gateway/")
+]
 PerMinute = Annotated[int, Meta(ge=1, le=1_000_000)]
 
 
@@ -228,7 +231,7 @@ class Mail(Struct, frozen=True):
     """The SMTP server that gets all mail. If None, mail waits in the outbox."""
     tls: Literal["starttls", "implicit", "none"] = "starttls"
     user: Line | None = None
-    password: Identifier | None = None
+    password: SecretName | None = None
     """The name of one of the gateway's secrets."""
     ca_file: Line | None = None
     """Certificates to trust instead of the system's, relative to the description."""
@@ -245,7 +248,7 @@ class Outside(Struct, frozen=True):
     methods: list[Method] = field(default_factory=lambda: ["GET", "POST"])
     kind: CallKind | None = None
     """If None, GET and HEAD are lookups, and the other methods are effects."""
-    secret: Identifier | None = None
+    secret: SecretName | None = None
     """The name of one of the gateway's secrets, which it puts into `header` or `field`."""
     header: HeaderName | None = None
     prefix: Annotated[str, _text(r"[ -~]{0,200}", "at most 200 printable ASCII characters")] = ""

@@ -40,10 +40,19 @@ def create_secret(directory: Path, name: str) -> None:
     Raises:
         OSError: the directory cannot be written.
     """
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    directory.chmod(0o700)
-    _create(directory / ".gitignore", "*\n")
-    _create(directory / name, secrets.token_hex(_SECRET_BYTES) + "\n")
+    create_once(directory / name, secrets.token_hex(_SECRET_BYTES) + "\n")
+
+
+def create_once(path: Path, content: str) -> None:
+    """Create a secret file unless it exists, and make its directory private.
+
+    Raises:
+        OSError: the directory cannot be written.
+    """
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path.parent.chmod(0o700)
+    _create(path.with_name(".gitignore"), "*\n")
+    _create(path, content)
 
 
 def read_secret(directory: Path, name: str) -> str:

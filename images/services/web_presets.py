@@ -238,8 +238,7 @@ _PHP_INI: Final[Mapping[str, Setting]] = {
     # These two limits measure real time, which differs between replicas.
     "max_execution_time": 0,
     "max_input_time": -1,
-    # A domain has no network, and every replica would send its own copy.
-    "sendmail_path": '"cat > /dev/null"',
+    "sendmail_path": '"/usr/sbin/sendmail -t -i"',
     "session.save_path": PHP_SESSIONS,
     # Always collect: a probability below 1 would use a generator that is seeded at process start.
     "session.gc_probability": 1,

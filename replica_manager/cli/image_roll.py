@@ -77,7 +77,21 @@ def roll(
     ended = roll_and_wait(config, images, progress(), limit_s, is_fixed=bool(timeout_s))
     exit_code = _show(output, ended)
     _show_console(config, str(ended["halted"]))
+    if exit_code == ExitCode.OK and _has_rules(settings.path):
+        command = "spare cell up" if config.cell.kind == "one-machine" else "spare deploy"
+        click.echo(f"If the rules for mail, calls or workers have changed, run `{command}` for the gateway.", err=True)
     return exit_code
+
+
+def _has_rules(cell_file: Path) -> bool:
+    from images.services.schema import DESCRIPTION_FILE
+    from replica_manager.admin.services.description_check import load_description
+    from replica_manager.config.findings import ConfigError
+
+    try:
+        return load_description(cell_file.with_name(DESCRIPTION_FILE)).has_rules
+    except ConfigError:
+        return False
 
 
 def _show_console(config: "Config", reason: str) -> None:

@@ -80,6 +80,7 @@ def import_command(
     sources = find_sources(mover.description, directory, sql, files)
     if state is not None:
         return _report(state, mover.import_site(sources, commands, _target(config, state)))
+    mover.require_gateway(context.obj.path)
     with scratch_directory(context.obj.path.parent) as scratch:
         digest = mover.import_site(sources, commands, _target(config, scratch / "imported.state"))
         return _start(context, scratch / "imported.state", digest, fresh=fresh, yes=yes)
@@ -228,6 +229,7 @@ def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, 
     old_images, mover = running_images(config), _mover(config)
     commands = commands or mover.default_commands()
     mover.require_commands(commands)
+    mover.require_gateway(context.obj.path)
     stem = (keep_in or context.obj.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     old, new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
     plan = [

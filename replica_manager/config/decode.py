@@ -63,7 +63,7 @@ def describe_type(wanted: Any) -> str:
     if typing.get_origin(base) is typing.Literal:
         return "one of " + ", ".join(f"`{choice}`" for choice in typing.get_args(base))
     if typing.get_origin(base) is list:
-        return "a list of strings" if typing.get_args(base) == (str,) else "a list of integers"
+        return "a list of integers" if _strip_meta(typing.get_args(base)[0])[0] is int else "a list of strings"
     if typing.get_origin(base) is dict:
         return "a table"
     if typing.get_origin(base) in (types.UnionType, typing.Union):

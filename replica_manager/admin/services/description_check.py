@@ -21,6 +21,7 @@ from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDesc
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import WEB_SECTIONS
 from images.typed_text import decode_text
+from replica_manager.admin.services.outside_check import check_outside
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
 from replica_manager.config.loader import read_text
@@ -39,7 +40,7 @@ _PRESET_PROCESSES: Final = {
 _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
 """Directories that are empty whenever a domain starts."""
 _NOT_STATE: Final = (
-    *("/etc/spare", "/opt/spare", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
+    *("/etc/spare", "/opt/spare", "/outside", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
 )
 _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
@@ -78,6 +79,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
         rule(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
+    check_outside(service, path.parent, report)
     if path.name == DESCRIPTION_FILE:
         _check_cell_file(service, path.with_name(CELL_FILE), report)
     return service, report.in_file_order()

@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from images.services.compiler import source_files
+from images.services.gateway import GATEWAY_DIRECTORY_NAME, SIGNING_KEY, public_keys, secret_names
 from images.services.schema import DESCRIPTION_FILE, TEMPLATES
 from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
 from replica_manager.admin.services.description_check import CELL_FILE, load_description
@@ -58,11 +59,14 @@ class NewSite:
 
     files: tuple[Path, ...]
     url: str
+    missing_secrets: tuple[Path, ...] = ()
+    """The API keys and passwords that the operator must provide for the gateway."""
+    proxy_options: str = ""
 
     @property
     def proxy_command(self) -> str:
         """The command that serves the cell at `url`."""
-        return f"spare proxy --listen {urlsplit(self.url).netloc}"
+        return f"spare proxy --listen {urlsplit(self.url).netloc}{self.proxy_options}"
 
 
 def create_site(directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str) -> NewSite:
@@ -90,9 +94,16 @@ def create_site(directory: Path, template: str, driver: str, adapt: Callable[[st
         with path.open("xb") as file:
             file.write(content)
     secrets = directory / SECRETS_DIRECTORY_NAME
-    generated = [secrets / name for name in service.secrets if not (secrets / name).exists()]
+    own = secrets / GATEWAY_DIRECTORY_NAME
+    wanted = [*(secrets / name for name in service.secrets), *[own / SIGNING_KEY] * service.has_rules]
+    generated = [path for path in wanted if not path.exists()]
     ensure_secrets(secrets, service.secrets)
-    return NewSite((*contents, *generated), service.url)
+    if service.has_rules:
+        public_keys(secrets)
+    missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
+    # A client gets the result of a request with a lookup or an effect only from a gateway.
+    has_answers = any(rule.kind != "deferred" for rule in service.outside)
+    return NewSite((*contents, *generated), service.url, missing, " --outside ." * has_answers)
 
 
 def cell_name(directory: Path, fallback: str) -> str:

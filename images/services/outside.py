@@ -1,0 +1,137 @@
+"""The parts of an image that lead a service's mail and calls to the adapter: `sendmail`, host names and certificates.
+
+The adapter answers for the hosts of all rules, with one certificate from an authority that only this site's images
+trust. The authority's key exists only in memory, while it signs that certificate. The certificate is kept with the
+site's secrets, so that another build for the same hosts has the same inputs.
+"""
+
+import hashlib
+import re
+import shlex
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from images.errors import RecipeInvalid
+from images.overlay import PROJECT_ROOT
+from images.recipe import RecipeFile, RecipeStep
+from images.services.schema import ServiceDescription
+from images.services.secrets import create_once
+
+ADDRESS: Final = "192.175.48.250"
+"""The address of every listed host, on a domain's loopback interface.
+
+It must look public, because WordPress and others refuse to call private and reserved addresses. Its network is that of
+AS112 (RFC 7534), a sink for stray DNS queries, so it is no service's address. No packet to it leaves the domain.
+"""
+CERTIFICATE_PATH: Final = "/etc/spare/outside.pem"
+AUTHORITY_PATH: Final = "/usr/local/share/ca-certificates/spare-outside.crt"
+SENDMAIL_PATHS: Final = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
+
+_SENDMAIL: Final = PROJECT_ROOT / "exec_wrapper/adapters/outside/sendmail_program.py"
+_BUNDLE_NAMES: Final = ("cacert.pem", "cacerts.pem", "cacerts.txt", "ca-bundle.crt", "ca-certificates.crt")
+"""What libraries call their own lists of authorities: certifi, botocore, httplib2, Excon, WordPress, Stripe."""
+# The agreed time of a request may be any time. The end is what RFC 5280 prescribes for "does not expire".
+_VALID_FROM: Final = datetime(1970, 1, 2, tzinfo=UTC)
+_VALID_UNTIL: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+_PEM: Final = re.compile(
+    r"-----BEGIN PRIVATE KEY-----[^-]+-----END PRIVATE KEY-----\n"
+    r"(-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----\n){2}"
+)
+
+
+def hosts(service: ServiceDescription, scheme: str = "") -> list[str]:
+    """Return the hosts of all rules, or of those with one scheme; sorted, in lower case."""
+    urls = (urlsplit(rule.url) for rule in service.outside)
+    return sorted({url.hostname or "" for url in urls if scheme in ("", url.scheme)})
+
+
+def packages(service: ServiceDescription) -> list[str]:
+    """Return the Debian packages that the rules need."""
+    return ["python3-cryptography"] * service.has_rules + ["ca-certificates"] * bool(hosts(service, "https"))
+
+
+def files(certificate: str) -> list[RecipeFile]:
+    """Return `sendmail`, and the files for the text of a `certificate_for`, which is empty without HTTPS."""
+    found = [RecipeFile(path, _SENDMAIL.read_text(encoding="utf-8"), mode="0755") for path in SENDMAIL_PATHS]
+    if certificate:
+        found += [
+            RecipeFile(CERTIFICATE_PATH, certificate, mode="0600"),
+            RecipeFile(AUTHORITY_PATH, authority_of(certificate)),
+        ]
+    return found
+
+
+def steps_before_set_up(service: ServiceDescription) -> list[RecipeStep]:
+    """Return the step that adds the hosts to `/etc/hosts`, which may have come from a `[[file]]`."""
+    lines = shlex.quote("".join(f"\n{ADDRESS} {host}" for host in hosts(service)))
+    return [RecipeStep("naming the outside hosts", f"echo {lines} >> /etc/hosts")] if service.outside else []
+
+
+def steps_after_set_up(service: ServiceDescription, state_directories: Iterable[str]) -> list[RecipeStep]:
+    """Return the step that makes Debian, and libraries with their own lists, trust the site's authority.
+
+    Lists in the state are left alone. The state outlives the image, and a dump may take it to an ordinary server.
+    """
+    skipped = " -o ".join(f"-path {shlex.quote(path)}" for path in ("/etc/ssl", "/var/lib/spare", *state_directories))
+    names = " -o ".join(f"-name {name}" for name in _BUNDLE_NAMES)
+    append = f'for list; do (echo; cat {AUTHORITY_PATH}) >> "$list"; done'
+    script = (
+        "update-ca-certificates\n"
+        f"find / -xdev \\( {skipped} \\) -prune -o -type f \\( {names} \\) -exec sh -ec {shlex.quote(append)} sh {{}} +"
+    )
+    return [RecipeStep("extending the lists of certificate authorities", script)] if hosts(service, "https") else []
+
+
+def certificate_for(names: Sequence[str], secrets_directory: Path) -> Path:
+    """Return a PEM file with a key, its certificate for these hosts, and the authority's. Create it if it is missing.
+
+    Raises:
+        RecipeInvalid: the file is damaged.
+        OSError: it cannot be read or written.
+    """
+    path = secrets_directory / f".outside-{hashlib.sha256(' '.join(names).encode()).hexdigest()[:16]}.pem"
+    if not path.exists():
+        create_once(path, _new_certificate(names))
+    if not _PEM.fullmatch(path.read_text(encoding="ascii", errors="replace")):
+        raise RecipeInvalid(f"The certificate {path} is damaged.", "Delete it to have a new one generated.")
+    return path
+
+
+def authority_of(certificate: str) -> str:
+    """Return the authority's certificate from the text of a `certificate_for`."""
+    return certificate[certificate.rindex("-----BEGIN CERTIFICATE-----") :]
+
+
+def _new_certificate(names: Sequence[str]) -> str:
+    authority_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
+    issuer, subject = (
+        x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]) for name in ("SPARE authority", "SPARE adapter")
+    )
+
+    # From version 3.13, Python refuses certificates that lack the key identifiers or the authority's key usage.
+    def sign(name: x509.Name, public: ec.EllipticCurvePublicKey, *more: x509.ExtensionType) -> bytes:
+        is_ca = name is issuer
+        usage = x509.KeyUsage(not is_ca, False, False, False, False, is_ca, is_ca, False, False)
+        builder = x509.CertificateBuilder(issuer, name, public, x509.random_serial_number(), _VALID_FROM, _VALID_UNTIL)
+        for extension in (x509.BasicConstraints(is_ca, 0 if is_ca else None), usage):
+            builder = builder.add_extension(extension, critical=True)
+        issued_by = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
+        for other in (x509.SubjectKeyIdentifier.from_public_key(public), issued_by, *more):
+            builder = builder.add_extension(other, critical=False)
+        return builder.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+    for_hosts = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
+    parts = (
+        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+        sign(subject, key.public_key(), for_hosts, x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])),
+        sign(issuer, authority_key.public_key()),
+    )
+    return b"".join(parts).decode()

@@ -1,0 +1,126 @@
+"""What an image and a gateway each get of a description's rules, and how a cell finds its gateway's settings."""
+
+import ssl
+import stat
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.x509.verification import PolicyBuilder, Store
+
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, parse_description
+from images.catalog import Catalog, Image
+from images.errors import RecipeInvalid
+from images.manifest import Manifest
+from images.overlay import BuildInputs, collect_inputs, write_overlay
+from images.services.compiler import define_service
+from images.services.gateway import public_key, write_gateway_settings
+from images.services.outside import authority_of, certificate_for
+from replica_manager.admin.services.site import gateway_of_cell, open_gateway, open_site
+from tests.replica_manager.admin.services.test_description_check import PHP, TOP, written
+from tests.replica_manager.admin.services.test_outside_check import API_KEY, KEY, MAIL, rule
+
+RULES = MAIL + rule(more=KEY)
+
+
+def inputs_of(directory: Path, text: str) -> BuildInputs:
+    (directory / "secrets/gateway").mkdir(parents=True, exist_ok=True)
+    (directory / "secrets/gateway/api_key").write_text(API_KEY + "\r\n")
+    site = open_site(written(directory, text), Catalog(directory))
+    return collect_inputs(define_service(site.description, site.directory, site.secrets_directory))
+
+
+def image_of(directory: Path, text: str) -> Image:
+    """Return an image that has only the files of the overlay."""
+    archive = directory / "rootfs.tar"
+    write_overlay(archive, inputs_of(directory, text).files, 0)
+    manifest = Manifest(1, "shop", "", False, "", "", 0, 0, "", "", {}, "", {}, {}, "", "", 0, None, (), {}, "generic")
+    return Image("shop", "0" * 64, directory, archive, archive, archive, archive, manifest, 0, "")
+
+
+def test_the_image_has_no_secret_of_the_gateway_and_ignores_its_settings(tmp_path: Path) -> None:
+    inputs = inputs_of(tmp_path, RULES)
+    settings, files = open_gateway(tmp_path, Catalog(tmp_path)), {file.path: file.content for file in inputs.files}
+    for secret in (API_KEY.encode(), settings.signing_key.hex().encode(), settings.signing_key):
+        assert not any(secret in content for content in files.values())
+    guest = parse_description(files[str(DESCRIPTION_PATH)].decode())
+    assert guest.gateway_keys == [public_key(settings.signing_key)]
+    assert [(one.methods, one.kind) for one in guest.outside] == [(["GET"], "lookup"), (["POST"], "effect")]
+
+    (tmp_path / "ca.pem").write_text(authority_of(files[guest.outside_certificate].decode()))
+    mail = MAIL.replace("@shop", "a@other") + 'relay = "relay.test:587"\nuser = "a"\npassword = "b"\nper_minute = 1\n'
+    other = 'secret = "c"\nfield = "key"\naddress = "127.0.0.1:1"\nca_file = "ca.pem"\nper_minute = 2'
+    assert inputs_of(tmp_path, mail + rule(more=other)).digest == inputs.digest
+    assert inputs_of(tmp_path, RULES + "timeout_s = 3").digest != inputs.digest
+
+
+def test_a_site_without_rules_has_sendmail_but_no_key_and_no_further_package(tmp_path: Path) -> None:
+    site = open_site(written(tmp_path, TOP + PHP), Catalog(tmp_path))
+    recipe = define_service(site.description, site.directory, site.secrets_directory).recipe
+    assert {"/usr/sbin/sendmail", "/usr/lib/sendmail"} <= {file.path for file in recipe.files if file.mode == "0755"}
+    assert recipe.packages == ("busybox-static", "nginx-light", "php-cli", "php-fpm", "python3")
+    assert not (tmp_path / "secrets/gateway").exists()
+    with pytest.raises(RecipeInvalid, match="has no rules"):
+        site.gateway_settings()
+
+
+@pytest.mark.parametrize("year", [1971, 2026, 2500])
+def test_the_certificate_is_valid_at_any_agreed_time_and_its_authority_has_no_key(tmp_path: Path, year: int) -> None:
+    path = certificate_for(["a.test", "b.test"], tmp_path)
+    leaf, authority = x509.load_pem_x509_certificates(path.read_bytes())
+    policy = PolicyBuilder().store(Store([authority])).time(leaf.not_valid_before_utc.replace(year=year))
+    assert policy.build_server_verifier(x509.DNSName("b.test")).verify(leaf, []) == [leaf, authority]
+    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(path)  # The key is that of the first certificate.
+    assert sum(file.read_text().count("BEGIN PRIVATE KEY") for file in tmp_path.iterdir()) == 1
+    path.write_text(path.read_text()[:-40])
+    with pytest.raises(RecipeInvalid, match="damaged"):
+        certificate_for(["a.test", "b.test"], tmp_path)
+
+
+def test_the_settings_can_be_moved_as_one_private_file(tmp_path: Path) -> None:
+    inputs_of(tmp_path, RULES)
+    settings = open_gateway(tmp_path, Catalog(tmp_path))
+    assert (settings.secrets, API_KEY in repr(settings)) == ({"api_key": API_KEY}, False)
+    file = write_gateway_settings(settings, tmp_path / "moved")
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert open_gateway(file, Catalog(tmp_path)) == open_gateway(file.parent, Catalog(tmp_path)) == settings
+    (tmp_path / "secrets/gateway/api_key").unlink()
+    with pytest.raises(RecipeInvalid, match="api_key does not exist"):
+        open_gateway(tmp_path, Catalog(tmp_path))
+
+
+def test_a_cell_gets_the_gateway_of_the_description_next_to_it(tmp_path: Path) -> None:
+    def found(directory: Path = tmp_path) -> tuple[bool, str]:
+        warnings: list[str] = []
+        settings = gateway_of_cell(directory / "spare.toml", image, Catalog(tmp_path), warnings.append)
+        return settings is not None, " ".join(warnings)
+
+    image = image_of(tmp_path, TOP + PHP)
+    assert found() == (False, "")
+    written(tmp_path, "not a description")
+    assert found() == (False, "")
+    written(tmp_path, RULES)
+    assert "built without rules" in found()[1]
+    image = image_of(tmp_path, RULES)
+    assert found() == (True, "")
+    has_gateway, warning = found(tmp_path / "staging")
+    assert (has_gateway, "gets no gateway" in warning) == (False, True)
+    written(tmp_path, RULES + rule("https://other.test"))
+    has_gateway, warning = found()
+    assert (has_gateway, "other [[outside]] rules" in warning) == (True, True)
+
+
+def test_a_signing_key_is_replaced_by_way_of_an_image_that_accepts_both(tmp_path: Path) -> None:
+    key, cell_file = tmp_path / "secrets/gateway/signing-key", tmp_path / "spare.toml"
+    inputs_of(tmp_path, RULES)
+    key.with_suffix(".next").write_text("ab" * 32)
+    image = image_of(tmp_path, RULES)
+    before = gateway_of_cell(cell_file, image, Catalog(tmp_path))
+    key.with_suffix(".next").replace(key)
+    after = gateway_of_cell(cell_file, image, Catalog(tmp_path))
+    assert before is not None
+    assert after is not None
+    assert before.signing_key != after.signing_key == b"\xab" * 32
+    key.write_text("cd" * 32)
+    with pytest.raises(RecipeInvalid, match="does not accept the signing key"):
+        gateway_of_cell(cell_file, image, Catalog(tmp_path))
