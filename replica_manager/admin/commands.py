@@ -11,6 +11,8 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 
 TIMEOUT_S = 30.0
+REQUEST_LIMIT_S = 120.0
+"""For a command that the service executes, and that may have to wait for a slow request."""
 TOLD_EVERY = 100
 """`resolve_all` reports its progress after this many requests."""
 

@@ -41,6 +41,9 @@ class Operations(Protocol):
     def accept_clocks(self, config: Config, servers: Iterable[int], /) -> float:
         """Have these servers trust their clocks. Return by how many seconds the service's time was set back."""
 
+    def outbox(self, config: Config, action: str, ids: Sequence[str], /) -> Result:
+        """Have the replicas `list`, `retry` or `delete` items of the outbox, and return their voted reply."""
+
     def checkpoint(self, config: Config, timeout_s: float, /) -> Checkpoint:
         """See `take_checkpoint`."""
 

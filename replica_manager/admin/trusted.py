@@ -10,7 +10,7 @@ from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import CellView, connect_to_servers, look_at_servers
-from replica_manager.admin.commands import TIMEOUT_S, Checkpoint, Confirm, order, send_command
+from replica_manager.admin.commands import REQUEST_LIMIT_S, TIMEOUT_S, Checkpoint, Confirm, order, send_command
 from replica_manager.admin.connections import connect
 from replica_manager.admin.disputes import list_disputes
 from replica_manager.admin.event_reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
@@ -118,6 +118,11 @@ def accept_clocks(config: Config, servers: Iterable[int]) -> float:
 
 
 # -- state -----------------------------------------------------------------------------------------------------
+
+
+def outbox(config: Config, action: str, ids: Sequence[str]) -> Mapping[str, Any]:
+    """Have one server order the request."""
+    return order(config, "outbox", timeout_s=REQUEST_LIMIT_S, action=action, ids=list(ids))
 
 
 def checkpoint(config: Config, timeout_s: float) -> Checkpoint:

@@ -14,7 +14,7 @@ from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
 from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
 from replica_manager.byzantine.best_effort import BestEffort, SettledJournal, TentativeFeed
-from replica_manager.byzantine.client_messages import Recall, ToServer
+from replica_manager.byzantine.client_messages import Recall, Result, ToServer
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
@@ -416,6 +416,10 @@ class ByzantineCore:
         """Return the number of the client's last `StateWanted` request and its manifest, once that is complete."""
         snapshot = self._donor.snapshots.get(client)
         return None if snapshot is None or snapshot.manifest is None else (snapshot.number, snapshot.manifest)
+
+    def first_result(self, request: bytes) -> Result | None:
+        """Return the result of the request with this digest, for an operator who has no client link."""
+        return self._replies.first_result(request)
 
     def read_part(self, client: str, index: int) -> bytes | None:
         """Return a part of the snapshot that `offer_for` describes; None if it is gone."""

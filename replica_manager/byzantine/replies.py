@@ -101,6 +101,11 @@ class Replies:
         record = self._complete.get(summary.digest)
         return [] if record is None else list(filter(None, record.results))
 
+    def first_result(self, request: bytes) -> Result | None:
+        """Return the first result of the complete request with this digest, if it is still kept."""
+        record = self._complete.get(request)
+        return None if record is None else record.results[0]
+
     def flush(self) -> None:
         """Send what is due. The journal must have every slot that agreement has delivered."""
         logged_slot, unlogged = self._context.agreement.history.logged_slot, self._unlogged

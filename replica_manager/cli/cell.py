@@ -110,6 +110,9 @@ def up(
     A cell that has served before restarts from its disks and keeps every acknowledged request. The exit code is 3 if
     the cell serves but is still restoring its redundancy.
 
+    If the service has rules for mail, outside calls or workers, the command also starts its gateway. In a running cell,
+    it restarts the gateway if the description or a secret has changed.
+
     With --import, every domain of a new cell loads the state in FILE and is verified against it before the start
     completes.
     """
@@ -162,6 +165,7 @@ def _up(
         )
         if is_supervised:
             ensure_supervisor(CellPaths.of(config), progress())
+        _renew_gateway(config, dry_run=dry_run)
         return ExitCode.OK
     old_state = plan_fresh(config) if fresh else ()
     if dry_run:
@@ -269,6 +273,27 @@ def _cell_lock(config: "Config", *, dry_run: bool, is_required: bool = True) -> 
                 raise
             progress()(f"{error}; continuing without the lock")
     return lock
+
+
+def _renew_gateway(config: "Config", *, dry_run: bool) -> None:
+    """Start, restart or stop the gateway of a running cell, if the description or the secrets now call for that."""
+    from replica_manager.admin.services.cell_gateway import configured_gateway
+    from replica_manager.lab.network.cell_network import network_of
+    from replica_manager.lab.proxy_process import is_gateway_current, start_proxy
+    from replica_manager.lab.up import stored_config
+
+    report, started = progress(), stored_config(Path(config.cell.runtime_dir)) or config
+    gateway = configured_gateway(config, lambda line: report(f"warning: {line}"), is_running=True)
+    if is_gateway_current(started, gateway):
+        return
+    step = "start the gateway with the current rules and secrets" if gateway else "stop the gateway"
+    if dry_run:
+        click.echo(f"would {step}")
+        return
+    start_proxy(started, network_of(started), gateway, report)
+    report(
+        f"the gateway {'runs' if gateway else 'is stopped'}; clients connect to {', '.join(_client_addresses(started))}"
+    )
 
 
 def _require_no_recovery(config: "Config", restart: "Restart") -> None:
@@ -407,9 +432,13 @@ def _require_one_machine(config: "Config") -> None:
 
 def _up_lines(config: "Config") -> list[str]:
     from replica_manager.admin.fault_model import fault_model
+    from replica_manager.admin.services.cell_gateway import configured_gateway
 
     members = [f"server {server.id}" for server in config.server] + [f"witness {one.id}" for one in config.witness]
-    members += ["the proxy"] if fault_model(config.cell).has_proxy else []
+    if configured_gateway(config):
+        members.append("the gateway")
+    elif fault_model(config.cell).has_proxy:
+        members.append("the proxy")
     networks = ["create the cell's network namespaces"] if config.cell.network == "namespaces" else []
     size_mib = config.cell.state_disk_mib
     disks = [f"mount a disk of {size_mib} MiB for server {server.id}" for server in config.server if size_mib]
@@ -419,7 +448,10 @@ def _up_lines(config: "Config") -> list[str]:
 def _client_addresses(config: "Config") -> list[str]:
     from replica_manager.admin.fault_model import fault_model
     from replica_manager.config.byzantine_rules import proxy_address
+    from replica_manager.lab.proxy_process import gateway_url
 
+    if url := gateway_url(config):
+        return [f"the gateway at {url}"]
     if fault_model(config.cell).has_proxy:
         return [f"the proxy at {proxy_address(config)[0].text}"]
     return [server.publish or server.public_address for server in config.server]

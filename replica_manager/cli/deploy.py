@@ -70,7 +70,7 @@ def wrapped_progress() -> Callable[[str], None]:
 
 
 @click.command()
-@click.option("--stop", is_flag=True, help="Stop all members, witnesses first.")
+@click.option("--stop", is_flag=True, help="Stop the gateways, the witnesses and the servers, in this order.")
 @click.option("--fresh", is_flag=True, help="Set the cell's state aside, and bootstrap an empty cell.")
 @click.option("--role-step", type=click.Choice(["layout", "plan", "finish"]), hidden=True)
 @host_options
@@ -82,7 +82,8 @@ def deploy(
 ) -> int:
     """Install, upgrade or reconfigure a cell of hosts over SSH, and start it.
 
-    Running members restart one at a time. After a failure, run the command again.
+    Running members restart one at a time, and then the gateways, if the service needs them. After a failure, run
+    the command again.
     """
     from replica_manager.hosts import controller, deployment
 

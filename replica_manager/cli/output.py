@@ -106,6 +106,7 @@ _COLOURS = {
         "red": (
             *("not_serving", "no answer", "ended", "retired", "stopped", "differs", "diverged", "exceeded"),
             "contradicts",
+            "failed",
             "not live",
             "wrong clock",
             "disagrees",

@@ -40,6 +40,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
         "events": _Lazy(".history", "events", "Show the event log, or follow it with -f."),
         "explain": _Lazy(".history", "explain", "Show the votes on one request."),
+        "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
         "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),

@@ -54,7 +54,8 @@ def new(directory: Path, template: str, driver: str) -> int:
         click.echo(f"created {path}")
     for path in site.missing_secrets:
         click.echo(f"missing {path}: write the API key or password into this file")
-    steps = (f"cd {shlex.quote(str(directory))}", "spare image build .", "spare cell up", site.proxy_command)
+    steps = [f"cd {shlex.quote(str(directory))}", "spare image build .", "spare cell up"]
+    steps += [] if site.has_gateway else [site.proxy_command]
     click.echo("\nNext, as root:\n" + "".join(f"  {step}\n" for step in steps) + f"Then open {site.url}/")
     return ExitCode.OK
 

@@ -76,9 +76,9 @@ def client_port(config: Config, server_id: int) -> Address:
 
 
 def proxy_address(config: Config) -> tuple[Address, bool]:
-    """Return where the proxy of a one-machine cell listens, and whether that is inside the clients' namespace."""
-    published = [server.publish for server in config.server if server.publish]
-    if given := config.byzantine.proxy_address or next(iter(published), ""):
+    """Return where a one-machine cell's proxy or gateway listens, and whether that is in the clients' namespace."""
+    published = [server.publish for server in config.server if server.publish and config.cell.is_byzantine]
+    if given := config.gateway.address or config.byzantine.proxy_address or next(iter(published), ""):
         return parse_address(given), False
     if config.cell.network == "namespaces":
         return Address(f"{PUBLIC_NETWORK}.{CLIENTS_HOST}", CLIENT_PORT), True

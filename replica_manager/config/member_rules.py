@@ -108,6 +108,9 @@ def _addresses(config: Config) -> Iterator[tuple[KeyPath, str, str]]:
         for key in ("public_address", "framed_address", "private_address", "publish", "admin_address", MANAGEMENT):
             if text := getattr(member, key, ""):  # a witness has only some of them
                 yield (*path, key), text, "" if key == "publish" else place
+    for key in ("address", "admin_address"):
+        if text := getattr(config.gateway, key):
+            yield ("gateway", key), text, ""
 
 
 def _check_addresses(config: Config, report: Report) -> None:
@@ -121,7 +124,7 @@ def _check_addresses(config: Config, report: Report) -> None:
         other = seen.setdefault((place if address.host in OWN_ADDRESSES else "", address), path)
         # Two assigned addresses conflict only if the ids do, and `_check_ids` reports that.
         if other != path and (report.is_given(path) or report.is_given(other)):
-            report.error(path, f"{text} is also used by {other[0]}[{other[1]}].{other[2]}", uses=(other,))
+            report.error(path, f"{text} is also used by {render_path(other)}", uses=(other,))
 
 
 def _check_wildcards(config: Config, report: Report) -> None:
@@ -152,7 +155,7 @@ def _check_chosen_addresses(config: Config, report: Report) -> None:
     except ValueError:
         return  # an id is out of range; `_check_ids` reports that
     hint = "remove this key; use `publish` to open a port of this machine to clients"
-    for path, text, _ in _addresses(config):
+    for path, text, _ in (one for one in _addresses(config) if one[0][0] != "gateway"):
         member = (MemberId.server if path[0] == "server" else MemberId.witness)(_members(config)[path[:2]].id)
         chosen = {
             "public_address": plan.public.get(member.number),

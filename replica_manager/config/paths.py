@@ -112,6 +112,11 @@ class CellPaths:
         return self.runtime_dir / "keeper.json"
 
     @property
+    def gateway_settings(self) -> Path:
+        """The rules and secrets of a one-machine cell's gateway. The file exists only while there is a gateway."""
+        return self.runtime("proxy", 0) / "gateway.json"
+
+    @property
     def keys(self) -> Path:
         """The directory of the cell's keys and certificates; mode 0700."""
         return self.state_dir / "keys"

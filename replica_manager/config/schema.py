@@ -498,6 +498,27 @@ class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     = "namespaces"`, and otherwise 127.0.0.1:7500."""
 
 
+class GatewaySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[gateway]`: where the gateway of a service with mail, outside calls or workers runs. See docs/outside.md."""
+
+    enabled: bool = True
+    """Whether `spare cell up` and `spare deploy` start a gateway if the service has rules. Set it to false in a copy
+    of a cell, such as a staging cell, which must not send mail or make payments."""
+    address: str = ""
+    """`address:port` at which the gateway accepts HTTP clients. On hosts the default is 0.0.0.0:8080. In a one-machine
+    cell it is 10.77.0.200:7700 with `network = "namespaces"`, and otherwise 127.0.0.1:7500. With `pbft` and `rebft`,
+    the proxy of a one-machine cell is its gateway, and this key takes precedence over `proxy_address`."""
+    admin_address: str = ""
+    """`address:port` for the gateway's `/metrics`. By default there is none."""
+    hosts: list[str] = []
+    """`[user@]host` of each gateway that `spare deploy` installs: the one for clients, and then its standby. The
+    default is the hosts of the first two servers. With `pbft` and `rebft` there is no default, the hosts must run no
+    server, and `clients` in `[byzantine]` must list `gateway-0`, `gateway-1` and so on, one for each host."""
+    service: str = ""
+    """The service description from which the gateway takes its rules and secrets. By default, that is `service.toml`
+    next to this file, or else the shipped description with the name of the image."""
+
+
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """A complete configuration file. Relative paths are relative to the file, and `~/` is the home directory."""
 
@@ -536,3 +557,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Where and when backups are written."""
     byzantine: ByzantineSection = ByzantineSection()
     """Settings of the modes `pbft` and `rebft`."""
+    gateway: GatewaySection = GatewaySection()
+    """Where the gateway for mail, outside calls and workers runs."""

@@ -17,6 +17,7 @@ from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
 from replica_manager.hosts.errors import DeployError, HostsFailed
 from replica_manager.hosts.facts import Request
+from replica_manager.hosts.gateways import Gateways
 from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role
@@ -49,6 +50,9 @@ def deploy(
         DeployError: the deployment was refused, or a step failed.
     """
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
+    _deployable_text(config)
+    gateways = Gateways(config, _request(config, options, dry_run=dry_run), options, report)
+    gateways.check()
     has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
     has_membership = fault_model(config.cell).has_membership
     if has_membership and dry_run:
@@ -58,7 +62,7 @@ def deploy(
         has_steps |= _admit(config, options, report)
         if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
             _run(config, options, report)
-    return has_steps
+    return gateways.deploy() or has_steps
 
 
 def _admit(config: Config, options: Options, report: Report, *refreshed: str) -> bool:
@@ -70,12 +74,13 @@ def _admit(config: Config, options: Options, report: Report, *refreshed: str) ->
 
 
 def stop_cell(config: Config, options: Options, report: Report, *, dry_run: bool = False) -> bool:
-    """Stop all members, witnesses first. Return whether any was running. They start again with their hosts.
+    """Stop the gateways and then all members. Return whether any was running. They start again with their hosts.
 
     Raises:
         DeployError: a host cannot be reached. The members on the other hosts have stopped.
     """
-    return _run(config, options, report, action="stop", dry_run=dry_run)
+    had_gateway = Gateways(config, _request(config, options, dry_run=dry_run), options, report).stop()
+    return _run(config, options, report, action="stop", dry_run=dry_run) or had_gateway
 
 
 def start_member(config: Config, options: Options, member: MemberId, report: Report) -> None:
@@ -113,6 +118,8 @@ def replace_member(
     _run_role(config, moved, _request(config, options, dry_run=dry_run, **change), options, report)
     if fault_model(config.cell).has_membership and not dry_run:
         _admit(load(config.path), options, report, str(member))
+    if not dry_run:  # each has a copy of the cell file, and one may have run on the lost host
+        Gateways(load(config.path), _request(config, options), options, report).deploy()
 
 
 def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:

@@ -13,3 +13,7 @@ class HostsFailed(DeployError):
     def __init__(self, message: str, hint: str, hosts: list[str]) -> None:
         super().__init__(message, hint)
         self.hosts = hosts
+
+
+class HostUnreachable(HostsFailed):
+    """Raised when a step has failed only because its host cannot be reached."""

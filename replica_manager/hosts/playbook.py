@@ -22,13 +22,15 @@ from replica_manager.config.key_files import member_name
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, sections
 from replica_manager.hosts.controller import PROGRESS_VARIABLE
-from replica_manager.hosts.errors import DeployError, HostsFailed
+from replica_manager.hosts.errors import DeployError, HostsFailed, HostUnreachable
 from replica_manager.hosts.facts import Request
 
 ANSIBLE = Path(__file__).parent / "ansible"
 LOG_FILE = "deploy.log"
 POLL_S = 0.2
 Report = Callable[[str], None]
+_Hosts = Mapping[str, tuple[str, Host]]
+"""By name in the inventory: the host's name in the cell file, and its SSH destination."""
 _SSH_ARGUMENTS = (
     # Several hosts cannot share one terminal for prompts, so an unknown host key is an error.
     *("-o", "BatchMode=yes", "-o", "ControlMaster=auto", "-o", "ControlPersist=30s"),
@@ -56,15 +58,34 @@ def run_role(config: Config, request: Request, options: Options, report: Report)
     Raises:
         DeployError: Ansible is missing, another deployment is running, or the role failed.
     """
+    values = {**msgspec.structs.asdict(request), "command": [sys.executable, "-m", "replica_manager"]}
+    del values["dry_run"]
+    # Each host is named after a member: Ansible gives colons and the name `localhost` special meanings.
+    members = {section.host: (member_name(member), section) for member, section in sections(config).items()}
+    hosts = {alias: (name, Host.parse(section.ssh or name)) for name, (alias, section) in members.items()}
+    return _play("site.yml", hosts, values, request, options, report).has_steps
+
+
+def run_gateway_tasks(
+    host: Host, layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
+) -> bool:
+    """Bring the gateway on `host` to the state in `layout`. Return whether that took a step; raises as `run_role`."""
+    values = {"gateway": {key: _literal(value) for key, value in layout.items()}, "gateway_files": files}
+    return _play("gateway.yml", {"gateway": (host.name, host)}, values, request, options, report).has_lines
+
+
+def _play(
+    playbook: str, hosts: _Hosts, values: Mapping[str, Any], request: Request, options: Options, report: Report
+) -> "_Progress":
     program = shutil.which("ansible-playbook", path=os.pathsep.join([*os.get_exec_path(), sys.prefix + "/bin"]))
     if program is None:
         raise DeployError("ansible-playbook is not installed", "run `apt-get install ansible-core openssh-client`")
     directory = Path(request.cell_file).parent
     with _locked(directory) as lock, tempfile.TemporaryDirectory(prefix="spare-") as temporary:
         scratch = Path(temporary)
-        command = [program, "-v", *_arguments(config, request, options, scratch), str(ANSIBLE / "site.yml")]
-        log = scratch / LOG_FILE if request.dry_run else _new_log(directory)
-        progress = _Progress({alias: name for name, alias in _aliases(config).items()}, report, request.dry_run)
+        command = [program, "-v", *_arguments(hosts, values, request, options, scratch), str(ANSIBLE / playbook)]
+        log = scratch / LOG_FILE if request.dry_run else _log_in(directory, is_new=playbook == "site.yml")
+        progress = _Progress({alias: name for alias, (name, _) in hosts.items()}, report, request.dry_run)
         (scratch / "progress").touch()
         with log.open("ab") as output, (scratch / "progress").open("rb") as events:
             # Ansible inherits the lock, so it is held even if this process is killed.
@@ -73,7 +94,7 @@ def run_role(config: Config, request: Request, options: Options, report: Report)
             progress.follow(process, events)
         if process.returncode:
             raise progress.error(log)
-    return progress.has_steps
+    return progress
 
 
 @contextlib.contextmanager
@@ -89,28 +110,23 @@ def _locked(directory: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _new_log(directory: Path) -> Path:
+def _log_in(directory: Path, *, is_new: bool) -> Path:
     log = directory / LOG_FILE
-    with contextlib.suppress(FileNotFoundError):
+    if is_new and log.exists():
         log.replace(f"{log}.1")
     log.touch(mode=0o600)
     return log
 
 
-def _aliases(config: Config) -> Mapping[str, str]:
-    """Name each host after a member: Ansible gives colons and the name `localhost` special meanings."""
-    return {section.host: member_name(member) for member, section in sections(config).items()}
-
-
-def _arguments(config: Config, request: Request, options: Options, scratch: Path) -> list[str]:
-    hosts, aliases = {}, _aliases(config)
-    for section in sections(config).values():
-        target = Host.parse(section.ssh or section.host)
+def _arguments(
+    targets: _Hosts, values: Mapping[str, Any], request: Request, options: Options, scratch: Path
+) -> list[str]:
+    hosts = {}
+    for alias, (name, target) in targets.items():
         user = options.ssh_user or target.user
         login = {"ansible_host": target.name, **({"ansible_user": user} if user else {})}
-        hosts[aliases[section.host]] = {"spare_host": section.host, **login}
-    values = {**msgspec.structs.asdict(request), "command": [sys.executable, "-m", "replica_manager"]}
-    variables = {f"spare_{key}": _literal(value) for key, value in values.items() if key != "dry_run"}
+        hosts[alias] = {"spare_host": name, **login}
+    variables = {f"spare_{key}": _literal(value) for key, value in values.items()}
     variables["ansible_python_interpreter"] = "/usr/bin/python3"
     (scratch / "inventory.json").write_text(json.dumps({"all": {"hosts": hosts}}))
     (scratch / "variables.json").write_text(json.dumps(variables))
@@ -155,6 +171,11 @@ class _Progress:
         self._failures: list[dict[str, Any]] = []
         self.has_steps = False
 
+    @property
+    def has_lines(self) -> bool:
+        """Whether a task has reported progress."""
+        return bool(self._shown)
+
     def follow(self, process: "subprocess.Popen[bytes]", events: IO[bytes]) -> None:
         """Report until Ansible exits."""
         pending = b""
@@ -198,7 +219,8 @@ class _Progress:
         if not self._is_dry_run and (self.has_steps or not self._failures):
             hints.append(f"The same command resumes. The full log is {log}")
         hosts = {self._names.get(one.get("host", ""), "") for one in self._failures}
-        return HostsFailed(message, "\n".join(hints), sorted(hosts - {""}))
+        is_unreachable = bool(self._failures) and all(one.get("is_unreachable") for one in self._failures)
+        return (HostUnreachable if is_unreachable else HostsFailed)(message, "\n".join(hints), sorted(hosts - {""}))
 
 
 def _end(process: "subprocess.Popen[bytes]") -> None:

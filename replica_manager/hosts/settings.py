@@ -16,6 +16,7 @@ _PLACES = ("cell.state_dir", "cell.runtime_dir", "hypervisor.image_dir", "hyperv
 """After a change of these, a member would not find its log, its disks, or the images that the disks are based on."""
 FIXED = (*_AGREED, "limits.client_table_entries_max", *_PLACES)
 _UNREAD = ("service.image", "image", "host", "ssh", "rack")
+_UNREAD_SECTIONS = ("backup.", "gateway.")
 ALL_AT_ONCE = "limits.state_part_bytes_max"
 """It affects digests, so servers with different values must never run together."""
 
@@ -61,4 +62,4 @@ def _read_at_start(config: Config, member: MemberId) -> Mapping[str, Any]:
         # A server that still had the former name would fence the wrong machine.
         values["hosts to fence"] = [server.host for server in config.server]
     unread = {*_UNREAD, *fault_model(config.cell).membership_keys}
-    return {key: value for key, value in values.items() if key not in unread and not key.startswith("backup.")}
+    return {key: value for key, value in values.items() if key not in unread and not key.startswith(_UNREAD_SECTIONS)}

@@ -158,7 +158,7 @@ def _remove_runtime(paths: CellPaths) -> None:
     if not directory.exists():
         return
     try:
-        for pattern in ("s[0-9]*", "w[0-9]*", "processes"):
+        for pattern in ("s[0-9]*", "w[0-9]*", "p0", "processes"):
             for path in directory.glob(pattern):
                 shutil.rmtree(path)
         for pattern in ("cell.json*", "keeper.*"):

@@ -1,19 +1,34 @@
-"""The proxy of a one-machine cell with `pbft` or `rebft`. It is started, supervised and stopped like a member."""
+"""The proxy of a one-machine cell. It is started, supervised and stopped like a member.
+
+A cell has one with `pbft` and `rebft`, and whenever its service needs a gateway. In that case the proxy is the gateway.
+"""
 
 import sys
 import time
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
+import msgspec
+
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import proxy_address
+from replica_manager.config.defaults import proxy_deadline_s
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.lab.member_process import tail_of
+from replica_manager.lab.member_process import start_member, tail_of
+from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.readiness import POLL_S, require_alive
 from replica_manager.protocol.control_errors import ControlTimeout
-from replica_manager.records.processes import ProcessRecord
+from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
 from replica_manager.system.host_load import LoadTimer
+from replica_manager.system.processes import end_all
+
+if TYPE_CHECKING:
+    from images.services.gateway import GatewaySettings
 
 START_S = 60.0
+STOP_S = 30.0
+"""Time for a gateway to finish its requests and calls before it is killed."""
 DEADLINE_ELECTIONS, DEADLINE_S_MIN, DEADLINE_S_MAX = 30, 30.0, 3600.0
 """A request's deadline grows with `election_ms`: it must outlast several view changes, also in a slow cell."""
 _LISTENING = b"listening for "
@@ -24,12 +39,59 @@ def proxy_command(config: Config) -> Sequence[str]:
     address, is_inside = proxy_address(config)
     listen = "--listen" if config.service.listen == "http" else "--framed-listen"
     deadline_s = min(max(DEADLINE_ELECTIONS * config.timeouts.election_ms / 1000, DEADLINE_S_MIN), DEADLINE_S_MAX)
+    gateway: list[str] = []
+    if (settings := CellPaths.of(config).gateway_settings).exists():
+        metrics = config.gateway.admin_address
+        gateway = ["--outside", str(settings), *(("--metrics-listen", metrics) if metrics else ())]
+        deadline_s = max(deadline_s, min(proxy_deadline_s(config), DEADLINE_S_MAX))
     return (
         *(sys.executable, "-P", "-m", "replica_manager", "proxy", "--config", str(config.path)),
         *(listen, address.text, "--state-dir", str(CellPaths.of(config).state("proxy", 0))),
         *("--deadline-s", str(deadline_s)),
         *(("--inside",) if is_inside else ()),
+        *gateway,
     )
+
+
+def gateway_url(config: Config) -> str:
+    """Return the URL of the running cell's gateway; empty if it has none."""
+    scheme = "https" if config.http.tls_certificate else "http"
+    return f"{scheme}://{proxy_address(config)[0].text}/" if CellPaths.of(config).gateway_settings.exists() else ""
+
+
+def is_gateway_current(config: Config, gateway: "GatewaySettings | None") -> bool:
+    """Return whether the running cell has a gateway with these settings, or rightly none."""
+    file = CellPaths.of(config).gateway_settings
+    stored = msgspec.json.decode(file.read_bytes()) if file.exists() else None
+    return bool(stored == msgspec.json.decode(msgspec.json.encode(gateway)))
+
+
+def start_proxy(config: Config, network: CellNetwork, gateway: "GatewaySettings | None", report: Reporter) -> None:
+    """Start the proxy if the cell needs one, as a gateway if there are settings for that. A running one is replaced.
+
+    Raises:
+        ProcessError: it has exited, for example because its port is in use.
+        ControlTimeout: it did not start in time.
+    """
+    paths = CellPaths.of(config)
+    records, name = ProcessRecords(paths.processes), "gateway" if gateway else "proxy"
+    records.hold("proxy", 0)
+    try:
+        running = [one.identity for one in records.read() if one.kind == "proxy"]
+        end_all(running, STOP_S, lambda pid: report(f"process {pid} did not exit in {STOP_S:g} s and was killed"))
+        records.remove("proxy", 0)
+        paths.gateway_settings.unlink(missing_ok=True)
+        if gateway is not None:
+            from images.services.gateway import write_gateway_settings
+
+            # The supervisor restarts the gateway from this copy, so a half-edited description cannot keep it down.
+            write_gateway_settings(gateway, paths.gateway_settings.parent)
+        if gateway is not None or fault_model(config.cell).has_proxy:
+            record = start_member(paths, network, "proxy", 0, proxy_command(config))
+            report(f"{name}: process {record.identity.pid}, log {record.log}")
+            wait_until_listening(record)
+    finally:
+        records.release("proxy", 0)
 
 
 def wait_until_listening(record: ProcessRecord) -> None:

@@ -8,6 +8,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.services.cell_gateway import configured_gateway
 from replica_manager.config.paths import SERVED_MARK, CellPaths, MemberKind, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
@@ -17,7 +18,7 @@ from replica_manager.lab.import_state import confirm_import, import_words
 from replica_manager.lab.member_process import MemberCommand, member_command, published_addresses, start_member, tail_of
 from replica_manager.lab.mode_change import require_compatible_mode
 from replica_manager.lab.network.cell_network import CellNetwork
-from replica_manager.lab.proxy_process import proxy_command, wait_until_listening
+from replica_manager.lab.proxy_process import start_proxy
 from replica_manager.lab.readiness import wait_until_serving
 from replica_manager.lab.restart_plan import (
     PLAIN,
@@ -89,6 +90,7 @@ def bring_up(
     if imported is not None and has_served(paths):
         raise ProcessError(f"the cell {config.cell.name} already has a state", "only a new cell can import a state")
     require_usable_directory(config)
+    configured_gateway(config)  # a missing secret should be reported before the domains boot
     clear_leftovers(config, network, report)
     try:
         records = _start(config, network, paths, report, command_of, restart, imported)
@@ -97,14 +99,11 @@ def bring_up(
         if imported is not None:
             confirm_import(config, imported, report)
         mark_served(paths.state_dir)
-        model = fault_model(config.cell)
-        if not model.has_membership:  # there, an absent server stays a member
+        if not fault_model(config.cell).has_membership:  # there, an absent server stays a member
             set_absent_aside(config, restart, report)
-        if model.has_proxy:
-            # Start it last, so that the first request finds every server, and none precedes the check of an import.
-            proxy = start_member(paths, network, "proxy", 0, proxy_command(config))
-            report(f"proxy: process {proxy.identity.pid}, log {proxy.log}")
-            wait_until_listening(proxy)
+        gateway = configured_gateway(config, lambda line: report(f"warning: {line}"), is_running=True)
+        # Start it last, so that the first request finds every server, and none precedes the check of an import.
+        start_proxy(config, network, gateway, report)
         if config.cell.restart == "always":
             ensure_supervisor(paths, report)
         return state

@@ -54,6 +54,7 @@ RULES: Final = {
     "inject": Rule(ADMIN, ("fault", "domain")),
     "leave": Rule(ADMIN),
     "note_backup": Rule(ADMIN),
+    "outbox": Rule(ADMIN, ("action", "ids")),  # even to list: a subject or a webhook's URL may hold a secret
     "pause": Rule(ADMIN),
     "prune": Rule(ADMIN, ("paths", "force")),
     "recover": Rule(ADMIN, ("kind", "image")),
@@ -66,7 +67,7 @@ RULES: Final = {
     # These exist only with `pbft` and `rebft`.
     "handover": Rule(VIEWER, audit="remote"),
     **dict.fromkeys(("new_key", "submit"), Rule(ADMIN)),
-    **dict.fromkeys(("offer", "part"), Rule(ADMIN, audit="hourly")),
+    **dict.fromkeys(("offer", "part", "result"), Rule(ADMIN, audit="hourly")),
     # These carry only documents that an authority has signed, and the member verifies them.
     "certificates": Rule(MEMBER, audit="remote"),
     "revocations": Rule(MEMBER, audit="remote"),

@@ -52,6 +52,10 @@ class ProcessRecords:
         temporary.write_bytes(msgspec.json.encode(record))
         temporary.replace(path)
 
+    def remove(self, kind: MemberKind, member: int) -> None:
+        """Forget a process that has exited and is not to be restarted."""
+        (self._directory / f"{kind}-{member}.json").unlink(missing_ok=True)
+
     def read(self) -> Sequence[ProcessRecord]:
         """Return all records, servers first. Unreadable and invalid files are skipped."""
         records = []

@@ -4,18 +4,20 @@ This module implements `admin.operations.Operations`. That module documents the 
 """
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from replica_manager.admin.byzantine.orders import ask_servers, call_server, polls
+from exec_wrapper.adapters.operator_requests import OUTBOX, OperatorRequest
+from replica_manager.admin.byzantine.orders import ask_servers, call_server, give_request, polls
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened
 from replica_manager.admin.cell_view import look_at_servers
-from replica_manager.admin.commands import Checkpoint, Confirm, UnknownDomain
+from replica_manager.admin.commands import REQUEST_LIMIT_S, Checkpoint, Confirm, UnknownDomain
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Kind
+from replica_manager.protocol.outbox_replies import outbox_result
 from replica_manager.records.events.wording import step_text
 from replica_manager.records.processes import Reporter
 
@@ -169,6 +171,11 @@ def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
     if not one.outcome or result is None:
         return "unconfirmed" if one.outcome else "waiting"
     return "agrees" if (one.outcome, one.digest) == result else "differs"
+
+
+def outbox(config: Config, action: str, ids: Sequence[str]) -> Mapping[str, Any]:
+    """Sign the request with the operator's key. No server can submit one."""
+    return outbox_result(*give_request(config, OperatorRequest(OUTBOX, action, ids).encode(), REQUEST_LIMIT_S))
 
 
 def checkpoint(config: Config, timeout_s: float) -> Checkpoint:

@@ -1,6 +1,7 @@
 """Learns the current membership, and gives commands with the operator's signing key."""
 
 import base64
+import contextlib
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -24,6 +25,7 @@ from replica_manager.config import signing_files
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+from replica_manager.protocol.requests import Outcome
 
 POLL_S = 0.1
 ASK_LIMIT_S = 30.0
@@ -117,6 +119,36 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
     Raises:
         ControlError: the operator's key is not on this machine, or no server accepts the command.
     """
+    return _submit(config, membership, (), command).number
+
+
+def give_request(config: Config, payload: bytes, limit_s: float) -> tuple[Outcome, bytes]:
+    """Have the service execute a request of the operator. Return the outcome and reply that `f + 1` servers confirm.
+
+    Raises:
+        ControlError: as for `give_command`, or no result is confirmed after `limit_s`.
+    """
+    membership = current_membership(config)
+    digest = base64.b64encode(_submit(config, membership, (payload,), None).digest).decode()
+    results: dict[int, tuple[Outcome, bytes]] = {}
+
+    def ask(server: int, client: ControlClient) -> tuple[Outcome, bytes] | None:
+        kind: Any = tuple[Outcome, bytes] | None
+        return cast("tuple[Outcome, bytes] | None", checked(client.call("result", request=digest), kind, server))
+
+    for _ in polls(limit_s, lambda: "too few servers report the same result", "it may still be executed"):
+        if not (waiting := [one.id for one in config.server if one.id in membership.weights.keys() - results.keys()]):
+            break
+        with contextlib.suppress(ControlError):  # those that have answered are not asked again
+            results |= {one: found for one, found in ask_servers(config, ask, waiting).items() if found}
+        if (agreed := verdict.confirmed(results.values(), needed_count(config, membership))) is not None:
+            return agreed
+    raise RequestRefused("failed", "the servers report different results", "see `spare status`")
+
+
+def _submit(
+    config: Config, membership: Membership, operations: tuple[bytes, ...], command: Command | Reconfigure | None
+) -> Request:
     directory = key_directory(config)
     signer = Ed25519Signer(signing_files.read_secrets(directory, OPERATOR))
     if not signer.can_sign(membership.operator):
@@ -126,7 +158,7 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
     used = ask_servers(config, lambda server, client: checked_report(client.call("status"), server).operator_number)
     number = max(time.time_ns() // 1000, reached(used.values(), needed_count(config, membership)) + 1)
     # Separate sessions keep a scheduled backup from superseding a reconfiguration.
-    unsigned = Request(OPERATOR, int(isinstance(command, Command)), number, 0, (), command)
+    unsigned = Request(OPERATOR, int(not isinstance(command, Reconfigure)), number, 0, operations, command)
     request = Signatures(signer).signed_request(membership, unsigned)
     if isinstance(command, Reconfigure):  # the list would outgrow a control message, and each server can derive it
         request = msgspec.structs.replace(
@@ -134,4 +166,4 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
         )
     data = base64.b64encode(msgspec.msgpack.encode(request)).decode()
     ask_servers(config, lambda _, client: client.call("submit", request=data), used)
-    return number
+    return request

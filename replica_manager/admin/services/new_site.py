@@ -2,6 +2,7 @@
 
 import os
 import re
+import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,6 +52,11 @@ request_bytes_max = 67108864
 # A replica that is this much slower than another one is suspected.
 stall_start_ms = 2000
 """
+_GATEWAY: Final = """
+[gateway]
+# Clients connect here. The gateway also sends the service's mail and makes its outside calls.
+address = "{address}"
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +67,13 @@ class NewSite:
     url: str
     missing_secrets: tuple[Path, ...] = ()
     """The API keys and passwords that the operator must provide for the gateway."""
-    proxy_options: str = ""
+    has_gateway: bool = False
+    """Whether `spare cell up` starts a gateway at `url`, so that `proxy_command` is not needed."""
 
     @property
     def proxy_command(self) -> str:
         """The command that serves the cell at `url`."""
-        return f"spare proxy --listen {urlsplit(self.url).netloc}{self.proxy_options}"
+        return f"spare proxy --listen {urlsplit(self.url).netloc}"
 
 
 def create_site(directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str) -> NewSite:
@@ -83,7 +90,10 @@ def create_site(directory: Path, template: str, driver: str, adapt: Callable[[st
     isolation = 'isolation = "none"\n' if driver == "subprocess" else ""
     cell = _CELL.format(cell=cell_name(directory, template), image=service.name, driver=driver, isolation=isolation)
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
-    contents[directory / CELL_FILE] = adapt(cell).encode()
+    cell = adapt(cell)
+    has_gateway = service.has_rules and "kind" not in tomllib.loads(cell)["cell"]  # hosts have another default
+    cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
+    contents[directory / CELL_FILE] = cell.encode()
     existing = [str(path) for path in contents if os.path.lexists(path)]
     if existing:
         verb = "exists" if len(existing) == 1 else "exist"
@@ -101,9 +111,7 @@ def create_site(directory: Path, template: str, driver: str, adapt: Callable[[st
     if service.has_rules:
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
-    # A client gets the result of a request with a lookup or an effect only from a gateway.
-    has_answers = any(rule.kind != "deferred" for rule in service.outside)
-    return NewSite((*contents, *generated), service.url, missing, " --outside ." * has_answers)
+    return NewSite((*contents, *generated), service.url, missing, has_gateway)
 
 
 def cell_name(directory: Path, fallback: str) -> str:

@@ -164,7 +164,7 @@ class Supervisor:
 
     def _start(self, member: Member) -> None:
         del self._starting[member]
-        if self._stopping.is_set() or self._records.is_held(*member) or self._runs(member):
+        if self._stopping.is_set() or self._records.is_held(*member) or not self._is_down(member):
             return
         kind, number = member
         command = proxy_command(self._config) if kind == "proxy" else self._command_of(kind, number, self._config.path)
@@ -177,9 +177,9 @@ class Supervisor:
         self._report("member_started", {"member": record.name, "pid": record.identity.pid})
         self._take_up(member, record)
 
-    def _runs(self, member: Member) -> bool:
-        """Return whether a command has already started the member. The next `_look` will then watch it."""
-        return any((record.kind, record.member) == member and record.is_alive for record in self._records.read())
+    def _is_down(self, member: Member) -> bool:
+        """Return false if a command has removed the member, or has started it. The next `_look` will then watch it."""
+        return any((one.kind, one.member) == member and not one.is_alive for one in self._records.read())
 
 
 # -- the process; its events go to its event file, its log and the alarm command -------------------------------

@@ -71,7 +71,19 @@ async def open_endpoints(
 class Methods:
     """The control methods that differ from those of a SPARE server."""
 
-    NAMES = ("accept_clock", "explain", "handover", "new_key", "offer", "part", "recover", "resolve", "stop", "submit")
+    NAMES = (
+        "accept_clock",
+        "explain",
+        "handover",
+        "new_key",
+        "offer",
+        "part",
+        "recover",
+        "resolve",
+        "result",
+        "stop",
+        "submit",
+    )
 
     def __init__(self, server: ByzantineServer, source: StatusSource, lifecycle: Lifecycle) -> None:
         self._server, self._core, self._source, self._lifecycle = server, server.core, source, lifecycle
@@ -125,6 +137,11 @@ class Methods:
             request = replace(request, command=Reconfigure(replace(new, retired=retired)))
         self._require(self._core.submit(request, monotonic_ms()))
         return {"submitted": True}
+
+    def result(self, parameters: Parameters) -> tuple[int, bytes] | None:
+        """Return the outcome and reply of the `request` with this digest; None unless this server has executed it."""
+        found = self._core.first_result(_parameter(parameters, "request", bytes))
+        return None if found is None or found.reply is None else (found.outcome.value, bytes(found.reply))
 
     def offer(self, parameters: Parameters) -> reports.Offer | None:
         """Describe the snapshot for the operator's request `number`; None until it is complete."""

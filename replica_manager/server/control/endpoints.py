@@ -78,6 +78,7 @@ async def open_endpoints(
         | {
             "accept_clock": exchange.accept,
             "run_command": service.run_command,
+            "outbox": service.outbox,
             "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
             "inject": _inject_handler(config, server, clock, specs),
             "set_aside": set_aside.list_all,

@@ -7,18 +7,19 @@ its interval, so no server stores a schedule. When another server takes over, on
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
 from exec_wrapper.adapters.http_messages import ERROR_HEADER, header_value
-from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, SCHEDULE, OperatorRequest
+from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, OUTBOX, SCHEDULE, OperatorRequest
 from images.errors import ImageError
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import has_generic_adapter, runs_command
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.outbox_replies import no_outbox, outbox_result
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.control.control_socket import checked_parameters
 from replica_manager.server.replica import ReplicaServer
@@ -53,6 +54,11 @@ class _Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     input: str = ""
 
 
+class _OutboxAction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    action: Literal["list", "retry", "delete"]
+    ids: list[str] = []
+
+
 class ServiceRequests:
     """The operator requests of one server."""
 
@@ -82,6 +88,19 @@ class ServiceRequests:
         self._server.events.record("service_command", name=command.name)
         reply = await order(self._server, OperatorRequest(COMMAND, command.name, command.arguments, command.input))
         return {"name": command.name, "exit_status": reply.exit_status, "output": reply.body.decode(errors="replace")}
+
+    async def outbox(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Have the replicas list, retry or delete items of the outbox. This is a control socket handler.
+
+        Raises:
+            RequestRefused: there is no result.
+        """
+        asked = checked_parameters(parameters, _OutboxAction, "outbox")
+        if not self._is_serving:
+            raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
+        if not await self._has_generic_adapter():
+            raise no_outbox()
+        return outbox_result(*await submit(self._server, OperatorRequest(OUTBOX, asked.action, asked.ids)))
 
     async def tick(self) -> None:
         """Run the periodic jobs that have become due since the last call, one at a time."""
@@ -143,20 +162,25 @@ def due_jobs(schedule: Mapping[str, int], last_s: int, now_s: int) -> list[str]:
     return [name for name, interval_s in schedule.items() if now_s // interval_s > last_s // interval_s]
 
 
-async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
-    """Submit a request as a new client, and wait for its reply.
-
-    Raises:
-        RequestRefused: there is no reply, or the adapter returned an error instead of the service's reply.
-    """
+async def submit(port: IntakePort, request: OperatorRequest) -> tuple[Outcome, bytes]:
+    """Submit a request as a new client, and wait for its outcome and reply."""
     client = OneRequest()
     port.open_client(client, 0)
     await asyncio.wait([client.opened], timeout=OPEN_TIMEOUT_S)
     client_id = client.opened.result() if client.opened.done() else None
-    outcome, reply = Outcome.UNAVAILABLE, b""
-    if client_id is not None:
-        port.submit(client, Submission(client_id, 1, request.encode()))
-        outcome, reply = await client.answered
+    if client_id is None:
+        return Outcome.UNAVAILABLE, b""
+    port.submit(client, Submission(client_id, 1, request.encode()))
+    return await client.answered
+
+
+async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
+    """Like `submit`, for a command or a job.
+
+    Raises:
+        RequestRefused: there is no reply, or the adapter returned an error instead of the service's reply.
+    """
+    outcome, reply = await submit(port, request)
     what = f"{request.kind} {request.name!r} returned no result"
     if outcome is not Outcome.ANSWERED:
         raise RequestRefused(

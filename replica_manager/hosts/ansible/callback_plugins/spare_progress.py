@@ -45,7 +45,8 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         """Report a connection that was lost after the inspection."""
         task, values = _parts(result)
         if not task.ignore_unreachable:
-            _write(result, error=f"the connection was lost: {values.get('msg', '')}", hint="check that the host is up")
+            error = f"the connection was lost: {values.get('msg', '')}"
+            _write(result, error=error, hint="check that the host is up", is_unreachable=True)
 
 
 def _parts(result: Any) -> tuple[Any, Any]:

@@ -4,6 +4,7 @@ It runs before SPARE is installed, so it uses only the standard library. It deci
 from the planner. `replica_manager.hosts.facts` describes the result of `inspect`, which changes nothing.
 """
 
+import base64
 import hashlib
 import json
 import os
@@ -21,6 +22,8 @@ PACKAGE = "spare-replication"
 CELL_FILE = Path("/etc/spare/cell.toml")
 RELEASE = Path("/usr/lib/spare/current")
 RUN = Path("/run/spare")
+GATEWAY_UNIT = "spare-gateway.service"
+GATEWAY_FILES, GATEWAY_DEFAULTS = Path("/etc/spare/gateway"), Path("/etc/default/spare-gateway")
 ATTEMPT_S = 5.0
 LEAVE_S = 180.0
 RESTARTS_MAX = 2
@@ -374,6 +377,55 @@ def gap_of(status: Any, goal: str) -> str:
     return "tolerates too few faults" if status.get("faults_tolerated_now", status["f"]) < status["f"] else ""
 
 
+def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
+    """Report what the gateway needs to reach the state in `layout`; `progress` is empty if it needs nothing.
+
+    It is judged by what its process started with, so that an interrupted deployment is completed by the next one.
+    """
+    unit = unit_state(GATEWAY_UNIT)
+    pid, action = int(unit["MainPID"]), layout["action"]
+    if action != "start":
+        is_due = unit["ActiveState"] not in ("inactive", "failed") or (action == "remove" and GATEWAY_FILES.exists())
+        return {"needs_package": False, "progress": f"plan: {action} the gateway" if is_due else ""}
+    needs_package = bool(layout["package"]) and installed(PACKAGE, "Spare-Build") != layout["build"]
+    if not layout["package"] and not installed(PACKAGE):
+        raise Failure("the gateway needs the package, and none was found", "run `make deb`, or pass --package FILE")
+    process = read(Path(f"/proc/{pid}/cmdline")) + read(Path(f"/proc/{pid}/environ"))
+    is_current = f"{RELEASE.resolve()}/" in process and f"DEPLOYED={layout['digest']}" in process
+    is_due = needs_package or not is_current or unit.get("UnitFileState") != "enabled"
+    step = f"plan: {'install the package, ' * needs_package}{'restart' if pid else 'start'} the gateway"
+    return {"needs_package": needs_package, "progress": step if is_due else ""}
+
+
+def change_gateway(layout: Any, text: str) -> dict[str, Any]:
+    """Start, stop or remove the gateway. `text` is a JSON object with the content of its files in Base64, by name."""
+    if layout["action"] != "start":
+        command = ("stop",) if layout["action"] == "stop" else ("disable", "--now")
+        require("the gateway did not stop", "see the host's journal", "systemctl", *command, GATEWAY_UNIT)
+        if layout["action"] == "stop":
+            return done("stopped the gateway")
+        GATEWAY_DEFAULTS.unlink(missing_ok=True)
+        shutil.rmtree(GATEWAY_FILES, ignore_errors=not GATEWAY_FILES.exists())
+        return done("removed the gateway and its secrets")
+    files = {GATEWAY_FILES / name: base64.b64decode(content) for name, content in json.loads(text).items()}
+    files[GATEWAY_DEFAULTS] = f"ARGUMENTS={layout['arguments']}\nDEPLOYED={layout['digest']}\n".encode()
+    os.umask(0o077)
+    GATEWAY_FILES.mkdir(exist_ok=True)
+    for path, content in files.items():
+        with (staged := path.with_name(f".{path.name}.new")).open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        staged.replace(path)
+    for path in set(entries(GATEWAY_FILES)) - files.keys():
+        path.unlink()
+    if run("systemctl", "restart", GATEWAY_UNIT).returncode:
+        raise failure_of("the gateway", {"unit": GATEWAY_UNIT}, "did not start")
+    require(f"{GATEWAY_UNIT} cannot be enabled", "", "systemctl", "enable", GATEWAY_UNIT)
+    os.sync()
+    return done("started the gateway")
+
+
 def titles(names: list[str]) -> str:
     """Return `server 0, witness 1` for `server-0` and `witness-1`."""
     return ", ".join(name.replace("-", " ") for name in names)
@@ -388,11 +440,11 @@ def perform(operation: str, layout: Any, names: list[str], text: str) -> dict[st
     """Run one operation."""
     if operation.startswith("await_"):
         return wait(layout, names, operation.removeprefix("await_"))
-    if operation == "configure":
-        return configure(layout, text)
+    if operation in ("configure", "change_gateway"):
+        return (configure if operation == "configure" else change_gateway)(layout, text)
     if operation == "bootstrap":
         return start(layout, names, is_bootstrap=True)
-    plain = {one.__name__: one for one in (inspect, install, publish, prepare, start, stop, restart)}
+    plain = {one.__name__: one for one in (inspect, inspect_gateway, install, publish, prepare, start, stop, restart)}
     return plain[operation](layout, names)
 
 
@@ -405,7 +457,7 @@ def main() -> None:
         "text": {"no_log": True},
     }
     module = AnsibleModule(arguments, supports_check_mode=True)
-    if module.check_mode and module.params["operation"] != "inspect":
+    if module.check_mode and not module.params["operation"].startswith("inspect"):
         module.exit_json(skipped=True)
     try:
         module.exit_json(**perform(**module.params))

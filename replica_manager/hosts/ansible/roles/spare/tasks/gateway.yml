@@ -1,0 +1,31 @@
+- name: Log in
+  ansible.builtin.raw: if [ "$(id -u)" = 0 ]; then echo is-root; fi
+  check_mode: false
+  changed_when: false
+  register: spare_login
+
+- name: Bring the gateway to the wanted state
+  become: "{{ 'is-root' not in spare_login.stdout_lines }}"
+  block:
+    - name: Inspect the gateway
+      spare_host:
+        operation: inspect_gateway
+        layout: "{{ spare_gateway }}"
+      register: spare_found
+
+    - name: Install the package
+      ansible.builtin.include_tasks: package.yml
+      vars:
+        spare_plan: "{{ spare_gateway }}"
+        spare_own: "{{ spare_gateway }}"
+        spare_installs_release: true
+        spare_other_packages: []
+      when: spare_found.needs_package and not ansible_check_mode
+
+    # The module hides `text`, which has the secrets, from the logs of both machines.
+    - name: Change the gateway
+      spare_host:
+        operation: change_gateway
+        layout: "{{ spare_gateway }}"
+        text: "{{ spare_gateway_files }}"
+      when: spare_found.progress | length > 0
