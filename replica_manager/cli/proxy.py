@@ -1,6 +1,7 @@
 """`spare proxy`: an HTTP front end that hides server failures from clients."""
 
 import contextlib
+import dataclasses
 import os
 import re
 import socket
@@ -19,6 +20,7 @@ from replica_manager.system import event_loop
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from replica_manager.client.proxy.front import GatewayHooks
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.config.schema import Config
     from replica_manager.protocol.addresses import Address
@@ -33,7 +35,7 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     "--listen",
     "listen",
     metavar="ADDRESS:PORT",
-    help="Address on which to accept HTTP clients. Required without --framed-listen.",
+    help="Address on which to accept HTTP clients. Required without --framed-listen or --outside.",
 )
 @click.option(
     "--inside",
@@ -94,6 +96,18 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     metavar="NAME",
     help="Sign as this client; one process per name (modes pbft and rebft).  [default: the first in [byzantine]]",
 )
+@click.option(
+    "--outside",
+    metavar="SERVICE",
+    help=(
+        "Also be the gateway that delivers the service's mail, makes its outside calls and runs its workers. SERVICE "
+        "is its description, the name of an example, or a file gateway.json."
+    ),
+)
+@click.option("--metrics-listen", metavar="ADDRESS:PORT", help="Serve the gateway's /metrics here (with --outside).")
+@click.option(
+    "--user", metavar="NAME", help="If started as root, continue as this user (with --outside).  [default: nobody]"
+)
 @config_option
 @click.pass_obj
 def proxy(
@@ -107,6 +121,9 @@ def proxy(
     state_dir: Path | None = None,
     framed_listen: str | None = None,
     client: str | None = None,
+    outside: str | None = None,
+    metrics_listen: str | None = None,
+    user: str | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -124,13 +141,21 @@ def proxy(
     from replica_manager.admin.fault_model import fault_model
 
     stop_heartbeat()
-    if listen is None and framed_listen is None:
+    if listen is None and framed_listen is None and outside is None:
         raise click.UsageError("Missing option '--listen'.")
+    if outside is None and (metrics_listen is not None or user is not None):
+        raise click.UsageError("--metrics-listen and --user need --outside")
     config, state_dir = _with_http_options(settings.load(), **http_options), state_dir or _default_state_dir()
     deadline_s = _deadline_s(config, deadline_s)
     addresses = (_parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen"))
-    if addresses[0] == addresses[1]:
+    if listen is not None and addresses[0] == addresses[1]:
         raise click.UsageError("--listen and --framed-listen need different ports")
+    tell = progress()
+    gateway: contextlib.AbstractContextManager[GatewayHooks | None] = contextlib.nullcontext()
+    if outside is not None:
+        from replica_manager.cli.proxy_gateway import gateway_hooks
+
+        gateway = gateway_hooks(config, outside, _parsed(metrics_listen, "--metrics-listen"), user, tell)
     if fault_model(config.cell).has_proxy:
         from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
         from replica_manager.config.paths import key_directory
@@ -138,10 +163,11 @@ def proxy(
         name, deadline_ms = _client_name(config, client), round(deadline_s * 1000)
         with (
             client_keys(name, key_directory(config)) as keys,
+            gateway as hooks,
             _bound(config, addresses, inside=inside) as (http, framed),
         ):
             voting = VotingProxySettings(config, name, deadline_ms, requests_max, connections_max, state_dir, keys)
-            event_loop.run(run_voting_proxy(voting, http, framed, progress()))
+            event_loop.run(run_voting_proxy(dataclasses.replace(voting, gateway=hooks), http, framed, tell))
         return
     if framed_listen is not None or client is not None:
         raise click.UsageError(
@@ -151,9 +177,8 @@ def proxy(
     proxied = _settings(config, deadline_s, connections_max, requests_max, state_dir)
     from replica_manager.client.proxy.server import run_proxy
 
-    with _bound(config, addresses, inside=inside) as (http, _):
-        assert http is not None
-        event_loop.run(run_proxy(proxied, http, progress()))
+    with gateway as hooks, _bound(config, addresses, inside=inside) as (http, _):
+        event_loop.run(run_proxy(dataclasses.replace(proxied, gateway=hooks), http, tell))
 
 
 def _client_name(config: "Config", given: str | None) -> str:
@@ -277,7 +302,7 @@ def _bind(address: "Address") -> socket.socket:
 
 
 def _enter_clients_network(config: "Config", *, is_needed: bool) -> None:
-    """Move this process into the cell's client namespace. An already bound socket stays in its own namespace."""
+    """Move into the cell's client namespace. A bound socket, and the threads of a gateway, stay where they are."""
     if config.cell.kind != "one-machine" or config.cell.network != "namespaces":
         if is_needed:
             raise click.UsageError("--inside: the cell has no network namespaces")
@@ -289,7 +314,7 @@ def _enter_clients_network(config: "Config", *, is_needed: bool) -> None:
     name = namespace_name(config.cell.name, "clients")
     if not namespaces.exists(name):
         raise CellNotHere(config.cell.name)
-    namespaces.enter(name)
+    namespaces.enter_thread(name)
 
 
 # -- the keys of the unit `spare-proxy` ----------------------------------------------------------------------

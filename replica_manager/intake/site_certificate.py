@@ -26,12 +26,12 @@ class SiteCertificate:
         Raises:
             CertificateUnusable: a file is missing or damaged, or the key does not match the certificate.
         """
-        self._files = (certificate, key)
+        self.files = (certificate, key)
         self._read = self._seen = self._stamps()
         self.context, self.expires = _load(certificate, key)
 
     def _stamps(self) -> list[_Stamp]:
-        return [_stamp_of(file) for file in self._files]
+        return [_stamp_of(file) for file in self.files]
 
     def maybe_reload(self) -> bool:
         """Reload the files if they have changed and have been stable since the last call. Return whether it did.
@@ -45,9 +45,9 @@ class SiteCertificate:
         if self._seen != former or self._seen == self._read:
             return False
         self._read = self._seen
-        context, expires = _load(*self._files)
+        context, expires = _load(*self.files)
         if expires <= datetime.now(UTC) < self.expires:
-            raise CertificateUnusable(self._files[0], f"it expired at {expires:%Y-%m-%d %H:%M} UTC")
+            raise CertificateUnusable(self.files[0], f"it expired at {expires:%Y-%m-%d %H:%M} UTC")
         self.context, self.expires = context, expires
         return True
 

@@ -139,10 +139,11 @@ class GatewayCore:
 
     # -- inputs ------------------------------------------------------------------------------------------------
 
-    def submit(self, token: Hashable, payload: bytes, now_ms: int) -> None:
-        """Serve a client's request. It gets one `Reply`, unless it is forgotten first."""
-        self._clients[token] = self._start(self._serve(token, payload))
+    def submit(self, token: Hashable, payload: bytes, now_ms: int) -> int:
+        """Serve a client's request, and return its ticket. It gets one `Reply`, unless it is forgotten first."""
+        self._clients[token] = ticket = self._start(self._serve(token, payload))
         self._run(now_ms)
+        return ticket
 
     def forget(self, token: Hashable) -> None:
         """The client has gone. Its request is dropped if it waits in the line; if it has parked, it is completed."""

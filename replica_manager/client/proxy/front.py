@@ -4,20 +4,26 @@ import asyncio
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Protocol
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.port import IntakePort
 from replica_manager.intake.value_spool import ValueSpool
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.rate import EventRate
 from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.event_loop import end_on_failure
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
 from replica_manager.system.tcp import admit_connections, drop_dead_clients
+
+if TYPE_CHECKING:
+    from replica_manager.client.gateway.shell import Gateway
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
@@ -57,13 +63,25 @@ class Listener(Protocol):
         ...
 
 
+class GatewayHooks(NamedTuple):
+    """What makes a proxy a gateway."""
+
+    create: Callable[[IntakePort, Callable[[str, str], None]], "Gateway"]
+    """Takes the port to the cell, and a function that logs a line of some kind."""
+    confine: Callable[[Sequence[Path]], None]
+    """Drops the process's privileges. Takes the files that the proxy would read again if they changed."""
+
+
 class ProxyFront:
     """The base of a proxy. A subclass creates its client of the cell, calls `_listen`, and later `_serve`."""
 
     port: CountingPort
 
-    def __init__(self, door: FrontDoor, tell: Callable[[str], None]) -> None:
+    def __init__(self, door: FrontDoor, tell: Callable[[str], None], hooks: GatewayHooks | None) -> None:
         """`tell` receives log lines for the operator."""
+        self._hooks = hooks
+        self._gateway: Gateway | None = None
+        self._failure = ""
         self._log = tell
         self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
         self._unreachable: set[int] = set()
@@ -81,9 +99,23 @@ class ProxyFront:
                 f"accepting at most {self._connections_max} of {connections_max} connections because of the "
                 "open file limit"
             )
+        if self._hooks is not None:
+            self._gateway = self._hooks.create(self.port, self._log_limited)
+            # A gateway that continued after an exception might never poll again, or keep a hold.
+            end_on_failure(self._loop, lambda kind, data: self._log_limited(kind, data["reason"]), self._fail)
         self.listener = HttpListener(
-            self.port, request_bytes_max, self._connections_max, self._on_rejected, monotonic_ms, self._door
+            self._entrance, request_bytes_max, self._connections_max, self._on_rejected, monotonic_ms, self._door
         )
+
+    @property
+    def _entrance(self) -> CountingPort:
+        """The port that the listeners use."""
+        return self._gateway or self.port
+
+    def _confine(self, *reread: Path) -> None:
+        """Call this once all files have been read, and before the first connection."""
+        if self._hooks is not None:
+            self._hooks.confine([*reread, *(self._door.certificate.files if self._door.certificate else ())])
 
     async def _serve(self, sockets: Mapping[Listener, socket.socket], *work: Coroutine[Any, Any, None]) -> None:
         """Serve on bound sockets and run `work` until a signal arrives, then finish the pending requests."""
@@ -95,13 +127,18 @@ class ProxyFront:
             for listener, listening in sockets.items():
                 drop_dead_clients(listening)
                 servers.append(await self._loop.create_server(listener.connection, sock=listening, backlog=BACKLOG))
-            self._log(status := f"listening {' and '.join(self._place(*one) for one in sockets.items())}")
+            places = " and ".join(self._place(*one) for one in sockets.items())
+            self._log(status := f"listening {places}" if places else "running without a listener")
             with ServiceManager().reporting(lambda: status):
                 await self._ended.wait()
             for server in servers:
                 server.close()
+            if self._failure:
+                raise ProcessError(self._failure, "start the gateway again, unless a supervisor does")
             await self._drain()
         finally:
+            if self._gateway is not None:
+                self._gateway.close()
             for server in servers:
                 server.close()  # uvloop never finishes closing a loop that still has one
             for task in tasks:
@@ -119,6 +156,10 @@ class ProxyFront:
         """Make `serve` shut down."""
         self._ended.set()
 
+    def _fail(self, reason: str) -> None:
+        self._failure = reason
+        self._ended.set()
+
     def _on_signal(self) -> None:
         self._signals += 1
         self._ended.set()
@@ -127,15 +168,17 @@ class ProxyFront:
         """Stop accepting requests, and wait until clients have their replies, `DRAIN_S` passes or a second signal
         arrives.
         """
-        if self.port.open_count:
-            self._log(f"stopping; {self.port.open_count} requests are pending")
+        if self._gateway is not None:
+            self._gateway.stop()
+        if self._entrance.open_count:
+            self._log(f"stopping; {self._entrance.open_count} requests are pending")
         self.listener.finish()
         deadline_s = self._loop.time() + DRAIN_S
         while self._is_busy() and self._signals < 2 and self._loop.time() < deadline_s:
             await asyncio.sleep(0.02)
 
     def _is_busy(self) -> bool:
-        return bool(self.listener.connections)
+        return bool(self.listener.connections or (self._gateway and self._gateway.open_count))
 
     async def _sweep(self, *listeners: Listener) -> None:
         while True:
@@ -176,7 +219,7 @@ class ProxyFront:
             self._log(f"{count} more log lines of the kind `{kind}` were suppressed")
 
     def _summary(self) -> str:
-        counts = self.port.counts
+        counts = self._entrance.counts
         others = [f"{count} {outcome.name.lower()}" for outcome, count in counts.items() if count and outcome]
         outcomes = "; ".join([f"{counts[Outcome.ANSWERED]} requests answered", *others])
         return f"stopped: {outcomes}"

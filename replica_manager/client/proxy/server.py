@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.failover_values import FailoverSettings
-from replica_manager.client.proxy.front import ProxyFront
+from replica_manager.client.proxy.front import GatewayHooks, Listener, ProxyFront
 from replica_manager.client.proxy.port import LargeUploads, ProxyPort
 from replica_manager.client.proxy.server_finder import ServerFinder
 from replica_manager.intake.front_door import FrontDoor
@@ -27,6 +27,7 @@ class ProxySettings:
     door: FrontDoor = field(default_factory=FrontDoor)
     finder: ServerFinder | None = None
     """Follows servers that move. Without it, `addresses` are fixed."""
+    gateway: GatewayHooks | None = None
 
 
 class FailoverProxy(ProxyFront):
@@ -36,7 +37,7 @@ class FailoverProxy(ProxyFront):
 
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
         """Create the proxy. `tell` receives log lines for the operator."""
-        super().__init__(settings.door, tell)
+        super().__init__(settings.door, tell, settings.gateway)
         self._finder = settings.finder
         self._client = FailoverClient(
             settings.addresses,
@@ -49,19 +50,21 @@ class FailoverProxy(ProxyFront):
         self.port = ProxyPort(sender, self._loop.call_soon)
         self._listen(settings.request_bytes_max, settings.connections_max)
 
-    async def serve(self, listening: socket.socket) -> None:
+    async def serve(self, listening: socket.socket | None) -> None:
         """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""
+        self._confine(*([] if self._finder is None else [self._finder.path]))
+        sockets: dict[Listener, socket.socket] = {} if listening is None else {self.listener: listening}
         async with self._client:
             following = [] if self._finder is None else [self._finder.follow(self._client)]
-            await self._serve({self.listener: listening}, *following)
+            await self._serve(sockets, *following)
 
     def _summary(self) -> str:
         return f"{super()._summary()}; {self._client.core.repeated} retries, {self.port.opened} client ids"
 
 
-async def run_proxy(settings: ProxySettings, listening: socket.socket, tell: Callable[[str], None]) -> None:
+async def run_proxy(settings: ProxySettings, listening: socket.socket | None, tell: Callable[[str], None]) -> None:
     """Serve HTTP on a bound socket until a signal stops the proxy.
 
-    The socket must not be listening yet. `tell` receives log lines for the operator.
+    The socket must not be listening yet; a gateway needs none. `tell` receives log lines for the operator.
     """
     await FailoverProxy(settings, tell).serve(listening)

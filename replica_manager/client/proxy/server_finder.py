@@ -60,6 +60,11 @@ class ServerFinder:
             tell(f"server {server}: using {moved.learned.text} from {memory} instead of {moved.configured.text}")
 
     @property
+    def path(self) -> Path:
+        """The configuration file."""
+        return self._path
+
+    @property
     def addresses(self) -> dict[int, Address]:
         """Server id → framed address, in the order in which the failover client numbers the servers."""
         return self._configured | {server: moved.learned for server, moved in self._moved.items()}

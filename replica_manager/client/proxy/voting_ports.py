@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
+from typing import Protocol
 
 from replica_manager.client.proxy.port import LargeUploads, OnDecided
 from replica_manager.protocol.identifiers import ClientId
@@ -74,6 +75,14 @@ class VotingPort:
         """See `IntakePort.forget`."""
 
 
+class PayloadSender(Protocol):
+    """A `VotingPort`, or the gateway in front of one."""
+
+    def send(self, payload: bytes, on_decided: OnDecided) -> None:
+        """Have the cell execute a payload."""
+        ...
+
+
 @dataclass(slots=True)
 class _LastRequest:
     number: int = 0
@@ -90,7 +99,7 @@ class FramedClients:
     executed twice. Unlike with a server of `mode = "spare"`, an undecided request may execute after the next one.
     """
 
-    def __init__(self, port: VotingPort, clients_max: int, new_id: Callable[[], bytes]) -> None:
+    def __init__(self, port: PayloadSender, clients_max: int, new_id: Callable[[], bytes]) -> None:
         """Remember the `clients_max` most recently used ids. `new_id` returns random bytes."""
         self._port, self._clients_max, self._new_id = port, clients_max, new_id
         self._clients: OrderedDict[ClientId, _LastRequest] = OrderedDict()

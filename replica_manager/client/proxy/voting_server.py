@@ -10,13 +10,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from replica_manager.client.proxy.front import Listener, ProxyFront
+from replica_manager.client.proxy.front import GatewayHooks, Listener, ProxyFront
 from replica_manager.client.proxy.voting_ports import FramedClients, VotingPort
 from replica_manager.client.voting_client import VotingClient, client_ports, settings_of
 from replica_manager.client.voting_core import Noted
 from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.config.loader import FileWatch
+from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import party_directory
 from replica_manager.intake.client_payloads import ClientPayloads
 from replica_manager.intake.framed_listener import FramedListener, Untrusted
 from replica_manager.intake.front_door import FrontDoor
@@ -42,6 +44,7 @@ class VotingProxySettings:
     state_dir: Path | None = None
     keys: Path | None = None
     """The key directory, if it is not the cell's."""
+    gateway: GatewayHooks | None = None
 
 
 class VotingProxy(ProxyFront):
@@ -56,7 +59,7 @@ class VotingProxy(ProxyFront):
             SigningFileError, CertificateUnusable: a key file is missing or damaged.
         """
         self._settings, config = settings, settings.config
-        super().__init__(FrontDoor.of(config), tell)
+        super().__init__(FrontDoor.of(config), tell, settings.gateway)
         voting = settings_of(config, settings.deadline_ms, settings.requests_max)
         self._client = VotingClient.of(
             config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys
@@ -71,11 +74,12 @@ class VotingProxy(ProxyFront):
         if framed is not None:
             sockets[self._framed_listener(limit)] = framed
         self._check_membership()
+        self._confine(self._settings.config.path)
         async with self._client:
             await self._serve(sockets, self._follow_file())
 
     def _framed_listener(self, limit: int) -> FramedListener:
-        clients = FramedClients(self.port, FRAMED_CLIENTS_MAX, lambda: os.urandom(CLIENT_ID_BYTES))
+        clients = FramedClients(self._gateway or self.port, FRAMED_CLIENTS_MAX, lambda: os.urandom(CLIENT_ID_BYTES))
         door, is_http = self._door, self._settings.config.service.listen == "http"
         checked = HttpPayloads(clients, limit, door.head_limits) if is_http else ClientPayloads(clients)
         untrusted = None
@@ -110,6 +114,10 @@ class VotingProxy(ProxyFront):
                 f"epoch {self._client.membership.epoch} does not admit the client {self._client.core.name} with its "
                 "key; requests are refused until it has its current key"
             )
+            config, name = self._settings.config, self._client.core.name
+            own = party_directory(self._settings.keys or key_directory(config), name)
+            if self._gateway is not None and not os.access(own, os.R_OK):
+                self._fail(f"the gateway has given up root, and must restart to read its new key in {own}")
 
     def _summary(self) -> str:
         return f"{super()._summary()}; {self._client.core.repeated} retries"

@@ -98,7 +98,7 @@ def enter(name: str) -> None:
     """
     if threading.active_count() != 1:
         raise NetworkError(f"network namespace {name} cannot be entered by a process with several threads")
-    _enter_thread(name)
+    enter_thread(name)
 
 
 def call_in(name: str, action: Callable[[], ResultT]) -> ResultT:
@@ -108,7 +108,7 @@ def call_in(name: str, action: Callable[[], ResultT]) -> ResultT:
     """
 
     def in_namespace() -> ResultT:
-        _enter_thread(name)
+        enter_thread(name)
         return action()
 
     return _in_thread(in_namespace)
@@ -164,7 +164,8 @@ def _unshare_and_bind(name: str) -> None:
     _check(bound, f"network namespace {name} cannot be bound to its name")
 
 
-def _enter_thread(name: str) -> None:
+def enter_thread(name: str) -> None:
+    """Move only this thread, and those that it starts later. Raises `NetworkError`."""
     try:
         descriptor = os.open(path_of(name), os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:

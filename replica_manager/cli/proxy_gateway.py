@@ -1,0 +1,81 @@
+"""Prepares the process of `spare proxy --outside`. Only that command imports this module, and the gateway with it."""
+
+import contextlib
+import ctypes
+import encodings.idna  # noqa: F401 - `ssl` imports it late, when the process may no longer be able to read its code
+import functools
+import os
+import pwd
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import click
+
+from exec_wrapper.adapters.outside.messages import ANSWER_BYTES_MAX, EFFECT
+from images.services.schema import template_names
+from replica_manager.admin.local_catalog import local_catalog
+from replica_manager.admin.services.site import open_gateway
+from replica_manager.client.gateway.http_sender import HEAD_BYTES_MAX
+from replica_manager.client.gateway.metrics import GatewayMetrics
+from replica_manager.client.gateway.sender import NOT_DURABLE, Sender
+from replica_manager.client.gateway.shell import Gateway
+from replica_manager.client.proxy.front import GatewayHooks
+from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.control_errors import ProcessError
+
+_PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
+
+
+@contextlib.contextmanager
+def gateway_hooks(
+    config: Config, service: str, metrics_address: Address | None, user: str | None, tell: Callable[[str], None]
+) -> Iterator[GatewayHooks]:
+    """Read the settings and the secrets, and start the gateway's threads in the current network namespace."""
+    account = _account(user)
+    settings = open_gateway(service if service in template_names() else Path(service), local_catalog(config))
+    is_durable = config.cell.durability == "sync"
+    if not is_durable and any(rule.kind == EFFECT for rule in settings.outside):
+        tell(f"gateway: every effect will be refused: {NOT_DURABLE}")
+    if settings.outside and config.limits.request_bytes_max < (needed := ANSWER_BYTES_MAX + 2 * HEAD_BYTES_MAX):
+        tell(f"gateway: a large answer will interrupt its request; set request_bytes_max to at least {needed}")
+    if settings.mail is not None and settings.mail.relay is None:
+        tell("gateway: mail waits in the outbox, because [mail] has no `relay`")
+    metrics = GatewayMetrics()
+    if metrics_address is not None:
+        metrics.serve(metrics_address)
+    sender = Sender(settings, metrics, is_durable=is_durable)
+    with sender.running():
+        yield GatewayHooks(
+            functools.partial(Gateway, settings, sender, metrics), functools.partial(_confine, account, tell)
+        )
+
+
+def _account(user: str | None) -> pwd.struct_passwd | None:
+    """Return the user to become, or None if the process is not root."""
+    if os.geteuid() != 0:
+        if user is not None:
+            raise click.UsageError("--user needs root")
+        return None
+    try:
+        return pwd.getpwnam(user or "nobody")
+    except KeyError:
+        raise click.BadParameter(f"there is no user {user or 'nobody'!r}", param_hint="--user") from None
+
+
+def _confine(account: pwd.struct_passwd | None, tell: Callable[[str], None], reread: Sequence[Path]) -> None:
+    """Give up root in all threads. Keep other processes of the same user, and core dumps, away from the secrets."""
+    if account is not None and account.pw_uid != 0:
+        try:
+            os.setgroups(os.getgrouplist(account.pw_name, account.pw_gid))
+            os.setgid(account.pw_gid)
+            os.setuid(account.pw_uid)
+        except OSError as error:
+            message = f"the gateway cannot become the user {account.pw_name}: {error.strerror}"
+            raise ProcessError(message, "start it as an ordinary user, or pass --user root") from error
+        tell(f"gateway: running as {account.pw_name}")
+        if unreadable := [str(path) for path in reread if not os.access(path, os.R_OK)]:
+            tell(f"gateway: restart it after a change to {' or '.join(unreadable)}, which that user cannot read")
+    library = ctypes.CDLL(None)
+    library.prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
+    library.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
