@@ -33,6 +33,20 @@ module SpareHook
       super(seed)
     end
   end
+
+  # The library "mail" makes MIME boundaries and message ids from an object's id and a counter.
+  module MailTags
+    def random_tag
+      Random.urandom(16).unpack1("H*")
+    end
+  end
+end
+
+TracePoint.trace(:end) do |point|
+  next unless point.path.end_with?("/mail/mail.rb")
+
+  point.self.singleton_class.prepend(SpareHook::MailTags)
+  point.disable
 end
 
 [TCPServer, UNIXServer, Socket].each { |listener| listener.prepend(SpareHook::Listener) }

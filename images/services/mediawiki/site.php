@@ -12,9 +12,13 @@ $wgEnableUploads = true;
 $wgGroupPermissions['*']['edit'] = false;
 $wgGroupPermissions['*']['createaccount'] = false;
 
-// A domain has no network.
+$wgEnableEmail = true;
+$wgPasswordSender = $wgEmergencyContact = getenv('MAIL_FROM');
+// Links in mail must not lead to an address that a client has chosen.
+$wgCanonicalServer = getenv('SITE_URL');
+
+// No calls to other sites.
 $wgPingback = false;
-$wgEnableEmail = false;
 $wgUseInstantCommons = false;
 
 // Memory is not replicated, so every cache is in the database or in a state directory.

@@ -26,10 +26,14 @@ define('DISALLOW_FILE_MODS', !in_array('/var/lib/wordpress/wp-content', explode(
 define('FS_METHOD', 'direct');
 define('AUTOMATIC_UPDATER_DISABLED', true);
 
-// A domain has no network: no update checks, pingbacks or mail.
 require_once '/usr/share/wordpress/wp-includes/plugin.php';
-add_filter('pre_http_request', fn() => new WP_Error('http_request_not_executed', 'This site has no network access.'));
-add_filter('pre_wp_mail', fn() => false);
+
+add_filter('wp_mail_from', fn() => getenv('MAIL_FROM'));
+// The client chooses WP_HOME, so it could have another user's link for a password reset point to its own server.
+add_filter('wp_mail', fn($mail) => ['message' => str_replace(WP_HOME, getenv('SITE_URL'), $mail['message'])] + $mail);
+
+// No update checks or pingbacks.  Remove the first filter if you allow calls with [[outside]].
+add_filter('pre_http_request', fn() => new WP_Error('http_request_not_executed', 'This site makes no outside calls.'));
 add_action('init', function () {
     foreach (['_maybe_update_core', '_maybe_update_plugins', '_maybe_update_themes'] as $check) {
         remove_action('admin_init', $check);

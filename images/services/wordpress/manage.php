@@ -7,6 +7,11 @@ function fail(string $message): never
     exit(1);
 }
 
+// Replaces the function of WordPress that announces the installation by mail.
+function wp_new_blog_notification(): void
+{
+}
+
 $subcommand = $argv[1] ?? '';
 $_SERVER['HTTP_HOST'] = explode('://', getenv('SITE_URL'))[1];
 $_SERVER['HTTP_X_FORWARDED_PROTO'] = parse_url(getenv('SITE_URL'), PHP_URL_SCHEME);
