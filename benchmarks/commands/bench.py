@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
 
@@ -468,11 +469,19 @@ CELL_SERVICES = ("wordpress", "django")
 @choices_option("--service", "names", SERVICES, "Repeatable.  [default: all]")
 @rounds_option(default=10, most=1000)
 @click.option("--cell", is_flag=True, help="Compare a whole cell with the service alone; WordPress and Django only.")
+@click.option("--outside", is_flag=True, help="Like --cell, for a shop's requests with a mail or an outside call.")
 @number_option("--lanes", click.IntRange(1, 64), default=1, help="With --cell: per replica.")
-@number_option("--clients", click.IntRange(1, 256), default=8, help="With --cell.")
-@session_option(default_s=3, least_s=0.5, summary="With --cell.")
+@number_option("--clients", click.IntRange(1, 256), default=8, help="With --cell or --outside.")
+@session_option(default_s=3, least_s=0.5, summary="With --cell or --outside.")
 def services_command(
-    directory: Path, images: Path, names: tuple[str, ...], rounds: int, cell: bool, output: str, **load: Any
+    directory: Path,
+    images: Path,
+    names: tuple[str, ...],
+    rounds: int,
+    cell: bool,
+    outside: bool,
+    output: str,
+    **load: Any,
 ) -> int:
     """Measure the overhead of the generic adapter, or of a cell, for each example service.
 
@@ -480,6 +489,8 @@ def services_command(
     --cell, it measures throughput, latency and CPU time of a cell of child processes instead. Missing images are built.
     Needs root.
     """
+    if outside:
+        return _measure_outside(names, directory, images, rounds, output, load)
     if cell:
         return _measure_cells(names or CELL_SERVICES, directory, images, rounds, output, load)
     for name in load:
@@ -498,6 +509,24 @@ def services_command(
         console().print(table(columns, rows, right=columns[1:]))
     show(results, output, (), directory)
     return ExitCode.OK if all(one["is_within_target"] for one in results.values()) else ExitCode.ERROR
+
+
+def _measure_outside(
+    names: tuple[str, ...], directory: Path, images: Path, rounds: int, output: str, load: dict[str, Any]
+) -> int:
+    from benchmarks.evaluation.figure import Figure, figure_lines
+    from benchmarks.sites.in_cell import CellSettings
+
+    if names:
+        raise click.UsageError("--outside measures its own shop; remove --service")
+    if find_spec("aiosmtpd") is None:
+        raise click.UsageError("--outside needs an SMTP server; run `pip install 'spare-replication[bench]'`")
+    from benchmarks.sites.outside_costs import run_outside
+
+    settings = CellSettings(directory.absolute() / "outside", images.absolute(), rounds, **load)
+    document = run_outside(settings, progress())
+    show(document, output, figure_lines([Figure(**one) for one in document["figures"]]), settings.directory)
+    return ExitCode.OK
 
 
 def _measure_cells(

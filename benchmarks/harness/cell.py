@@ -94,6 +94,8 @@ class MeasuredPlan:
     """Keys of `[byzantine]`."""
     election_ms: int = 0
     """0 selects the configuration's default."""
+    gateway: Mapping[str, Any] = field(default_factory=dict)
+    """Keys of `[gateway]`."""
 
     @property
     def is_byzantine(self) -> bool:
@@ -181,6 +183,7 @@ def cell_text(plan: MeasuredPlan) -> str:
             "stall_start_ms": plan.stall_start_ms or None,
             "stall_max_ms": plan.stall_start_ms if plan.stall_start_ms > TimeoutsSection().stall_max_ms else None,
         },
+        **({"gateway": plan.gateway} if plan.gateway else {}),
         "updates": {"refresh_updates_max": plan.refresh_updates_max or None},
         "hypervisor": hypervisor_section(plan.driver, images) | ({"image_dir": images} if has_image else {}),
         "service": {

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import cycle, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -32,6 +32,7 @@ from images.catalog import Catalog, Image
 from images.services.compiler import compile_description
 from replica_manager.admin.services.site import Site, open_site
 from replica_manager.lab.cell import wait_until
+from replica_manager.lab.loopback_ports import free_port
 
 READS_PER_WRITE: Final = 9
 STALL_START_MS: Final = 10_000
@@ -59,7 +60,10 @@ class Exchange(NamedTuple):
     status: bytes
 
 
-class _Side(NamedTuple):
+Loads = Mapping[str, Sequence[Exchange]]
+
+
+class Side(NamedTuple):
     """The cell, or the service alone."""
 
     send: Send
@@ -92,37 +96,49 @@ def measure(site: Site, image: Image, settings: CellSettings, report: Report) ->
     """Start both systems, and return one sample per round, load and system."""
     with ExitStack() as stack:
         report(f"{site.description.name}: starting the service alone and a cell")
-        sides = {"alone": _alone(stack, site, image, settings), "cell": _cell(stack, image, settings)}
+        sides = {"alone": alone_side(stack, site, image, settings), "cell": cell_side(stack, site, image, settings)}
         loads = {system: record_loads(site, side.send) for system, side in sides.items()}
-        samples = []
-        # Round -1 warms up every worker and lane.
-        for number, load in product(range(-1, settings.rounds), loads["cell"]):
-            for system in sorted(sides, reverse=bool(number % 2)):
-                sample = _session(sides[system], loads[system][load], settings)
-                report(f"round {number + 1}: {load}, {system}: {sample['throughput_rps']}/s, p50 {sample['p50_ms']} ms")
-                samples += [{"round": number, "load": load, "system": system, **sample}] if number >= 0 else []
-        return samples
+        return compare(sides, loads, settings, report)
 
 
-def _alone(stack: ExitStack, site: Site, image: Image, settings: CellSettings) -> _Side:
+def compare(
+    sides: Mapping[str, Side], loads: Mapping[str, Loads], settings: CellSettings, report: Report
+) -> list[dict[str, Any]]:
+    """Let the systems take turns with each of their loads; return one sample per round, load and system."""
+    samples = []
+    # Round -1 warms up every worker and lane.
+    for number, load in product(range(-1, settings.rounds), loads["cell"]):
+        for system in sorted(sides, reverse=bool(number % 2)):
+            sample = _session(sides[system], loads[system][load], settings)
+            report(f"round {number + 1}: {load}, {system}: {sample['throughput_rps']}/s, p50 {sample['p50_ms']} ms")
+            samples += [{"round": number, "load": load, "system": system, **sample}] if number >= 0 else []
+    return samples
+
+
+def alone_side(stack: ExitStack, site: Site, image: Image, settings: CellSettings) -> Side:
+    """Start the service alone."""
     workers = max(settings.lanes, len(os.sched_getaffinity(0)))
     instance = stack.enter_context(running_alone(Catalog(settings.images), image, workers))
     socket = instance.path(compile_description(site.description).http_address.removeprefix("unix:"))
     process = Component("service", "active", 0, instance.init_pid(), is_family=True)
-    return _Side(send_to(str(socket)), [process], lambda: True)
+    return Side(send_to(str(socket)), [process], lambda: True)
 
 
-def _cell(stack: ExitStack, image: Image, settings: CellSettings) -> _Side:
+def cell_side(stack: ExitStack, site: Site, image: Image, settings: CellSettings) -> Side:
+    """Start a cell. Clients connect to its leader, or to its gateway if the service makes outside calls."""
+    port = free_port()
+    gateway = {"address": f"127.0.0.1:{port}", "service": site.directory} if site.description.has_rules else {}
     service = MeasuredService("http", image=image.image_id, settings=f"lanes = {settings.lanes}\n")
     plan = MeasuredPlan(settings.directory, service=service, images=settings.images, stall_start_ms=STALL_START_MS)
-    cell = stack.enter_context(measured_cell(plan, lambda _: None))
+    cell = stack.enter_context(measured_cell(replace(plan, gateway=gateway), lambda _: None))
     cell.wait_until_whole()
     # The descendants of a manager are its domains.
     members = [Component(one.name, one.kind, one.member, one.identity.pid, is_family=True) for one in cell.records()]
-    return _Side(send_to(cell.client_addresses[cell.leader()]), members, cell.is_done)
+    address = ("127.0.0.1", port) if site.description.outside else cell.client_addresses[cell.leader()]
+    return Side(send_to(address), members, cell.is_done)
 
 
-def record_loads(site: Site, send: Send) -> Mapping[str, Sequence[Exchange]]:
+def record_loads(site: Site, send: Send) -> Loads:
     """Run the flow twice, and return the requests of each load.
 
     The reads show the first article and the write saves the second, so that pages do not grow with the writes.
@@ -152,7 +168,7 @@ def _status(reply: bytes) -> bytes:
     return reply[len(b"HTTP/1.1 ") :][:3]
 
 
-def _session(side: _Side, exchanges: Sequence[Exchange], settings: CellSettings) -> dict[str, Any]:
+def _session(side: Side, exchanges: Sequence[Exchange], settings: CellSettings) -> dict[str, Any]:
     os.sync()  # Otherwise this session would pay for the other system's unflushed writes.
     with Meter(side.processes) as meter:
         load = asyncio.run(repeat(side.send, exchanges, settings.clients, settings.session_s))

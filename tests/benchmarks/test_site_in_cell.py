@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.sites.in_cell import CellSettings, Exchange, repeat, run_in_cell, site_figures
+from benchmarks.sites.outside_costs import run_outside
 from images.overlay import PROJECT_ROOT
 from replica_manager.cli.root import spare
 
@@ -30,7 +31,11 @@ def test_a_reply_with_another_status_ends_the_measurement() -> None:
 
 @pytest.mark.parametrize(
     ("words", "message"),
-    [(["--lanes", "2"], "--lanes needs --cell"), (["--cell", "--service", "dokuwiki"], "no load for dokuwiki")],
+    [
+        (["--outside", "--service", "django"], "its own shop"),
+        (["--lanes", "2"], "--lanes needs --cell"),
+        (["--cell", "--service", "dokuwiki"], "no load for dokuwiki"),
+    ],
 )
 def test_options_that_do_not_fit_together_are_refused(words: list[str], message: str) -> None:
     done = CliRunner().invoke(spare, ["bench", "services", *words])
@@ -45,3 +50,13 @@ def test_both_systems_are_measured_under_both_loads(tmp_path: Path) -> None:
     samples = run_in_cell(["django"], settings, lambda _: None)["samples"]["django"]
     assert len({(sample["load"], sample["system"]) for sample in samples}) == 4
     assert all(sample["throughput_rps"] > 0 < sample["cpu_ms"] for sample in samples)
+
+
+@pytest.mark.vm
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_mail_a_lookup_and_an_effect_are_measured(tmp_path: Path) -> None:
+    settings = CellSettings(tmp_path, PROJECT_ROOT / "var" / "images", rounds=1, session_s=1, clients=1)
+    figures = {one["figure"]: one["value"] for one in run_outside(settings, lambda _: None)["figures"]}
+    for load in ("write", "mail", "lookup", "effect"):
+        assert figures[f"shop, {load}: CPU per request, ms, cell / alone"] > 1

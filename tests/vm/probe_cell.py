@@ -41,6 +41,8 @@ driver = "subprocess"
 isolation = "none"
 image_dir = "{images}"
 cpu_weight_background = 1.0
+[gateway]
+enabled = false
 [recovery]
 dissent_interval_s = {dissent_interval_s}
 [limits]
@@ -58,17 +60,20 @@ class ProbeCell(PowerCell):
         with self.start_up(log) as process:
             assert process.wait(BOOT_S) == 0, log.read_text()
 
-    def spare(self, *words: str) -> None:
+    def spare(self, *words: str, codes: tuple[int, ...] = (0,)) -> str:
         done = subprocess.run(
             spare_command(*words, "-c", str(self.file)), capture_output=True, text=True, timeout=BOOT_S
         )
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert done.returncode in codes, done.stdout + done.stderr
+        return done.stdout
 
-    def fetch(self, target: str, method: str = "GET") -> tuple[int, str]:
-        """Return status and body of the proxy's reply."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=BOOT_S)
+    def fetch(
+        self, target: str, method: str = "GET", body: bytes | None = None, port: int | None = None
+    ) -> tuple[int, str]:
+        """Return status and body of the reply at `port`, which by default is the proxy's."""
+        connection = http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=BOOT_S)
         try:
-            connection.request(method, target)
+            connection.request(method, target, body)
             reply = connection.getresponse()
             return reply.status, reply.read().decode()
         except (OSError, http.client.HTTPException) as error:

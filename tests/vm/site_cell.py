@@ -10,7 +10,15 @@ from pathlib import Path
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import Site
-from replica_manager.lab.cell import LocalCell, byzantine_members, loopback_members, spare_command, write_config
+from replica_manager.lab.cell import (
+    LocalCell,
+    byzantine_members,
+    config_text,
+    loopback_members,
+    spare_command,
+    write_config,
+)
+from replica_manager.lab.loopback_ports import free_port
 from tests.vm.waiting import BOOT_TIMEOUT_S
 
 CELL = """\
@@ -43,6 +51,8 @@ def site_cell(directory: Path, catalog: Catalog, site: Site, mode: str = "spare"
         bytes_max, members = 64 << 20, "[drills]\nenabled = true\n" + loopback_members(is_http=True)
     else:
         bytes_max, members = 6_000_000, byzantine_members(is_http=True, checkpoint_slots=10)
+    if site.description.has_rules:
+        members += config_text({"gateway": {"address": f"127.0.0.1:{free_port()}", "service": site.directory}})
     image = site.build(catalog).image_id
     text = CELL.format(
         process=os.getpid(), mode=mode, image=image, images=catalog.directory, request_bytes_max=bytes_max

@@ -22,6 +22,7 @@ from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
 from http.client import HTTPException
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import parse_qsl, urlencode
 from urllib.request import Request, urlopen
 from wsgiref.types import StartResponse, WSGIEnvironment
@@ -104,7 +105,8 @@ def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iter
         with closing(connect()) as database:
             status, reply = ("200 OK", page(database, form)) if page else ("404 Not Found", {"error": "no such page"})
     except (OSError, HTTPException) as error:
-        status, reply = "424 Failed Dependency", {"error": str(error)}
+        text = error.read().decode() if isinstance(error, HTTPError) else str(error)
+        status, reply = "424 Failed Dependency", {"error": text}
     start_response(status, [("Content-Type", "application/json")])
     return [json.dumps(reply).encode() + b"\n"]
 

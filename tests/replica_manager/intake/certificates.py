@@ -1,8 +1,6 @@
-"""Self-signed certificates for `localhost` and other hosts."""
+"""Self-signed certificates for `localhost`."""
 
-import ipaddress
 import ssl
-from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -11,17 +9,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 
-def issue(
-    directory: Path, days: int = 30, passphrase: bytes = b"", hosts: Sequence[str] = ("localhost",)
-) -> ssl.SSLContext:
+def issue(directory: Path, days: int = 30, passphrase: bytes = b"") -> ssl.SSLContext:
     """Write `site.crt` and `site.key`; return the context of a client that trusts this certificate alone."""
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, hosts[0])])
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
     builder = x509.CertificateBuilder(
         name, name, key.public_key(), x509.random_serial_number(), now - timedelta(days=9), now + timedelta(days=days)
     )
-    names = [x509.IPAddress(ipaddress.ip_address(host)) if host[0].isdigit() else x509.DNSName(host) for host in hosts]
-    builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
     pem = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
     encryption = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
     (directory / "site.crt").write_bytes(pem)
