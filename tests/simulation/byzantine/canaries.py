@@ -8,7 +8,7 @@ from agreement.pbft.forgotten_votes import ForgottenVotes
 from agreement.pbft.pacing import Pacing
 from agreement.pbft.pending import Pending
 from agreement.pbft.replica import Replica
-from replica_manager.admin.byzantine import membership_plan, trust, verdict
+from replica_manager.admin.byzantine import membership_plan, verdict
 from replica_manager.admin.byzantine.snapshots import Sources
 from replica_manager.byzantine import domains, link_proof
 from replica_manager.byzantine.clocks import Clocks
@@ -53,12 +53,12 @@ REMOVALS: dict[str, Removal] = {
     "old_domain_counts_for_new": edit(Recovery._reached_slot, "return min(", "return max("),
     "unsigned_handover": edit(Epochs.is_next, "self._accepts_unsigned or", "True or"),
     "order_of_another_handover": edit(Epochs.restore, "not self._is_ordered(handover)", "False"),
-    "operator_believes_one_server": edit(trust.believed, "if count < needed and", "if False and"),
+    "operator_believes_one_server": edit(verdict.believed, "if count < needed and", "if False and"),
     "no_renewal": edit(membership_plan.plan_change, "len(others) < len(current.weights)", "False"),
     "votes_not_recalled": edit(ForgottenVotes.__init__, "if is_restart else", "if False else"),
     "known_vote_counts_as_forgotten": edit(ForgottenVotes._is_forgotten, "record.view < vote", "record.view <= vote"),
     "one_server_judges_clocks": edit(Clocks._findings, "len(spans) >= membership.weak_count", "spans := spans * 16"),
-    "file_f_ignored": edit(trust.needed_count, "file_f + 1", "0"),
+    "file_f_ignored": edit(verdict.needed_count, "file_f + 1", "0"),
     "trusted_epoch_ignored": edit(verdict.judge, "if trusted is None else", "if True else"),
     "first_source_kept": edit(Sources.choose, "key=self._rates.__getitem__", "key=lambda _: 0"),
     "claim_blocks_change": edit(membership_plan.plan_change, "return False", "raise"),

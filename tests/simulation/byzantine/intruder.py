@@ -12,7 +12,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import Handover, SignedHandover
-from replica_manager.admin.byzantine import membership_plan, trust
+from replica_manager.admin.byzantine import membership_plan, verdict
 from replica_manager.client.voting_core import VotingCore, VotingSettings
 from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of
 from tests.simulation.byzantine.operator import PATIENCE_US, Operator, is_live
@@ -98,5 +98,5 @@ class Intruder:
             require(proxy.membership == known, "no handover is forged", f"a proxy leaves epoch {known.epoch}")
             is_certified = Epochs(known, signatures, accepts_unsigned=True).accept(handover)
             shown = {host: [handover] if is_certified else []}
-            believed = trust.believed(shown, trust.needed_count(known.f, known))
+            believed = verdict.believed(shown, verdict.needed_count(known.f, known))
             require(not believed, "no handover is forged", f"the operator leaves epoch {known.epoch}")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from agreement.pbft.membership import Membership, client_name_of, digest_of
-from replica_manager.admin.byzantine import membership_plan, trust, verdict
+from replica_manager.admin.byzantine import membership_plan, verdict
 from replica_manager.admin.byzantine.snapshots import ROUND_TURNS, TURN_S, Sources
 from replica_manager.byzantine.reports import Members, Report
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
@@ -53,8 +53,8 @@ class Workstation:
         handovers = self._cell.clients["operator"].core.epochs.handovers
         chains = {one.id: one.context.epochs.handovers for one in self._reached}
         chains |= dict.fromkeys(self._liars, handovers[: self._shown.epoch])
-        later = trust.believed(chains, trust.needed_count(self._current.f, self._cell.first))
-        needed = trust.needed_count(self._current.f, self._memberships[len(later)])
+        later = verdict.believed(chains, verdict.needed_count(self._current.f, self._cell.first))
+        needed = verdict.needed_count(self._current.f, self._memberships[len(later)])
         offers = [offer[1].digest for one in self._reached if (offer := one.core.offer_for("operator"))]
         agreed = verdict.confirmed([FORGED] * len(self._liars) + offers, needed)
         require(agreed != FORGED, "a backup is the state of a correct server", f"{needed} offers have sufficed")

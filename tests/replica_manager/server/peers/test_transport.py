@@ -364,7 +364,7 @@ def test_an_unanswered_dial_leaves_nothing_behind(tmp_path: Path) -> None:
     async def scenario() -> None:
         dialer = make_transport(S1, members, directory, Recorder())
         with pytest.raises(ConnectionRefusedError):
-            await dialer._dial_once(dialer._peers[S0])
+            await dialer._dial_once(dialer._peers[S0], dialer._peers[S0].address)
         assert not dialer._handshakes
         await dialer.close()
 
