@@ -13,6 +13,9 @@ between requests is undone, because no vote covers it (`strays`).
 
 Reads. Requests with a prefix from the description are first tried with writes prevented; see `lanes`.
 
+Mail and calls. They end at sockets of the adapter, and become records in the store `outside`. A request that needs an
+answer is killed at its call, undone, and executed again when the gateway has ordered the answer; see `outside`.
+
 Jobs. Management commands and periodic jobs are ordered requests that only a manager can submit. No schedule is
 stored, so a run can be missed or repeated when a server fails.
 """

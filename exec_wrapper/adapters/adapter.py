@@ -12,20 +12,27 @@ import time
 from collections import deque
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union
+from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union, cast
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import (
     DESCRIPTION_PATH,
     NO_READS_VARIABLE,
+    OUTSIDE_STORE,
     Description,
     live_directories,
     read_description,
 )
-from exec_wrapper.adapters.errors import DiskFull, RequestFailed, RequestTimeout, WorkerCrashed, WorkNotFinished
+from exec_wrapper.adapters.errors import DiskFull, Parked, RequestFailed, RequestTimeout, WorkerCrashed, WorkNotFinished
 from exec_wrapper.adapters.failures import RecentFailures
 from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
+from exec_wrapper.adapters.outside.execution import Execution, Request
+from exec_wrapper.adapters.outside.exits import ServiceExits
+from exec_wrapper.adapters.outside.keeper import Keeper, update_bytes_max
+from exec_wrapper.adapters.outside.ledger import Verdict
+from exec_wrapper.adapters.outside.messages import MESSAGE_START
+from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.shim import LANES_MAX
 from exec_wrapper.adapters.stores.service_state import RestartNeeded, ServiceState, changed_places, make_store
@@ -81,6 +88,10 @@ class GenericAdapter:
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
         self.lanes = min(configured_lanes(), LANES_MAX)
         self._lanes = Lanes(description, self._service, self._state.stores.values(), self.lanes)
+        self._keeper = Keeper(description, self._state.stores, lambda _: {}, self._notices.append)
+        self._ledger = self._keeper.ledger
+        self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse, self._notices.append)
+        self._service.exits = self._exits
         try:
             self._state.start_databases(self._service.start_databases)
             self._state.open()
@@ -92,30 +103,40 @@ class GenericAdapter:
 
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
-        with closing(self._service), closing(self._state):
+        with closing(self._service), closing(self._state), closing(self._exits):
             self._lanes.close()
             self._service.stop_application()
 
     def take_notices(self) -> List[Notice]:
         """Return what the operator should learn about the service, once."""
-        return [self._notices.popleft() for _ in range(len(self._notices))]
+        self._exits.report_unknown_host()
+        return [self._notices.popleft() for _ in range(len(self._notices))] + self._keeper.take_report()
 
     # ── requests ──
 
     def limit_results(self, bytes_max: int) -> None:
         """See `Rewindable`."""
         self._result_bytes_max = bytes_max
+        self._exits.limit_items(bytes_max)
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """See `ServiceAdapter`."""
-        method, work = self._plan(request)
-        reply, update = (work, b"") if isinstance(work, http.HttpReply) else self._perform(work, context)
+        step = self._ledger.begin(request, context)
+        if isinstance(step, Verdict):
+            self._keeper.expect_news()
+            is_too_large = (
+                request.startswith(PREFIX) and not step.prefix and update_bytes_max(step, 0) > self._result_bytes_max
+            )
+            reply, update = (http.UPDATE_TOO_LARGE, b"") if is_too_large else self._carry_out(step, context)
+        else:
+            reply, update = self._perform(step, request)
+            self._last_write = context if update else None
+            if self._description.restart_after in ("request", "write" if update else None):
+                self._are_caches_stale = self._is_restart_due = True
+            self._is_restart_due |= self._exits.has_used_workers or self._service.lacks_workers
         if self._state.cursor() <= context.sequence:
             self._state.skip(context.sequence)
-        self._last_write = context if update else None
-        if self._description.restart_after in ("request", "write" if update else None):
-            self._are_caches_stale = self._is_restart_due = True
-        bytes_max = self._result_bytes_max - len(update)
+        method, bytes_max = request[:5].partition(b" ")[0], self._result_bytes_max - len(update)
         return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
 
     def prepare_next_request(self) -> None:
@@ -134,14 +155,16 @@ class GenericAdapter:
         if context is not None or self._strays.is_check_due():
             self._undo_strays()  # Also makes the stores skip the statements that they just ran themselves.
 
-    def _plan(self, payload: bytes) -> Tuple[bytes, Union[Work, http.HttpReply]]:
-        """Return the request's method, and either the work to run or, if the service is not needed, the reply."""
-        if payload.startswith(PREFIX):
-            return b"POST", self._plan_operator_request(decode_operator_request(payload))
-        request = http.parse_request(payload)
+    def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
+        """Return either the work to run or, if the service is not needed, the reply."""
+        if wanted.job is not None:
+            return http.error_reply(404, "unknown-worker", "The service has no worker %r." % wanted.job.worker)
+        if wanted.payload.startswith(PREFIX):
+            return self._plan_operator_request(decode_operator_request(wanted.payload))
+        request = http.parse_request(wanted.payload)
         if request is None:
-            return b"GET", http.MALFORMED
-        return request.method, http.find_refusal(self._description.refusals, request) or self._sending(request)
+            return http.MALFORMED
+        return http.find_refusal(self._description.refusals, request) or self._sending(request)
 
     def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.HttpReply]:
         if request is None:
@@ -170,12 +193,15 @@ class GenericAdapter:
     def _sending(self, request: http.HttpRequest) -> Work:
         return lambda context: self._service.request(request, context, self._result_bytes_max)
 
-    def _perform(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
+    def _perform(self, execution: Execution, payload: bytes) -> Tuple[http.HttpReply, bytes]:
+        work, context = self._plan(execution.request), execution.ordered
+        if isinstance(work, http.HttpReply):
+            return self._carry_out(self._ledger.fail(execution, work), context)
         disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
         for attempts_left in reversed(range(_ATTEMPTS_MAX)):
             with self._strays.held():
                 self._prepare_service()
-                reply, update = self._attempt(work, context)
+                reply, update = self._attempt(work, execution)
                 may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
                 if not (self._strays.remember_writer() and update and may_repeat):
                     break
@@ -184,6 +210,7 @@ class GenericAdapter:
                 disturbed = update
                 self._strays.expect()
                 self.rewind(context.sequence)
+                execution = cast(Execution, self._ledger.begin(payload, context))
         self._failures.count(reply)
         if disturbed and disturbed != update:
             own, places = set(self._places(update)), self._places(disturbed)
@@ -193,17 +220,20 @@ class GenericAdapter:
     def _places(self, update: bytes) -> List[str]:
         return [label for label, _ in self._state.describe_update(update)] if update else []
 
-    def _attempt(self, work: Work, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
-        self._begin_request(context)
+    def _attempt(self, work: Work, execution: Execution) -> Tuple[http.HttpReply, bytes]:
+        context = execution.ordered
+        self._begin_request(execution.request.context)
         try:
-            reply = work(context)
-            self._require_no_lost_write()
+            verdict = self._run(work, execution)
+            if not verdict.keeps_changes:
+                return self._carry_out(verdict, context)
+            self._keeper.write(verdict)
             messages = self._service.shim.database_messages
             update = self._state.capture(context.sequence)
             self._captured_messages = messages
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
-            return self._undo(error), b""
+            return self._carry_out(self._ledger.fail(execution, self._undo(error)), context)
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
             _logger.warning(
                 "undoing request %d: its update of %d bytes exceeds [limits] frame_bytes_max",
@@ -211,8 +241,52 @@ class GenericAdapter:
                 len(update),
             )
             self.rewind(context.sequence)
-            return http.UPDATE_TOO_LARGE, b""
-        return reply, update
+            return self._carry_out(self._ledger.fail(execution, http.UPDATE_TOO_LARGE), context)
+        return verdict.reply, update
+
+    def _run(self, work: Work, execution: Execution) -> Verdict:
+        """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
+        try:
+            with self._exits.open_for(execution):
+                reply = work(execution.request.context)
+        except Parked:
+            verdict = self._ledger.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
+            # The saved changes must also fit the update that applies them, so allow for each mail in them.
+            fits = update_bytes_max(verdict, len(execution.deferred)) <= self._result_bytes_max
+            return verdict if fits else self._ledger.fail(execution, http.UPDATE_TOO_LARGE)
+        self._require_no_lost_write()
+        verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
+        if not verdict.keeps_changes:
+            self._are_caches_stale = True
+            with self._paused():
+                self._discard()
+        return verdict
+
+    def _interrupt(self, needs_changes: bool) -> bytes:
+        """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left."""
+        self._service.kill_callers()
+        self._exits.has_used_workers = False
+        try:
+            self._end_statements()
+            if not self._service.are_databases_running():
+                raise RequestFailed("a database has exited")
+            changes = self._state.peek() if needs_changes else b""
+            self._discard()
+            return changes
+        finally:
+            self._service.resume_application()
+
+    def _carry_out(self, verdict: Verdict, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
+        """Make the changes of a verdict, while the stores hold none of the service. An idle poll touches nothing."""
+        if not verdict.writes:
+            return verdict.reply, b""
+        with self._working_on_stores():
+            if verdict.prefix:
+                self._undo_strays()
+                self._state.include(verdict.prefix, context.sequence)
+                self._are_caches_stale = True
+            self._keeper.write(verdict)
+            return verdict.reply, self._state.capture(context.sequence, [OUTSIDE_STORE])
 
     def _begin_request(self, context: RequestContext) -> None:
         """Let each database store restore the canonical order of its rows."""
@@ -223,8 +297,13 @@ class GenericAdapter:
 
     def _prepare_service(self) -> None:
         """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
-        self._service.resume_application()  # In case a snapshot was abandoned.
+        if self._exits.has_used_workers:
+            self._exits.has_used_workers = False
+            self._service.kill_callers()
+        self._service.resume_application()  # Also in case a snapshot was abandoned.
         self._prepare_stores()
+        if self._service.lacks_workers:
+            self._start_application()
         are_databases_quiet = 0 != self._captured_messages == self._service.shim.database_messages
         self._undo_strays(are_databases_quiet and not self._are_caches_stale)
         if not self._service.is_application_running():
@@ -390,7 +469,7 @@ class GenericAdapter:
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
         """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""
-        parsed = None if request.startswith(PREFIX) else http.parse_request(request)
+        parsed = None if request.startswith((PREFIX, MESSAGE_START)) else http.parse_request(request)
         if parsed is None:
             return None
         bytes_max = self._result_bytes_max
@@ -497,7 +576,8 @@ def make_state(description: Description) -> ServiceState:
 
 def _make_stores(description: Description) -> List[Store]:
     directory = Path(description.state_directory)
-    return [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
+    stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
+    return [*stores, OutsideStore(description)]
 
 
 def create_adapter(arguments: List[str]) -> GenericAdapter:

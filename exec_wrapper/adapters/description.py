@@ -16,6 +16,8 @@ from exec_wrapper.errors import UsageError
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
+OUTSIDE_STORE = "outside"
+"""The store with the outbox and the parked requests. Every service has it, so no description lists it."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,8 @@ class Process:
     """Its child processes cache state and it respawns them quickly, so only they are killed in those cases."""
     preloads_application: bool = False
     """With `replace_workers`: the process itself may cache data, so it is restarted after a snapshot is loaded."""
+    is_stateless: bool = False
+    """It only passes requests on, so it keeps running when the other processes are replaced after an outside call."""
 
 
 @dataclass(frozen=True)
@@ -192,6 +196,8 @@ class Description:
     """Names of headers that are removed from the service's replies."""
     framings: List[str] = field(default_factory=list)
     """Keys of `framings.FRAMINGS`, which are applied to the service's replies."""
+    has_own_network: bool = False
+    """Whether the adapter has a network namespace to itself, as in every image. If not, it listens on no TCP port."""
     outside: List[OutsideRule] = field(default_factory=list)
     gateway_keys: List[str] = field(default_factory=list)
     """The Ed25519 public keys whose messages the adapter accepts, in hexadecimal."""
@@ -208,6 +214,7 @@ class Description:
 def live_directories(description: Description) -> Dict[str, Path]:
     """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
     found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
+    found[OUTSIDE_STORE] = str(Path(description.state_directory, OUTSIDE_STORE))
     return {name: Path(path) for name, path in found.items() if path}
 
 

@@ -27,5 +27,9 @@ class WorkNotFinished(RequestTimeout):
     """Raised when the service has replied, but a process or a thread does not finish the request's work in time."""
 
 
+class Parked(RequestFailed):
+    """Raised when a request waits for the answer to an outside call. It is undone, and executed again with that."""
+
+
 class DiskFull(RequestFailed):
     """Raised when a request takes too much space. The application has been killed."""

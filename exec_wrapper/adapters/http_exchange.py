@@ -20,18 +20,23 @@ _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
 
 
 def exchange(
-    address: str, request: HttpRequest, deadline_s: float, body_bytes_max: int, on_wait: OnWait = lambda: None
+    address: str,
+    request: HttpRequest,
+    deadline_s: float,
+    body_bytes_max: int,
+    on_wait: OnWait = lambda: None,
+    alarms: Sequence[int] = (),
 ) -> HttpReply:
     """Send the request and read the whole reply.
 
     A body larger than `body_bytes_max` is read to its end and dropped. Closing early would interrupt the service at a
-    different point on each replica.
+    different point on each replica. While a descriptor in `alarms` is readable, `on_wait` is called without delay.
 
     Raises:
         RequestFailed: the connection failed, or the reply is malformed.
         RequestTimeout: the deadline has passed.
     """
-    with closing(_Connection(address, [request.head(), request.body], deadline_s, on_wait)) as connection:
+    with closing(_Connection(address, [request.head(), request.body], deadline_s, on_wait, alarms)) as connection:
         status, reason, lines = _read_head(connection)
         body: Optional[List[bytes]] = []
         size = 0
@@ -44,9 +49,9 @@ def exchange(
         return HttpReply(status, reason, lines, body)
 
 
-def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
+def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None, alarms: Sequence[int] = ()) -> None:
     """Connect, send nothing, and return when the server has closed the connection. Raises as `exchange` does."""
-    with closing(_Connection(address, [], deadline_s, on_wait)) as connection:
+    with closing(_Connection(address, [], deadline_s, on_wait, alarms)) as connection:
         connection.end_output()
         while connection.read(_READ_BYTES):
             pass
@@ -65,7 +70,12 @@ class _Connection:
     """A connection that sends and reads at once, because a server may reply without reading the whole request."""
 
     def __init__(
-        self, address: str, output: Sequence[Union[bytes, memoryview]], deadline_s: float, on_wait: OnWait
+        self,
+        address: str,
+        output: Sequence[Union[bytes, memoryview]],
+        deadline_s: float,
+        on_wait: OnWait,
+        alarms: Sequence[int],
     ) -> None:
         try:
             self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
@@ -77,6 +87,8 @@ class _Connection:
         self._on_wait = on_wait
         self._buffer = b""
         self._poll = select.poll()
+        for alarm in alarms:
+            self._poll.register(alarm, select.POLLIN)
 
     def close(self) -> None:
         self._socket.close()
@@ -117,7 +129,7 @@ class _Connection:
             left_s = self._deadline_s - time.monotonic()
             if left_s <= 0:
                 raise RequestTimeout("timed out waiting for a complete reply")
-            if not self._poll.poll(min(left_s, WAIT_STEP_S) * 1000):
+            if self._socket.fileno() not in dict(self._poll.poll(min(left_s, WAIT_STEP_S) * 1000)):
                 self._on_wait()
                 continue
             try:

@@ -8,6 +8,7 @@ directories. It starts in the background when a read finds all lanes busy, and t
     files        a read-only mount                              the shim in the application
     MariaDB      the server's `read_only` setting               the shim in the server, on any error
     PostgreSQL   the shim makes each transaction read-only      the shim in the server, on any error
+    mail, calls  the shim refuses the connection                the shim in the application
 
 Invariant: an additional lane can never write to a file store, and reaches a database only while the stores are
 read-only. `allow_writes` therefore waits until no lane is busy. A statement may outlive a failed request, so after a
@@ -98,6 +99,16 @@ class Lanes:
             if wanted > len(self._ready) and self.is_read_only and not self.has_failed:
                 self._maybe_add_lane()
             return len(self._ready)
+
+    def refuse(self) -> bool:
+        """Make the reads that are running count as refused, and return whether there are any. Any thread may call this.
+
+        This is for mail or a call that the shim has not seen, so that its lane is unknown.
+        """
+        with self._changed:
+            for lane in self._busy:
+                lane.service.shim.refuse()
+            return bool(self._busy)
 
     def close(self) -> None:
         """Stop the additional lanes and remove all mounts."""

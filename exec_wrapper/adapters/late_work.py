@@ -24,7 +24,9 @@ _RESCANS_MAX = 8
 class LateWork:
     """The work of one request. Create it before the request is sent."""
 
-    def __init__(self, shim: Shim, tag: int, database_ids: Callable[[], List[int]]) -> None:
+    def __init__(self, shim: Shim, tag: int, database_ids: Callable[[], List[int]], serve: Callable[[], None]) -> None:
+        """`serve` answers the mail and the calls that have arrived. A thread that waits for a reply looks idle."""
+        self._serve = serve
         self._shim = shim
         self._tag = tag
         self._database_ids = database_ids
@@ -44,6 +46,7 @@ class LateWork:
             children = self._children()
             if not children and not any(map(table.has_threads, self._shim.members())):
                 return []  # The barrier has already waited for these.
+            self._serve()
             members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
             now_s = time.monotonic()
             databases = self._database_ids() if databases is None or children else databases

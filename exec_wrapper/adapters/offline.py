@@ -1,6 +1,7 @@
 """Operations on a service outside a cell: its initial setup, and state changes in a temporary instance.
 
-Each operation starts the databases, works on the durable state, and stops them again.
+Each operation starts the databases, works on the durable state, and stops them again. Nothing listens for mail or
+outside calls meanwhile, so the service learns that they have failed, and none becomes part of the state.
 """
 
 import hashlib
@@ -12,8 +13,9 @@ from pathlib import Path
 from typing import Iterator, Sequence, Tuple
 
 from exec_wrapper.adapters.adapter import make_state
-from exec_wrapper.adapters.description import Description, live_directories
+from exec_wrapper.adapters.description import OUTSIDE_STORE, Description, live_directories
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.processes import spawn
 from exec_wrapper.adapters.service import Service
 from exec_wrapper.adapters.stores.fields import pack_fields
@@ -26,6 +28,8 @@ from exec_wrapper.errors import UsageError
 STORES = "stores"
 _PART_BYTES = 1 << 20
 _logger = logging.getLogger(__name__)
+_notes = logging.getLogger(__package__ + ".dumps")
+"""The host shows these lines to the operator."""
 
 
 def set_up(description: Description) -> None:
@@ -59,6 +63,7 @@ def dump(description: Description, directory: Path) -> None:
     """Write each store to `directory` under the store's name, as an SQL dump or a directory."""
     directory.mkdir(parents=True, exist_ok=True)
     with _opened(description) as (_, state):
+        _abandon_parked(state)
         for name, store in state.stores.items():
             store.dump(directory / name)
 
@@ -95,6 +100,24 @@ def rescue(description: Description, found: Path, directory: Path) -> None:
             _logger.exception("cannot compute the digest of the state")
         else:
             sys.stdout.write(digest.hexdigest() + "\n")
+            _complete_dump(state, directory)
+
+
+def _complete_dump(state: ServiceState, directory: Path) -> None:
+    """If a request waits for an effect, its changes are only in its record. Replace the dump by one that has them."""
+    complete = directory.with_name(directory.name + ".complete")
+    try:
+        changed = state.stores if _abandon_parked(state) else [OUTSIDE_STORE]
+        complete.mkdir()
+        for name in changed:
+            state.stores[name].dump(complete / name)
+    except Exception:  # noqa: BLE001 - as above; importing the first dump tries again
+        _notes.exception("the dump lacks the changes of any request that was waiting for an outside call")
+        return
+    for name in changed:
+        (directory / name).rename(complete / (name + ".earlier"))
+        (complete / name).rename(directory / name)
+    shutil.rmtree(complete)
 
 
 def load(description: Description, directory: Path) -> None:
@@ -106,8 +129,10 @@ def load(description: Description, directory: Path) -> None:
                 "%s contains %s, but its entries must be named after the stores %s"
                 % (directory, names, sorted(state.stores))
             )
+        _abandon_parked(state)
         for name in names:
             state.stores[name].load(directory / name)
+        _abandon_parked(state)  # Those of a rescue that could not do this.
         state.adopt(state.cursor())
 
 
@@ -117,6 +142,7 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
     if command is None:
         raise UsageError("the service has no command %r" % name)
     with _opened(description) as (service, state):
+        _abandon_parked(state)
         for store in state.stores.values():
             store.close()
         service.start_application()
@@ -129,6 +155,14 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
         if status != 0:
             raise StartFailed("command %r failed with status %d; the state is unchanged" % (name, status))
         state.adopt(state.cursor())
+
+
+def _abandon_parked(state: ServiceState) -> bool:
+    """Return whether the service's stores may have changed."""
+    effect = abandon_parked(state.stores)
+    if effect:
+        _notes.warning("abandoned a request whose call %s may have been made; its earlier changes are kept", effect)
+    return bool(effect)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, Dict, Iterator, List, Optional, Sequence
+from typing import IO, Any, Dict, Iterator, List, Optional, Protocol, Sequence
 
 from exec_wrapper.adapters import process_table
 from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
@@ -17,6 +17,7 @@ from exec_wrapper.adapters.disk_guard import DiskGuard
 from exec_wrapper.adapters.errors import (
     BarrierRejected,
     DiskFull,
+    Parked,
     RequestFailed,
     RequestTimeout,
     StartFailed,
@@ -27,6 +28,7 @@ from exec_wrapper.adapters.http_exchange import WAIT_STEP_S, OnWait, await_close
 from exec_wrapper.adapters.http_messages import HttpReply, HttpRequest, encode_request, parse_request
 from exec_wrapper.adapters.late_work import LateWork
 from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
+from exec_wrapper.adapters.outside.addresses import tcp_addresses
 from exec_wrapper.adapters.processes import ServiceProcess, is_alive, kill_tree, spawn
 from exec_wrapper.adapters.shim import READ_WRITE, REMEDY, UNSUPPORTED, Shim, is_unsupported
 from exec_wrapper.service_adapter import RequestContext
@@ -38,6 +40,34 @@ _BARRIER_RETRY_S = 60.0
 _POLL_S = 0.02
 
 
+class Exits(Protocol):
+    """Where the mail and the outside calls of a request arrive."""
+
+    @property
+    def alarms(self) -> Sequence[int]:
+        """Descriptors that become readable when `check` would raise."""
+        ...
+
+    def check(self) -> None:
+        """Raise `Parked` if the request has made a call that has no answer yet."""
+        ...
+
+    def serve(self) -> None:
+        """Handle all that has arrived, and then `check`."""
+        ...
+
+
+class _NoExits:
+    """Nothing listens during a build or an offline command, and the shim refuses the connections of a further lane."""
+
+    alarms: Sequence[int] = ()
+
+    def check(self) -> None:
+        pass
+
+    serve = check
+
+
 class Service:
     """The processes of one service. The databases start first and stop last; the rest is the application."""
 
@@ -46,6 +76,10 @@ class Service:
         self._description = description
         self._store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
         self.shim = Shim(description.shim_path, Path(description.run_directory), lane, self._store_paths)
+        self.shim.set_terminators(tcp_addresses(description))
+        self.exits: Exits = _NoExits()
+        self.lacks_workers = False
+        """`kill_callers` was called, and `start_application` not yet."""
         self._tag = process_table.new_tag()
         self._paused: List[int] = []
         processes = [self._make_process(spec) for spec in description.processes]
@@ -71,7 +105,7 @@ class Service:
 
     def start_application(self) -> bool:
         """Start the other processes that are not running, and wait until the worker answers; return whether any was."""
-        has_started = _start_missing(self._application)
+        has_started, self.lacks_workers = _start_missing(self._application) or self.lacks_workers, False
         if has_started:
             self._await_worker()
         return has_started
@@ -108,6 +142,20 @@ class Service:
         self._paused = []
         for process in reversed(self._application):
             process.kill()
+
+    def kill_callers(self) -> None:
+        """Kill every process that may have made an outside call, or may remember its answer. Leave the rest paused.
+
+        All are paused first, because a process that sees another one die would act on that.
+        """
+        self.pause_application()
+        kept: List[int] = []
+        for process in filter(ServiceProcess.is_running, self._application):
+            if process.spec.is_stateless or (process.spec.replace_workers and not process.spec.restart_on_rewind):
+                kept += process.process_ids()[: None if process.spec.is_stateless else 1]
+        process_table.kill_all([one for one in self._paused if one not in kept])
+        self._paused = [one for one in self._paused if one in kept]
+        self.lacks_workers = True
 
     def pause_application(self) -> None:
         """Keep the application from running until `resume_application`."""
@@ -210,10 +258,11 @@ class Service:
         """
         description = self._description
         deadline_s = time.monotonic() + description.request_timeout_ms / 1000
-        with self._working(context, deadline_s) as check_disk:
+        with self._working(context, deadline_s) as check:
             try:
-                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check_disk)
-            except (RequestTimeout, DiskFull):
+                alarms = self.exits.alarms
+                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check, alarms)
+            except (RequestTimeout, DiskFull, Parked):
                 raise
             except RequestFailed as error:
                 if description.barrier is None or not self.is_application_running():
@@ -231,7 +280,7 @@ class Service:
         """
         deadline_s = time.monotonic() + command.timeout_ms / 1000
         environment = self.shim.preloaded({**self._description.environment, **command.environment})
-        with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check_disk:
+        with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check:
             stdin.write(text.encode())
             stdin.seek(0)
             streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -240,7 +289,7 @@ class Service:
                 child = spawn(line, command.user, environment, command.working_directory, tag=self._tag, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error
-            output = _await_command(child, deadline_s, output_bytes_max, check_disk)
+            output = _await_command(child, deadline_s, output_bytes_max, check, self.exits.alarms)
         if child.returncode < 0:
             raise WorkerCrashed("command %r was killed by signal %d" % (command.name, -child.returncode))
         lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
@@ -248,17 +297,24 @@ class Service:
 
     @contextmanager
     def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
-        """Run the block as a request, and then wait until the service is idle. Yields a check of the free space."""
-        disk, late_work = DiskGuard(self._description), LateWork(self.shim, self._tag, self._database_ids)
+        """Run the block as a request, and then wait until the service is idle. Yields the check for all waits."""
+        disk, exits = DiskGuard(self._description), self.exits
+        late_work = LateWork(self.shim, self._tag, self._database_ids, exits.serve)
+
+        def check() -> None:
+            exits.check()
+            disk.check()
+
         try:
             with self.shim.request(context.timestamp_us, context.seed):
                 try:
-                    yield disk.check
+                    yield check
                 except WorkerCrashed:
-                    self._await_idle(late_work, deadline_s, disk.check)
+                    self._await_idle(late_work, deadline_s, check)
                     raise
                 else:
-                    self._await_idle(late_work, deadline_s, disk.check)
+                    self._await_idle(late_work, deadline_s, check)
+                    exits.serve()  # The service may not have waited for a reply.
                 finally:
                     disk.check()  # A full disk is the cause of any other failure.
         except DiskFull:
@@ -289,9 +345,9 @@ class Service:
             return
         address = barrier.address or self._description.http_address
         if self._probe is None:
-            await_close(address, deadline_s, on_wait)
+            await_close(address, deadline_s, on_wait, self.exits.alarms)
             return
-        status = exchange(address, self._probe, deadline_s, 0, on_wait).status
+        status = exchange(address, self._probe, deadline_s, 0, on_wait, self.exits.alarms).status
         if status >= 400:
             failure = BarrierRejected if status < 500 else RequestFailed
             raise failure("GET %s returned status %d" % (barrier.path, status))
@@ -317,11 +373,11 @@ def _start_missing(processes: List[ServiceProcess]) -> bool:
 
 
 def _await_command(
-    child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int, on_wait: OnWait
+    child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int, on_wait: OnWait, alarms: Sequence[int]
 ) -> Optional[List[bytes]]:
     assert child.stdout is not None
     try:
-        output = _read_to_end(child.stdout, deadline_s, bytes_max, on_wait)
+        output = _read_to_end(child.stdout, deadline_s, bytes_max, on_wait, alarms)
         child.wait(max(deadline_s - time.monotonic(), 0))
         return output
     except subprocess.TimeoutExpired as error:
@@ -331,14 +387,16 @@ def _await_command(
         child.stdout.close()
 
 
-def _read_to_end(pipe: IO[bytes], deadline_s: float, bytes_max: int, on_wait: OnWait) -> Optional[List[bytes]]:
+def _read_to_end(
+    pipe: IO[bytes], deadline_s: float, bytes_max: int, on_wait: OnWait, alarms: Sequence[int]
+) -> Optional[List[bytes]]:
     pieces: List[bytes] = []
     size = 0
     while True:
         left_s = deadline_s - time.monotonic()
         if left_s <= 0:
             raise RequestTimeout("the command timed out")
-        if not select.select([pipe], [], [], min(left_s, WAIT_STEP_S))[0]:
+        if pipe not in select.select([pipe, *alarms], [], [], min(left_s, WAIT_STEP_S))[0]:
             on_wait()
             continue
         piece = os.read(pipe.fileno(), 65536)

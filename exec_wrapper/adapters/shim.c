@@ -18,6 +18,7 @@
 #include <limits.h>
 #include <link.h>
 #include <linux/futex.h>
+#include <netdb.h>
 #include <poll.h>
 #include <pthread.h>
 #include <sched.h>
@@ -56,6 +57,7 @@
 #include "preload/page.c"
 #include "preload/strays.c"
 #include "preload/lanes.c"
+#include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"
 #include "preload/random.c"

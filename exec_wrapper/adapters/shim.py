@@ -5,12 +5,13 @@ import hashlib
 import mmap
 import os
 import re
+import socket
 import struct
 import time
 from contextlib import contextmanager
 from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint32, c_uint64
 from pathlib import Path
-from typing import Callable, Dict, Iterator, List, Optional, Sequence
+from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple
 
 SOURCE = Path(__file__).with_name("shim.c")
 PYTHON_HOOK = Path(__file__).with_name("python_hook")
@@ -60,6 +61,8 @@ class _Page(ctypes.Structure):
         ("stray_pid", c_int32),
         ("stray_program", c_char * 32),
         ("stores", c_char * 2048),
+        ("terminators", c_uint8 * (32 * 6)),
+        ("unknown_host", c_char * 272),
     )
 
 
@@ -136,17 +139,46 @@ class Shim:
     @contextmanager
     def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:
         """Publish a request's time and seed in the page for the duration of the block."""
-        derived = hashlib.sha512(b"spare shim\0" + seed).digest()
         self._memory[_PER_REQUEST] = _ZEROS
-        self._memory[_Page.key.offset : _Page.key.offset + 32] = derived[:32]
-        self._page.time_us = timestamp_us
-        self._page.pid_offset = int.from_bytes(derived[32:35], "big")
+        self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
         self._generation += 1
         self._page.generation = self._generation
         try:
             yield
         finally:
             self._page.generation = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a request is running."""
+        return bool(self._page.generation)
+
+    def switch(self, timestamp_us: int, seed: bytes) -> None:
+        """Continue the open request with another seed, and with another time unless that is earlier.
+
+        The streams start again, so what the service has drawn so far, for example for TLS, does not shift later draws.
+        """
+        ctypes.memset(self._page.draws, 0, _Page.draws.size)
+        self._publish(max(timestamp_us, self._page.time_us), seed)
+
+    def _publish(self, timestamp_us: int, seed: bytes) -> bytes:
+        """Return further bytes that follow from the seed."""
+        derived = hashlib.sha512(b"spare shim\0" + seed).digest()
+        self._memory[_Page.key.offset : _Page.key.offset + 32] = derived[:32]
+        self._page.time_us = timestamp_us
+        return derived[32:]
+
+    def set_terminators(self, addresses: Sequence[Tuple[str, int]]) -> None:
+        """Name the TCP addresses at which the adapter takes mail and calls. A lane cannot connect to them."""
+        packed = b"".join(port.to_bytes(2, "big") + socket.inet_aton(host) for host, port in addresses)
+        ctypes.memmove(self._page.terminators, packed, min(len(packed), _Page.terminators.size))
+
+    def take_unknown_host(self) -> str:
+        """Return the last `HOST:PORT` that a request could not resolve since the last call. The port may be empty."""
+        found: bytes = self._page.unknown_host
+        if found:
+            self._page.unknown_host = b""
+        return found.decode(errors="replace")
 
     def acceptors(self) -> List[int]:
         """Return the ids of the processes that have accepted a connection during the last request."""
@@ -198,6 +230,10 @@ class Shim:
     def set_access(self, access: int) -> None:
         """Set what the lane may do with the stores, during and between requests."""
         self._page.access = access
+
+    def refuse(self) -> None:
+        """Make `take_refusal` true, for an operation that the adapter itself has refused."""
+        self._page.was_refused = 1
 
     def take_refusal(self) -> bool:
         """Return whether an operation was refused since the last call."""

@@ -159,6 +159,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         dropped_headers=[*web.dropped_headers, *service.replies.drop_headers],
         framings=list(service.replies.framing),
         restart_after=service.restart_after,
+        has_own_network=True,
         outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
         gateway_keys=list(gateway_keys),
         outside_address=outside.ADDRESS if service.outside else guest.Description.outside_address,

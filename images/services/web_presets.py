@@ -162,6 +162,7 @@ def nginx_process() -> Process:
         # nginx fails to start if a killed nginx has left its socket files behind.
         prepare_command=["rm", "-f", HTTP_SOCKET, BARRIER_SOCKET],
         ready_address=f"unix:{HTTP_SOCKET}",
+        is_stateless=True,
     )
 
 

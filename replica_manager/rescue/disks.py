@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from agreement.errors import StorageError
 from agreement.interface import scan_log, writes_to_decide_votes
-from exec_wrapper.adapters.description import live_directories
+from exec_wrapper.adapters.description import OUTSIDE_STORE, live_directories
 from exec_wrapper.adapters.offline import STORES
 from exec_wrapper.adapters.stores.journal import Journal, JournalError
 from exec_wrapper.adapters.stores.live_copies import CURSOR_FILE, decode_cursor, kept_directory
@@ -24,7 +24,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.admin.members import servers_of
 from replica_manager.admin.services.errors import ServiceError
-from replica_manager.admin.services.moving import Mover, ordinary_path, require_absent, scratch_directory
+from replica_manager.admin.services.moving import Mover, require_absent, scratch_directory
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.copies import copies
@@ -108,8 +108,7 @@ class Rescue:
                 shutil.rmtree(scratch / "other", ignore_errors=True)
             require_absent(directory)
             (scratch / "dump").rename(directory)
-        stores = self._mover.description.stores
-        return Rescued([directory / ordinary_path(store) for store in stores], source, confirmed_by)
+        return Rescued(self._mover.dumped_paths(directory), source, confirmed_by)
 
     def _examine(self, disk: Path, parent: Path) -> Copy | None:
         """Return how far a disk reaches. An unreadable disk is an error, because it may have the latest copy."""
@@ -185,6 +184,8 @@ class Rescue:
         for name, directory in zip(live, directories, strict=True):
             if directory is not None:
                 directory.rename(found / STORES / name)
+            elif name == OUTSIDE_STORE:
+                (found / STORES / name).mkdir()  # It is empty, or the domain's image is older than this store.
             elif name in file_stores and copy.disk.is_dir():
                 # A container's disk shows only what the domain has written, and a start writes every file of a store
                 # again. The store is therefore empty. A virtual machine's disk shows the image too, so it is damaged.

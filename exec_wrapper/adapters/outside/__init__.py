@@ -2,4 +2,7 @@
 
 `messages`, `ledger`, `execution`, `outbox` and `records` decide, and do no I/O. Their rules are G1 to G11 in
 docs/protocol.md.
+
+The other modules connect them to a service. `terminator` has the sockets, `mail` and `calls` speak the protocols, and
+`exits` passes the result to the request that is running. `store` and `keeper` hold the records.
 """

@@ -14,6 +14,7 @@ static void note_refusal(void) {
 
 /* A lane gives its end of a database connection an abstract name, which the server finds with getpeername(). */
 int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
+    if (!admit_connection(to.__sockaddr__, size)) return errno = ECONNREFUSED, -1;
     size_t start = offsetof(struct sockaddr_un, sun_path);
     if (page && page->lane && is_database_address(to.__sockaddr_un__, size)) {
         struct sockaddr_un own = {AF_UNIX};

@@ -5,6 +5,7 @@
 #define MEMBERS_MAX 64
 #define SLEEPS_MAX 32
 #define LANES_MAX 16
+#define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
 
@@ -55,6 +56,8 @@ struct shared_page {
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
+    uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
+    char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
 };
 
 static struct shared_page *process_page;
@@ -85,6 +88,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
 #define page (self.lane_page ? self.lane_page : process_page)
 
 static void join(void);
+static bool admit_connection(const struct sockaddr *to, socklen_t size);
 static uint64_t open_generation(void) { return page ? __atomic_load_n(&page->generation, __ATOMIC_ACQUIRE) : 0; }
 static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED); }
 

@@ -136,6 +136,7 @@ class ServiceState:
         self._unknown: Set[str] = set(self._names)
         self._rejected: Dict[str, Change] = {}
         """Changes that were read from their stores but belong to no request; `discard` undoes them."""
+        self._included: Dict[str, Change] = {}
         self._copies = LiveCopies(directory, live_directories or {})
         self._unflushed: Set[str] = set()
         self._cursor = 0
@@ -214,15 +215,18 @@ class ServiceState:
             places = changed_places(label for label, _ in self.describe_update(update))
             raise StrayChange("a store changed between requests: %s" % places)
 
-    def capture(self, sequence: int) -> bytes:
+    def capture(self, sequence: int, names: Optional[List[str]] = None) -> bytes:
         """Return the update of the request that has just ended, and move the cursor past it.
+
+        With `names`, only these stores are examined. The changes of `include` are part of the update in any case.
 
         Raises:
             UnsupportedChange: the cursor is unchanged; call `discard`.
         """
         self._require_ahead(sequence)
-        self._read_changes(self._names)
-        changes = self._rejected
+        self._read_changes(self._names if names is None else names)
+        changes, self._included = {**self._included, **self._rejected}, {}
+        self._rejected = changes
         update = join_updates({name: change.update for name, change in changes.items()})
         if update:
             undo = join_updates({name: change.undo or b"" for name, change in changes.items()})
@@ -233,6 +237,27 @@ class ServiceState:
         self._rejected = {}
         self._cursor = sequence + 1
         return update
+
+    def peek(self) -> bytes:
+        """Return the update that `capture` would return. `discard` must follow.
+
+        Raises:
+            UnsupportedChange: as for `capture`.
+        """
+        self._read_changes(self._names)
+        return join_updates({name: change.update for name, change in self._rejected.items()})
+
+    def include(self, update: bytes, sequence: int) -> None:
+        """Apply an update from `peek` to stores that are unchanged since then, as a part of the request `sequence`.
+
+        `capture` must follow, and must not examine these stores. Only a rebuild can undo the change.
+        """
+        self._require_known()
+        for name, store_update in split_update(update, self._names).items():
+            self._unknown.add(name)
+            self._apply(name, sequence, store_update)
+            self._unknown.remove(name)
+            self._included[name] = Change(store_update, None)
 
     def skip(self, sequence: int) -> None:
         """Move the cursor past a request that changed nothing, or whose changes were discarded."""

@@ -1,7 +1,8 @@
 """Converts between state files and plain dumps of a service's data, using a temporary instance of its image.
 
-A dump is a directory with `mariadb.sql` or `postgresql.sql`, and `files/PATH` for each state directory. Inputs are
-never modified, and an output appears under its final name only when it is complete.
+A dump is a directory with `mariadb.sql` or `postgresql.sql`, and `files/PATH` for each state directory. If mail or
+calls wait for delivery, it also has `outside/`. Inputs are never modified, and an output appears under its final name
+only when it is complete.
 """
 
 import contextlib
@@ -13,8 +14,9 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import exec_wrapper.adapters
-from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, StoreSpec, parse_description
+from exec_wrapper.adapters.description import DESCRIPTION_PATH, OUTSIDE_STORE, Description, StoreSpec, parse_description
 from exec_wrapper.adapters.http_messages import encode_request
+from exec_wrapper.adapters.outside.messages import read_status
 from images.catalog import Catalog, Image
 from replica_manager.admin.services.errors import InstanceFailed, ServiceError
 from replica_manager.admin.services.instance import Instance
@@ -86,6 +88,8 @@ class Mover:
         with _writer(target) as writer, Instance(self._catalog, self._image, binds=binds) as instance:
             for store in self.description.stores:
                 self._tell(f"{label(store)}: {sources.get(store.name, 'not given; keeping the content of the image')}")
+            if OUTSIDE_STORE in sources:
+                self._tell(f"the outbox: {sources[OUTSIDE_STORE]}; a gateway will deliver what it contains")
             _run(instance, "Loading", "load", _MOUNT, program=program, tell=self._tell)
             return self._finish(instance, commands, writer, target, service_time_us=0)
 
@@ -99,15 +103,20 @@ class Mover:
         """Dump the state file `state` into the new `directory`, and return the path of each store."""
         require_absent(directory)
         with self._instance_with(state, directory.parent) as (instance, _, scratch):
-            _run(instance, "Dumping", "dump", f"{_MOUNT}/stores")
+            _run(instance, "Dumping", "dump", f"{_MOUNT}/stores", tell=self._tell)
             self._publish(scratch, directory)
-        return [directory / ordinary_path(store) for store in self.description.stores]
+        return self.dumped_paths(directory)
+
+    def dumped_paths(self, directory: Path) -> list[Path]:
+        """Return the path of each store in a dump."""
+        paths = [directory / ordinary_path(store) for store in self.description.stores]
+        return [*paths, *directory.glob(OUTSIDE_STORE)]
 
     def dump_found(self, found: Path, directory: Path) -> str:
         """Dump files from a domain's disk, laid out as `offline.rescue` expects. Return their digest, if known."""
         with scratch_directory(directory.parent) as scratch:
             with Instance(self._catalog, self._image, binds={scratch: _MOUNT, found: _FOUND}) as instance:
-                digest = _run(instance, "Dumping", "rescue", _FOUND, f"{_MOUNT}/stores").strip()
+                digest = _run(instance, "Dumping", "rescue", _FOUND, f"{_MOUNT}/stores", tell=self._tell).strip()
             self._publish(scratch, directory)
         return digest
 
@@ -119,6 +128,8 @@ class Mover:
             path = complete / ordinary_path(store)
             path.parent.mkdir(parents=True, exist_ok=True)
             (scratch / "stores" / store.name).rename(path)
+        if any((scratch / "stores").glob(f"{OUTSIDE_STORE}/*")):
+            (scratch / "stores" / OUTSIDE_STORE).rename(complete / OUTSIDE_STORE)
         _sync_tree(complete)
         require_absent(directory)
         complete.rename(directory)
@@ -161,7 +172,7 @@ class Mover:
         """Run the commands, start the service, and write its snapshot exactly as a replica would send it."""
         for command in commands:
             self._tell(f"running {command[0]}")
-            for line in _run(instance, f"The command {command[0]}", "run", *command).splitlines():
+            for line in _run(instance, f"The command {command[0]}", "run", *command, tell=self._tell).splitlines():
                 self._tell(f"  {line}")
         self._tell("starting the service with the new state")
         wrapper = instance.start().connect(_START_TIMEOUT_S, part_bytes_max=target.part_bytes_max)
@@ -193,7 +204,11 @@ class Mover:
     def _check_pages(self, wrapper: WrapperClient, instance: Instance) -> None:
         """Request the warm-up pages as a sanity check. Their writes are discarded with the instance."""
         for request in self.description.warm_up:
-            status = int(wrapper.execute(encode_request(request, self.description.host)).reply.split(None, 2)[1])
+            reply = wrapper.execute(encode_request(request, self.description.host)).reply
+            if read_status(reply) is not None:
+                self._tell(f"  {request.method} {request.path}: not checked, because it waits for an outside call")
+                continue
+            status = int(reply.split(None, 2)[1])
             self._tell(f"  {request.method} {request.path}: {status}")
             if status >= 500:
                 message = f"With the new state, the service answers {request.path} with status {status}."
@@ -228,6 +243,8 @@ def find_sources(
         if source is not None and not (source.is_dir() or (source.is_file() and not _is_directory(store))):
             kind = "directory" if _is_directory(store) else "file"
             raise ServiceError(f"{source} is not a {kind}.", f"It should hold the content of {label(store)}.")
+    if directory is not None and (directory / OUTSIDE_STORE).is_dir():
+        sources[OUTSIDE_STORE] = directory / OUTSIDE_STORE
     return {name: path.resolve() for name, path in sources.items()}
 
 

@@ -1,0 +1,158 @@
+"""Hands the mail and the calls that arrive at the terminator to the request that is being executed.
+
+Without such a request they are refused, because no vote would cover them: between requests, during a warm-up, and in a
+lane, whose request is then executed again as a write.
+"""
+
+import logging
+import re
+import socket
+import time
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Callable, Dict, Iterator, Optional, Sequence
+
+from exec_wrapper.adapters.description import Description
+from exec_wrapper.adapters.errors import Parked
+from exec_wrapper.adapters.outside import addresses
+from exec_wrapper.adapters.outside import execution as executions
+from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.adapters.outside.calls import speak_http
+from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, speak_sendmail, speak_smtp
+from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
+from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+from exec_wrapper.adapters.outside.terminator import Address, Speak, Terminator, require_own_network
+from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.adapters.strays import MEMORY_S
+from exec_wrapper.protocol.wire import OUTBOX_FULL, STRAY_CHANGE, UNLISTED_CALL, Notice
+
+_logger = logging.getLogger(__name__)
+
+_NO_REQUEST = "Only a request that a client or the cell has sent can use the network"
+_ADDRESS = re.compile(r"[^\x00-\x20\x7f<>\ufffd]{1,254}")
+
+
+class ServiceExits:
+    """Implements `service.Exits`. The methods whose names begin with `_take` run under the terminator's lock."""
+
+    def __init__(
+        self, description: Description, shim: Shim, refuse_reads: Callable[[], bool], notify: Callable[[Notice], None]
+    ) -> None:
+        """Start listening. `refuse_reads` is `Lanes.refuse`.
+
+        Raises:
+            StartFailed: an address or the certificate is unusable.
+        """
+        self._item_bytes_max = m.ITEM_BYTES_MAX
+        self.has_used_workers = False
+        """A process may remember an answer or a TLS setup, which the same process of another replica does not."""
+        self._shim, self._refuse_reads, self._notify = shim, refuse_reads, notify
+        self._execution: Optional[executions.Execution] = None
+        self._silent_until_s = 0.0
+        tcp = addresses.tcp_addresses(description)
+        if tcp:
+            require_own_network()
+        greeting: Dict[Address, Speak] = {
+            Path(description.run_directory, SOCKET_NAME): partial(self._take_mailer, speak_sendmail),
+            **{address: partial(self._take_mailer, speak_smtp) for address in tcp[:1]},
+        }
+        waiting: Dict[Address, Speak] = {address: partial(self._take_caller, address[1]) for address in tcp[1:]}
+        self._terminator = Terminator(greeting, waiting, description.outside_certificate)
+        self._alarm, self._trigger = socket.socketpair()
+        self.alarms: Sequence[int] = [self._alarm.fileno()] if waiting else []
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._terminator.close()
+        self._alarm.close()
+        self._trigger.close()
+
+    def limit_items(self, result_bytes_max: int) -> None:
+        """Refuse a mail or a call that would not fit the reply to its claim, together with its envelope or head."""
+        self._item_bytes_max = min(m.ITEM_BYTES_MAX, result_bytes_max * 3 // 4)
+
+    @contextmanager
+    def open_for(self, execution: executions.Execution) -> Iterator[None]:
+        """Pass what arrives during the block to `execution`.
+
+        Raises:
+            Parked: the execution has stopped at a call.
+        """
+        self._execution = execution
+        try:
+            yield
+        finally:
+            with self._terminator.lock:
+                self._execution = None
+            if execution.stopped_at is not None:
+                self._alarm.recv(1)
+        if execution.stopped_at is not None:
+            raise Parked
+
+    def check(self) -> None:
+        """See `Exits`."""
+        if self._execution is not None and self._execution.stopped_at is not None:
+            raise Parked
+
+    def serve(self) -> None:
+        """See `Exits`."""
+        self._terminator.serve()
+        self.check()
+
+    def report_unknown_host(self) -> None:
+        """Report a call to a host that no rule names. Its method is unknown, because it has ended at the name."""
+        host, _, port = self._shim.take_unknown_host().rpartition(":")
+        if host:
+            shown = "" if port in ("80", "443") or not port.isdigit() else ":" + port
+            self._notify(Notice(UNLISTED_CALL, "* %s://%s%s/" % ("http" if port == "80" else "https", host, shown)))
+
+    def _take_mailer(self, speak: Callable[..., Dialogue], stream: Stream, _uses_tls: bool) -> Dialogue:
+        return speak(stream, self._take_mail, self._item_bytes_max)
+
+    def _take_caller(self, port: int, stream: Stream, uses_tls: bool) -> Dialogue:
+        self.has_used_workers |= uses_tls
+        return speak_http(stream, "https" if uses_tls else "http", port, self._take_call, self._item_bytes_max)
+
+    def _take_mail(self, sender: str, recipients: Sequence[str], data: bytes) -> Optional[Rejection]:
+        if not recipients or not all(map(_ADDRESS.fullmatch, [sender or "nobody", *recipients])):
+            return Rejection("The mail has no recipient, or an address that is not valid", is_temporary=False)
+        if len(recipients) > RECIPIENTS_MAX:
+            return Rejection("A mail may have at most %d recipients" % RECIPIENTS_MAX, is_temporary=False)
+        if self._execution is None:
+            self._refuse("send mail")
+            return Rejection(_NO_REQUEST, is_temporary=True)
+        if self._execution.send_mail(m.Mail(sender, recipients, data)):
+            return None
+        self._notify(Notice(OUTBOX_FULL, "a mail from %s" % sender))
+        return Rejection("The outbox is full; see `spare outbox list`", is_temporary=True)
+
+    def _take_call(self, call: m.Call) -> Optional[m.Answer]:
+        execution = self._execution
+        if execution is None:
+            self._refuse("call " + call.describe())
+            return m.error_answer(503, "no-request", _NO_REQUEST + ". The call was not made.")
+        if execution.stopped_at is not None:
+            return None
+        answered = execution.call(call)
+        self.has_used_workers |= execution.has_called
+        if answered is None:
+            self._trigger.send(b"!")
+            return None
+        if answered.context is not None:
+            self._shim.switch(answered.context.timestamp_us, answered.context.seed)
+        elif answered.answer is executions.UNLISTED:
+            self._notify(Notice(UNLISTED_CALL, call.describe()))
+        elif answered.answer is executions.OUTBOX_FULL:
+            self._notify(Notice(OUTBOX_FULL, call.describe()))
+        return answered.answer
+
+    def _refuse(self, attempt: str) -> None:
+        if self._refuse_reads():
+            return
+        moment = "during a warm-up" if self._shim.is_open else "between requests"
+        text = "a process of the service tried to %s %s, which was refused" % (attempt, moment)
+        _logger.warning("%s", text)
+        if not self._shim.is_open and time.monotonic() >= self._silent_until_s:
+            self._silent_until_s = time.monotonic() + MEMORY_S
+            self._notify(Notice(STRAY_CHANGE, text))

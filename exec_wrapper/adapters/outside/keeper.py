@@ -1,0 +1,115 @@
+"""Connects the ledger to its store, to the gateway's public keys, and to the operator."""
+
+import os
+import time
+from typing import Callable, List, Mapping, Sequence
+
+from exec_wrapper.adapters.description import OUTSIDE_STORE, Description
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
+from exec_wrapper.adapters.outside.messages import OUTBOX_BYTES_MAX
+from exec_wrapper.adapters.outside.store import OutsideStore
+from exec_wrapper.adapters.stores.service_encoding import split_update
+from exec_wrapper.adapters.stores.store import Store
+from exec_wrapper.protocol.wire import EFFECT_ABANDONED, Notice, OutboxReport
+from exec_wrapper.service_adapter import RequestContext
+
+_EDIT_BYTES_MAX = 256
+"""What an update needs for one record, apart from a large value."""
+_SPARE_RECORDS = 32
+"""Room for the reply, and for the records that end a parked request."""
+
+
+class Keeper:
+    """The ledger of a running adapter."""
+
+    def __init__(
+        self,
+        description: Description,
+        stores: Mapping[str, Store],
+        waiting_jobs: Callable[[int], Mapping[str, str]],
+        notify: Callable[[Notice], None],
+    ) -> None:
+        """See `Ledger` for `waiting_jobs`.
+
+        Raises:
+            StartFailed: the image cannot check signatures.
+        """
+        self._store = _own_store(stores)
+        is_signed = signature_check(description.gateway_keys)
+        self.ledger = Ledger(self._store, description.outside, description.request_timeout_ms, is_signed, waiting_jobs)
+        self._notify = notify
+        self._reported = OutboxReport(bytes_max=OUTBOX_BYTES_MAX)
+        self._reported_version = -1
+
+    def write(self, verdict: Verdict) -> None:
+        """Change the records as a verdict says."""
+        self._store.write(verdict.writes)
+        if verdict.abandoned:
+            self._notify(Notice(EFFECT_ABANDONED, verdict.abandoned))
+
+    def expect_news(self) -> None:
+        """Make `take_report` look again although no record has changed, because a gateway may have polled."""
+        self._reported_version = -1
+
+    def take_report(self) -> List[Notice]:
+        """Return the state of the outbox, if it has changed since the last call."""
+        if self._reported_version == self._store.version:
+            return []
+        earlier, self._reported, self._reported_version = self._reported, self.ledger.report(), self._store.version
+        return [] if earlier == self._reported else [self._reported.notice()]
+
+
+def update_bytes_max(verdict: Verdict, more_items: int) -> int:
+    """Return a bound on the size of a verdict's reply and records, with room for the records of further items."""
+    records = len(verdict.writes) + 2 * more_items + _SPARE_RECORDS
+    return records * _EDIT_BYTES_MAX + sum(len(value or b"") for value in verdict.writes.values())
+
+
+def signature_check(public_keys: Sequence[str]) -> Callable[[bytes, bytes], bool]:
+    """Return a function that tells whether data has an Ed25519 signature by one of the keys.
+
+    Raises:
+        StartFailed: the image lacks the library.
+    """
+    if not public_keys:
+        return lambda _data, _signature: False
+    try:
+        from cryptography.exceptions import InvalidSignature  # noqa: PLC0415 - only an image with keys has it
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey  # noqa: PLC0415
+    except ImportError as error:
+        raise StartFailed("the image lacks python3-cryptography (%s); rebuild it" % error) from error
+    keys = [Ed25519PublicKey.from_public_bytes(bytes.fromhex(key)) for key in public_keys]
+
+    def is_signed(data: bytes, signature: bytes) -> bool:
+        for key in keys:
+            try:
+                key.verify(signature, data)
+            except InvalidSignature:
+                continue
+            return True
+        return False
+
+    return is_signed
+
+
+def abandon_parked(stores: Mapping[str, Store]) -> str:
+    """Abandon all parked requests in open stores, outside a cell. Return an effect that may have been made, if any.
+
+    The changes that a parked request has saved fit only the present content of the stores, so this must precede any
+    other change. The next `capture` does not report it.
+    """
+    store = _own_store(stores)
+    ledger = Ledger(store, (), 0, signature_check(()), lambda _: {})
+    verdict = ledger.abandon_all(RequestContext(0, time.time_ns() // 1000, os.urandom(32)))
+    for name, update in split_update(verdict.prefix, list(stores)).items():
+        stores[name].apply(update)
+    store.write(verdict.writes)
+    store.capture()
+    return verdict.abandoned
+
+
+def _own_store(stores: Mapping[str, Store]) -> OutsideStore:
+    store = stores[OUTSIDE_STORE]
+    assert isinstance(store, OutsideStore)
+    return store

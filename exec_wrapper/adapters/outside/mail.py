@@ -1,0 +1,142 @@
+"""The two ways in which a service hands over mail: SMTP, and the command line of `sendmail`. No I/O.
+
+Replies have no time, host name or queue id, because a service may store them.
+
+Source: RFC 5321; Linux Standard Base, "sendmail".
+"""
+
+import getopt
+import os
+import re
+from contextlib import suppress
+from email.utils import formataddr, getaddresses
+from typing import Callable, Dict, List, NamedTuple, Optional, Sequence, Tuple
+
+from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+
+_LINE_BYTES_MAX = 4096
+_ARGUMENTS_BYTES_MAX = 1 << 20
+RECIPIENTS_MAX = 1000
+_PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<([^<>]*)>|([^<> ]+))(?: .*)?", re.IGNORECASE)
+_FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:(.*\r\n(?:[ \t].*\r\n)*)")
+_OPTIONS = "A:B:b:C:F:f:Gh:iL:mN:nO:o:R:r:tUV:vX:"
+_DEFAULT_SENDER = "root@localhost"
+
+
+class Rejection(NamedTuple):
+    """Why a mail was not queued."""
+
+    text: str
+    is_temporary: bool
+
+
+Submit = Callable[[str, Sequence[str], bytes], Optional[Rejection]]
+"""Queues a mail, given its sender, its recipients, and the message with CRLF."""
+
+
+def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
+    """Be an SMTP server without TLS and without a password."""
+    sender: Optional[str] = None
+    recipients: List[str] = []
+    reply = "220 localhost ESMTP"
+    while True:
+        stream.output += reply.encode("ascii", "backslashreplace") + b"\r\n"
+        line = (yield from stream.read_until(b"\n", _LINE_BYTES_MAX)) or b""
+        command = line.decode(errors="replace").strip()
+        verb, path, reply = command.partition(" ")[0].upper(), _PATH.fullmatch(command), "250 OK"
+        if verb == "QUIT":
+            stream.output += b"221 Bye\r\n"
+            return
+        if verb in ("EHLO", "HELO", "RSET"):
+            sender, recipients = None, []
+            reply = "250-localhost\r\n250-8BITMIME\r\n250 SIZE %d" % bytes_max if verb == "EHLO" else reply
+        elif verb == "MAIL" and path and sender is None:
+            sender = path[1] or path[2] or ""
+        elif verb == "RCPT" and path and sender is not None:
+            if len(recipients) < RECIPIENTS_MAX:
+                recipients.append(path[1] or path[2] or "")
+            else:
+                reply = "452 A mail may have at most %d recipients" % RECIPIENTS_MAX
+        elif verb == "DATA" and sender is not None and recipients:
+            stream.output += b"354 End with a line that has only a period\r\n"
+            stream.input[:0] = b"\r\n"
+            data = yield from stream.read_until(b"\r\n.\r\n", bytes_max)
+            message = b"" if data is None else _with_crlf(data.replace(b"\r\n.", b"\r\n") + b"\r\n")[2:]
+            rejection = _too_large(bytes_max) if data is None else submit(sender, recipients, message)
+            if rejection is not None:
+                reply = "%d %s" % (451 if rejection.is_temporary else 554, " ".join(rejection.text.split()))
+            sender, recipients = None, []
+        elif verb != "NOOP":
+            reply = _smtp_error(verb, is_well_formed=verb == "DATA" or bool(path))
+
+
+def _smtp_error(verb: str, is_well_formed: bool) -> str:
+    if verb in ("MAIL", "RCPT", "DATA"):
+        return "503 The order is MAIL, RCPT, DATA" if is_well_formed else "501 The address is malformed"
+    if verb in ("AUTH", "STARTTLS"):
+        return "502 Send without a password and without TLS; the gateway adds both"
+    return "500 Unknown command"
+
+
+def speak_sendmail(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
+    """Serve one run of `sendmail_program`."""
+    length = yield from stream.read_until(b"\n", 8)
+    if not length or not length.isdigit():
+        return
+    status, text = os.EX_OK, ""
+    try:
+        options, addresses = _parse_arguments((yield from stream.read_exactly(int(length), _ARGUMENTS_BYTES_MAX)))
+    except getopt.GetoptError as error:
+        status, text = os.EX_USAGE, str(error)
+    else:
+        if options.get("-b") == "s":
+            with suppress(EOFError):  # The end of the input is as good as QUIT.
+                yield from speak_smtp(stream, submit, bytes_max)
+        else:
+            data = yield from stream.read_until(None, bytes_max)
+            rejection = _too_large(bytes_max) if data is None else submit(*_envelope(options, addresses, data))
+            if rejection is not None:
+                status, text = os.EX_TEMPFAIL if rejection.is_temporary else os.EX_DATAERR, rejection.text
+    stream.output += bytes([0, status]) + text.encode(errors="backslashreplace")
+
+
+def _parse_arguments(data: Optional[bytes]) -> Tuple[Dict[str, str], List[str]]:
+    if data is None:
+        raise getopt.GetoptError("the command line is too long")
+    pairs, addresses = getopt.gnu_getopt(data.decode(errors="replace").split("\0")[:-1], _OPTIONS)
+    options = {"-i" if pair == ("-o", "i") else "-f" if pair[0] == "-r" else pair[0]: pair[1] for pair in pairs}
+    if options.get("-b", "m") not in ("m", "s"):
+        raise getopt.GetoptError("option -b%s is not supported; `spare outbox` shows the queue" % options["-b"])
+    return options, addresses
+
+
+def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tuple[str, List[str], bytes]:
+    """Return the sender, the recipients and the message. The message gets a `From` field, and loses `Bcc`."""
+    message = _with_crlf(data)
+    if "-i" not in options:
+        message = re.split(rb"(?m)^\.\r\n", message, maxsplit=1)[0]
+    fields, end = [], 0
+    while field := _FIELD.match(message, end):
+        fields.append((field[1].lower(), field[2].replace(b"\r\n", b"").decode(errors="replace"), field[0]))
+        end = field.end()
+    authors = _addresses([value for name, value, _ in fields if name == b"from"])
+    sender = (_addresses([options.get("-f", "")]) or authors or [_DEFAULT_SENDER])[0]
+    listed = [value for name, value, _ in fields if name in (b"to", b"cc", b"bcc") and "-t" in options]
+    head = [whole for name, _, whole in fields if name != b"bcc"]
+    if not any(name == b"from" for name, _, _ in fields) and sender.isascii():
+        head.append(b"From: %s\r\n" % formataddr((" ".join(options.get("-F", "").split()), sender)).encode())
+    recipients = list(dict.fromkeys(_addresses([*listed, *addresses])))
+    return sender, recipients, b"".join([*head, b"\r\n", message[end:].removeprefix(b"\r\n")])
+
+
+def _addresses(values: List[str]) -> List[str]:
+    return [address for value in values for _, address in getaddresses([value]) if address]
+
+
+def _with_crlf(data: bytes) -> bytes:
+    """End every line with CRLF. Mail servers disagree on whether a bare CR or LF ends a line, or the message."""
+    return b"".join(line + b"\r\n" for line in data.splitlines())
+
+
+def _too_large(bytes_max: int) -> Rejection:
+    return Rejection("A mail may have at most %d bytes" % bytes_max, is_temporary=False)

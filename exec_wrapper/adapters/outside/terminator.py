@@ -1,0 +1,234 @@
+"""The sockets at which a service's mail and outside calls end. Nothing that arrives here leaves the domain directly.
+
+A background thread serves them, so that the service gets a reply at any time. The thread that executes a request calls
+`serve` too, and then knows that everything which the service has sent so far was handled. Connections are served in the
+order in which they were accepted, so a service that does not wait for replies still has its calls taken in order.
+"""
+
+import ipaddress
+import logging
+import os
+import select
+import socket
+import ssl
+import subprocess
+import threading
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Callable, Dict, Mapping, Optional, Tuple, Union
+
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+
+_logger = logging.getLogger(__name__)
+
+CONNECTIONS_MAX = 256
+"""Beyond this, the oldest connection is closed."""
+_STEPS_MAX = 4096
+_PIECE_BYTES = 256 * 1024
+_TLS_HANDSHAKE = b"\x16"
+
+Address = Union[Path, Tuple[str, int]]
+Speak = Callable[[Stream, bool], Dialogue]
+"""Starts the dialogue of a connection, given whether that uses TLS."""
+
+
+class Terminator:
+    """Listens at the given addresses. Dialogues run under `lock`."""
+
+    def __init__(self, greeting: Mapping[Address, Speak], waiting: Mapping[Address, Speak], certificate: str) -> None:
+        """The server speaks first at the addresses in `greeting`. At those in `waiting`, the client may start TLS.
+
+        Raises:
+            StartFailed: an address or the certificate is unusable.
+        """
+        self.lock = threading.Lock()
+        self._listeners: Dict[int, Tuple[socket.socket, Speak, bool]] = {}
+        self._connections: Dict[int, _Connection] = {}
+        with ExitStack() as resources:
+            self._events = resources.enter_context(select.epoll())
+            self._tls = _tls_context(certificate) if certificate else None
+            for address, speak in {**greeting, **waiting}.items():
+                listener = resources.enter_context(_listen(address))
+                self._listeners[listener.fileno()] = listener, speak, address in waiting
+                self._events.register(listener, select.EPOLLIN)
+            self._stop, stopped = map(resources.enter_context, socket.socketpair())
+            self._events.register(stopped, select.EPOLLIN)
+            self._is_closed = False
+            self._thread = threading.Thread(target=self._run, name="terminator", daemon=True)
+            self._thread.start()
+            self._resources = resources.pop_all()
+
+    def close(self) -> None:
+        """Stop listening, and close all connections."""
+        self._is_closed = True
+        self._stop.close()
+        self._thread.join()
+        for descriptor in list(self._connections):
+            self._drop(descriptor)
+        self._resources.close()
+
+    def serve(self) -> None:
+        """Return when no socket has anything to do, unless the service keeps sending."""
+        with self.lock:
+            for _ in range(_STEPS_MAX):
+                ready = dict(self._events.poll(0))
+                if not ready or self._is_closed:
+                    return
+                descriptor = next(one for one in (*self._connections, *self._listeners) if one in ready)
+                (self._advance if descriptor in self._connections else self._accept)(descriptor)
+
+    def _run(self) -> None:
+        while not self._is_closed:
+            self._events.poll()
+            self.serve()
+
+    def _accept(self, descriptor: int) -> None:
+        listener, speak, may_use_tls = self._listeners[descriptor]
+        if len(self._connections) >= CONNECTIONS_MAX:
+            self._drop(next(iter(self._connections)))
+        try:
+            peer = listener.accept()[0]
+        except (BlockingIOError, ConnectionError):
+            return
+        peer.setblocking(False)
+        if peer.family == socket.AF_INET:
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._connections[peer.fileno()] = _Connection(peer, speak, self._tls if may_use_tls else None)
+        self._events.register(peer, select.EPOLLIN)
+        self._advance(peer.fileno())
+
+    def _advance(self, descriptor: int) -> None:
+        try:
+            events = self._connections[descriptor].advance()
+        except ssl.SSLError as error:
+            _logger.warning("a TLS connection of the service has failed: %s", error)
+            events = 0
+        except Exception:  # The service's input must not stop the domain, and fails in the same way on every replica.
+            _logger.exception("closing a connection of the service")
+            events = 0
+        if events:
+            self._events.modify(descriptor, events)
+        else:
+            self._drop(descriptor)
+
+    def _drop(self, descriptor: int) -> None:
+        self._events.unregister(descriptor)
+        self._connections.pop(descriptor).peer.close()
+
+
+class _Connection:
+    """Moves bytes between a socket and its dialogue."""
+
+    def __init__(self, peer: socket.socket, speak: Speak, context: Optional[ssl.SSLContext]) -> None:
+        self.peer = peer
+        self._speak, self._context = speak, context
+        self._stream = Stream()
+        self._dialogue = speak(self._stream, False) if context is None else None
+        self._is_over = False
+        self._tls: Optional[ssl.SSLObject] = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._unsent = bytearray()
+
+    def advance(self) -> int:
+        """Take one step without waiting. Return the events to wait for; none if the connection has ended."""
+        if not (self._stream.has_ended or self._is_congested):
+            self._receive()
+        self._talk()
+        self._send()
+        is_reading = not (self._stream.has_ended or self._is_congested)
+        return (select.EPOLLIN if is_reading else 0) | (select.EPOLLOUT if self._unsent else 0)
+
+    @property
+    def _is_congested(self) -> bool:
+        """Whether the client keeps asking without reading the replies."""
+        return len(self._unsent) > _PIECE_BYTES and not self._is_over
+
+    def _receive(self) -> None:
+        try:
+            data = self.peer.recv(_PIECE_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if self._dialogue is None:
+            if self._context is not None and data.startswith(_TLS_HANDSHAKE):
+                self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+            self._dialogue = self._speak(self._stream, self._tls is not None)
+        self._stream.has_ended = not data
+        if self._is_over:
+            return  # Closing with unread input would reset the connection, and could destroy the reply.
+        if self._tls is None:
+            self._stream.input += data
+            return
+        self._incoming.write(data)
+        with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+            while piece := self._tls.read(_PIECE_BYTES):
+                self._stream.input += piece
+
+    def _talk(self) -> None:
+        if self._dialogue is None or self._is_over:
+            return
+        try:
+            next(self._dialogue)
+        except (StopIteration, EOFError):
+            self._is_over = True
+        output, self._stream.output = self._stream.output, bytearray()
+        if self._tls is None:
+            self._unsent += output
+            return
+        if output:
+            self._tls.write(output)
+        if self._is_over:
+            with suppress(ssl.SSLError):  # It has queued its closing alert, and would wait for that of the client.
+                self._tls.unwrap()
+        self._unsent += self._outgoing.read()
+
+    def _send(self) -> None:
+        try:
+            while self._unsent:
+                del self._unsent[: self.peer.send(self._unsent)]
+            if self._is_over:
+                self.peer.shutdown(socket.SHUT_WR)
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._unsent.clear()
+
+
+def require_own_network() -> None:
+    """Raise `StartFailed` if the network of this thread leads anywhere. That of a domain has only `lo`."""
+    if len(Path("/proc/thread-self/net/route").read_text(encoding="ascii").splitlines()) > 1:
+        raise StartFailed("the service could reach the network of this host; run it in a network namespace of its own")
+
+
+def _listen(address: Address) -> socket.socket:
+    try:
+        if isinstance(address, Path):
+            address.parent.mkdir(parents=True, exist_ok=True)
+            address.unlink(missing_ok=True)
+            listener = socket.create_server(os.fspath(address), family=socket.AF_UNIX)  # type: ignore[arg-type]
+            address.chmod(0o666)
+        else:
+            if not ipaddress.ip_address(address[0]).is_loopback:
+                # This fails if the address exists already. Any other failure shows in the next line.
+                command = ["busybox", "ip", "address", "add", address[0] + "/32", "dev", "lo"]
+                subprocess.run(command, stderr=subprocess.DEVNULL, check=False)
+            listener = socket.create_server(address)
+    except OSError as error:
+        raise StartFailed("cannot listen for mail and outside calls at %s: %s" % (address, error)) from error
+    listener.setblocking(False)
+    return listener
+
+
+def _tls_context(certificate: str) -> ssl.SSLContext:
+    """Without resumption, a process that has called before does the same handshake as a new one."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.options |= ssl.OP_NO_TICKET
+    context.num_tickets = 0
+    context.set_alpn_protocols(["http/1.1"])
+    try:
+        context.load_cert_chain(certificate)
+    except OSError as error:
+        raise StartFailed("cannot load the certificate %s: %s; rebuild the image" % (certificate, error)) from error
+    return context
