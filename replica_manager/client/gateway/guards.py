@@ -207,7 +207,7 @@ def rebuild_mail(mail: m.Mail, senders: Iterable[str], key: str, now_s: float) -
     data, listed = _LINE_END.sub(b"\r\n", mail.data), {sender.lower() for sender in senders}
     head = (b"\r\n" + data).partition(b"\r\n\r\n")[0]
     authors = b",".join(_AUTHOR.findall(head))
-    if len(authors) > _AUTHOR_BYTES_MAX or authors.count(b"(") > 100:  # The parser recurses for each comment.
+    if len(authors) > _AUTHOR_BYTES_MAX or sum(map(authors.count, b"(:")) > 100:  # The parser recurses at these.
         raise Refused("its From header is too long")
     named = [address for _, address in getaddresses([" ".join(authors.decode(errors="replace").split())])]
     for sender in (mail.sender, *([one for one in named if "@" in one] or (named if authors else []))):

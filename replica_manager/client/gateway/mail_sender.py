@@ -12,7 +12,7 @@ from exec_wrapper.adapters.outside import messages as m
 from images.services.schema import Mail
 from replica_manager.client.gateway.connections import connect, describe_error
 from replica_manager.client.gateway.core import Failure
-from replica_manager.client.gateway.guards import is_address, mask
+from replica_manager.client.gateway.guards import Refused, is_address, mask
 from replica_manager.protocol.addresses import parse_address
 
 DELIVERED = m.Answer(250)
@@ -34,7 +34,7 @@ class Relay:
         self._own_name = literal if re.fullmatch(r"[0-9.]+|.*:.*", site_host) else site_host
 
     async def send(self, mail: m.Mail, timeout_s: float) -> m.Answer | Failure:
-        """Deliver a mail to all recipients that the relay accepts. Raises `Refused` if its address is not allowed."""
+        """Deliver a mail to all recipients that the relay accepts."""
         settings, smtp, has_begun = self._settings, None, False
         is_named = settings.address is not None or _NAMES_AN_ADDRESS.fullmatch(self._host) is not None
         try:
@@ -55,6 +55,8 @@ class Relay:
                 result = await self._transfer(smtp, mail)
             with contextlib.suppress(OSError, aiosmtplib.SMTPException):
                 await smtp.quit(timeout=QUIT_S)
+        except Refused as refusal:  # The mail is not at fault.
+            return Failure(str(refusal))
         except aiosmtplib.SMTPAuthenticationError as error:  # Its text may quote the encoded password.
             return Failure(f"{self._host} refuses `user` and `password` of [mail] with {error.code}")
         except aiosmtplib.SMTPResponseException as error:
