@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import OutsideRule
+from exec_wrapper.protocol.wire import GATEWAY_PREFIX
 
 DEFERRED, LOOKUP, EFFECT, MAIL = "deferred", "lookup", "effect", "mail"
 """The three kinds of rule, and the kind of a mail."""
@@ -144,8 +145,7 @@ def unpack(kind: Type[Record], data: bytes) -> Record:
 # ── from the gateway to the adapter ──
 
 LIST, CLAIM, DONE, FAILED, RESUME, ABANDON, WORK = "list", "claim", "done", "failed", "resume", "abandon", "work"
-PATH = "/.spare/outside"
-MESSAGE_START = b"POST %s HTTP/1.1\r\n" % PATH.encode()
+MESSAGE_START, PATH = GATEWAY_PREFIX, GATEWAY_PREFIX.split()[1].decode()
 SIGNATURE_BYTES = 64
 _SIGNED_AS = b"SPARE gateway message 1\n"
 

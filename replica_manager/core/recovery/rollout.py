@@ -66,12 +66,15 @@ class Proof:
         self._next = since
 
     def count(self, requests: RequestLog, through: int) -> None:
-        """Count new votes up to `through`. A request that the domain applied as an update has no vote from it."""
+        """Count new votes up to `through`. A request that the domain applied as an update has no vote from it.
+
+        A gateway's messages do not count. Its polls alone would prove an image whose service cannot answer a request.
+        """
         for record in requests.records(self._next):
             if record.sequence > through:
                 break
             if record.stable_digest is not None and record.votes.get(self.domain) == record.stable_digest:
-                self.votes += 1
+                self.votes += not record.is_from_gateway
         self._next = max(self._next, through + 1)
 
 

@@ -5,6 +5,7 @@ Whole cells in `tests/scenarios/test_roll_outs.py` show that it ends well.
 
 import pytest
 
+from exec_wrapper.protocol.wire import GATEWAY_PREFIX
 from replica_manager.core.cell.effects import (
     ImageProved,
     ImageSettled,
@@ -42,11 +43,11 @@ NOW_MS, PROVING_VOTES = 20_000, 3
 OLD, NEW = "image-1", "image-2"
 
 
-def log_of(*votes: tuple[bytes | None, bytes | None]) -> RequestLog:
+def log_of(*votes: tuple[bytes | None, bytes | None], payload: bytes = b"p") -> RequestLog:
     """A log of numbers with what is stable and what the domain voted."""
     requests = RequestLog()
     for sequence, (stable, vote) in enumerate(votes, 1):
-        record = RequestRecord(sequence, ClientId(bytes(24)), 1, 1, bytes(32), b"p")
+        record = RequestRecord(sequence, ClientId(bytes(24)), 1, 1, bytes(32), payload)
         record.stable_digest = stable
         if vote is not None:
             record.votes[A0] = vote
@@ -67,6 +68,13 @@ def test_votes_that_became_stable_are_counted_once_each() -> None:
     assert proof.votes == 2
     proof.count(requests, 5)
     assert proof.votes == 4
+
+
+def test_the_polls_of_a_gateway_prove_no_image() -> None:
+    requests, proof = log_of((RIGHT, RIGHT), payload=GATEWAY_PREFIX + b"list"), Proof(A0, 1)
+    requests.forget_values_through(1)
+    proof.count(requests, 1)
+    assert proof.votes == 0
 
 
 @pytest.mark.parametrize(("stable", "vote"), [(None, None), (None, RIGHT), (RIGHT, None), (RIGHT, WRONG)])
