@@ -107,6 +107,7 @@ nav:
           - concepts.md
           - threat-model.md
           - best-effort.md
+          - outside.md
           - performance.md
 
       - The protocols:
