@@ -38,7 +38,8 @@ class Sender:
         """`is_durable` says whether the cell syncs its log before it replies."""
         self._settings, self._metrics, self._is_durable = settings, metrics, is_durable
         mail = settings.mail
-        self._tls = {name: tls_context(text) for name, text in [(None, None), *settings.authorities.items()]}
+        ca_files = {one.ca_file for one in (mail, *settings.outside) if one is not None}
+        self._tls = {name: tls_context(None if name is None else settings.authorities[name]) for name in ca_files}
         self._limits: dict[tuple[str, int], guards.RateLimit] = {}
         self._relay: Relay | None = None
         if mail is not None and mail.relay is not None:
