@@ -7,6 +7,8 @@
  * A database (SPARE_SHIM_DATABASE) gets only the wall clock and the random stream, and only in threads that have
  * received a message: its other clocks, its process ids and its files are not visible to the service.
  *
+ * Redis (SPARE_SHIM_CLOCK) gets only a wall clock, from a file that its relay sets before each command.
+ *
  * The parts form one translation unit. For 64-bit glibc.
  */
 #undef _FORTIFY_SOURCE
@@ -19,6 +21,7 @@
 #include <link.h>
 #include <linux/futex.h>
 #include <netdb.h>
+#include <netinet/in.h>
 #include <poll.h>
 #include <pthread.h>
 #include <sched.h>

@@ -52,12 +52,14 @@ class _Page(ctypes.Structure):
         ("writer_count", c_uint32),
         ("writers", c_int32 * 64),
         ("draws", c_uint32 * 1000),
+        ("redis_draws", c_uint32),
         ("was_refused", c_uint32),
         ("lane", c_uint32),
         ("access", c_uint8),
         ("holds_timers", c_uint8),
         ("adapter_pid", c_int32),
         ("database_messages", c_uint32),
+        ("redis_messages", c_uint32),
         ("stray_pid", c_int32),
         ("stray_program", c_char * 32),
         ("stores", c_char * 2048),
@@ -105,7 +107,7 @@ class Shim:
     def __init__(self, library: str, run_directory: Path, lane: int = 0, store_paths: Sequence[str] = ()) -> None:
         """Create the page of a lane in `run_directory`. `store_paths` are the directories of the file stores."""
         self._library = library
-        self._path = run_directory / ("shim-page-%d" % lane if lane else "shim-page")
+        self._path = _page_path(run_directory, lane)
         run_directory.mkdir(parents=True, exist_ok=True)
         self._path.unlink(missing_ok=True)
         with self._path.open("x+b") as file:
@@ -196,7 +198,7 @@ class Shim:
     @property
     def database_messages(self) -> int:
         """A number that changes with each message between a database and the service."""
-        return int(self._page.database_messages)
+        return int(self._page.database_messages + self._page.redis_messages)
 
     def members(self) -> List[int]:
         """Return the ids of the processes that have worked for the last request, and were there before it."""
@@ -244,6 +246,42 @@ class Shim:
         """Release the page."""
         self._page = _Page()  # The mapping cannot be closed while a structure refers to it.
         self._memory.close()
+
+
+class LanePage:
+    """The page of a lane as the relay of Redis uses it, in place of the shim in a database."""
+
+    def __init__(self, run_directory: Path, lane: int) -> None:
+        """Map the page, which a `Shim` has created."""
+        with _page_path(run_directory, lane).open("r+b") as file:
+            self._page = _Page.from_buffer(mmap.mmap(file.fileno(), _PAGE_BYTES))
+
+    @property
+    def access(self) -> int:
+        """What the lane may do with the stores."""
+        return int(self._page.access)
+
+    @property
+    def time_us(self) -> int:
+        """The time of the latest request, since a command may arrive after its end; without one, the real time."""
+        return self._page.time_us or time.time_ns() // 1000
+
+    def draw(self) -> bytes:
+        """Return the next random bytes of the latest request."""
+        self._page.redis_draws += 1
+        return hashlib.sha256(bytes(self._page.key) + b"%d" % self._page.redis_draws).digest()
+
+    def note_message(self) -> None:
+        """Change `Shim.database_messages`."""
+        self._page.redis_messages += 1
+
+    def note_refusal(self) -> None:
+        """Make `Shim.take_refusal` true."""
+        self._page.was_refused = 1
+
+
+def _page_path(run_directory: Path, lane: int) -> Path:
+    return run_directory / ("shim-page-%d" % lane if lane else "shim-page")
 
 
 def _listed(process_ids: Sequence[int], count: int) -> List[int]:

@@ -59,6 +59,7 @@ static void end_busy_wait(const void *reader) {
 
 static int read_clock(clockid_t clock, struct timespec *time, const void *reader) {
     enum clock_kind kind = kind_of(clock);
+    if (given_time_us && kind == WALL) return *time = from_ns(*given_time_us * 1000), 0;
     bool is_member = kind == WALL ? in_request() : in_application();
     if (is_member) end_busy_wait(reader);
     if (kind == WALL) self.last_wall_ns = is_member ? agreed_wall_ns() : 0;

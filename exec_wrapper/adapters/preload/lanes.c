@@ -12,6 +12,15 @@ static void note_refusal(void) {
 #define LANE_NAME "spare-lane-"
 #define GOODBYE_BYTES 5 /* the message that ends a connection, in both databases; too short for a statement */
 
+/* Lane N reaches Redis from 127.0.1.N. A socket that the service has bound cannot show its lane. */
+static void bind_to_lane(int fd) {
+    struct sockaddr_in own = {AF_INET, 0, {htonl(0x7f000100 + page->lane)}}, bound = {0};
+    setsockopt(fd, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &(int){1}, sizeof(int));
+    if (!bind(fd, (struct sockaddr *)&own, sizeof own)) return;
+    getsockname(fd, (struct sockaddr *)&bound, &(socklen_t){sizeof bound});
+    if (bound.sin_addr.s_addr != own.sin_addr.s_addr) note_refusal();
+}
+
 /* A lane gives its end of a database connection an abstract name, which the server finds with getpeername(). */
 int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
     if (!admit_connection(to.__sockaddr__, size)) return errno = ECONNREFUSED, -1;
@@ -23,6 +32,8 @@ int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
         int length = sprintf(own.sun_path + 1, LANE_NAME "%u-%lu", page->lane, (unsigned long)status.st_ino);
         if (bind(fd, (struct sockaddr *)&own, start + 1 + length)) return note_refusal(), -1;
     }
+    if (page && page->lane && size >= sizeof(struct sockaddr_in) && is_redis_address(to.__sockaddr_in__))
+        bind_to_lane(fd);
     return REAL(connect)(fd, to, size);
 }
 

@@ -105,8 +105,9 @@ void *dlopen(const char *path, int flags) {
 }
 
 __attribute__((constructor)) static void start_shim(void) {
-    const char *path = getenv("SPARE_SHIM_PAGE");
-    if (!path) return;
+    const char *path = getenv("SPARE_SHIM_PAGE"), *clock_path = getenv("SPARE_SHIM_CLOCK");
+    if (clock_path) given_time_us = map_page(clock_path);
+    if (!path || clock_path) return;
     struct shared_page *mapped = map_page(path);
     is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
     for (const char *letter = program_invocation_short_name; *letter; letter++)

@@ -8,6 +8,7 @@
 #define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
+#define REDIS_PORT 6379
 
 /* The original function that this library overrides. */
 #define REAL(name) ({ \
@@ -46,6 +47,7 @@ struct shared_page {
     uint32_t writer_count;
     int32_t writers[MEMBERS_MAX]; /* the last new processes that have written to a store */
     uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */
+    uint32_t redis_draws;         /* only the relay of Redis uses this and `redis_messages` */
 
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
     uint32_t lane;
@@ -53,6 +55,7 @@ struct shared_page {
     uint8_t holds_timers;
     int32_t adapter_pid;
     uint32_t database_messages; /* those that a database has received or sent, except the adapter's */
+    uint32_t redis_messages;
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
@@ -61,6 +64,7 @@ struct shared_page {
 };
 
 static struct shared_page *process_page;
+static const volatile int64_t *given_time_us; /* if set, this is the wall clock, and there is no page */
 static bool is_database;
 static char *settings[SETTING_COUNT]; /* the environment that a child needs to load the shim */
 
@@ -110,7 +114,7 @@ static bool is_application(void) { return page && !is_database; }
 static bool in_application(void) { return !is_database && in_request(); }
 static bool has_accepted(void) { return self.accepted_generation && self.accepted_generation == open_generation(); }
 
-static struct shared_page *map_page(const char *path) {
+static void *map_page(const char *path) {
     int fd = REAL(open)(path, O_RDWR | O_CLOEXEC);
     void *mapped = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     if (mapped == MAP_FAILED) {
@@ -144,4 +148,8 @@ static bool is_database_address(const struct sockaddr_un *server, socklen_t size
     return size > start && server->sun_family == AF_UNIX &&
            (memmem(server->sun_path, size - start, "/mysqld.sock", 12) ||
             memmem(server->sun_path, size - start, "/.s.PGSQL.", 10));
+}
+
+static bool is_redis_address(const struct sockaddr_in *server) {
+    return server->sin_family == AF_INET && ntohs(server->sin_port) == REDIS_PORT;
 }

@@ -23,7 +23,8 @@ static bool leads_to_store(int fd) {
     struct sockaddr_un peer;
     socklen_t size = sizeof peer;
     int saved = errno;
-    bool is_connection = !getpeername(fd, (struct sockaddr *)&peer, &size) && is_database_address(&peer, size);
+    bool is_connection = !getpeername(fd, (struct sockaddr *)&peer, &size) &&
+                         (is_database_address(&peer, size) || is_redis_address((void *)&peer));
     errno = saved;
     return is_connection;
 }
