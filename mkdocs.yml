@@ -99,6 +99,7 @@ nav:
           - reference/service-description.md
           - service-environment.md
           - database-limits.md
+          - redis.md
           - reference/python-api.md
           - reference/wrapper-protocol.md
   - Explanation:

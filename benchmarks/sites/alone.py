@@ -22,14 +22,15 @@ PHP_FPM_FILE = Path("/etc/spare/php-fpm.conf")
 
 def main() -> None:
     description = read_description()
-    databases = [spec for spec in description.stores if spec.kind != "files"]
+    databases = [spec for spec in description.stores if spec.kind in ("mariadb", "postgresql")]
     _dump(description, databases)
     workers = sys.argv[1]
     if PHP_FPM_FILE.exists():
         text, count = re.subn(r"(?m)^pm\.max_children = .*$", f"pm.max_children = {workers}", PHP_FPM_FILE.read_text())
         assert count == 1, "the preset has one pool of workers"
         PHP_FPM_FILE.write_text(text)
-    service = Service(replace(description, processes=[_plain(process, workers) for process in description.processes]))
+    processes = [_plain(process, workers) for process in description.processes if process.name != "redis-relay"]
+    service = Service(replace(description, processes=processes))
     service.start_databases()
     for spec in databases:
         with _dump_path(spec).open("rb") as dump:
@@ -52,7 +53,11 @@ def _dump_path(spec: StoreSpec) -> Path:
 
 
 def _plain(process: Process, workers: str) -> Process:
-    more = {"mariadb": ["--skip-log-bin", "--init-connect="], "gunicorn": ["--workers", workers]}.get(process.name, [])
+    more = {
+        "mariadb": ["--skip-log-bin", "--init-connect="],
+        "redis": ["--port", "6379", "--bind", "127.0.0.1"],
+        "gunicorn": ["--workers", workers],
+    }.get(process.name, [])
     return replace(process, preload=False, command=[*process.command, *more])
 
 

@@ -9,12 +9,22 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from exec_wrapper.adapters import description as guest
+from exec_wrapper.adapters.stores.redis import server as redis
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
-from images.overlay import WHEELS_ROOT
+from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
-from images.services.schema import SECRETS_DIRECTORY, SERVICE_USER, Database, File, Periodic, ServiceDescription, Step
+from images.services.schema import (
+    SECRETS_DIRECTORY,
+    SERVICE_USER,
+    Database,
+    File,
+    Periodic,
+    Redis,
+    ServiceDescription,
+    Step,
+)
 from images.services.secrets import SALT, ensure_secrets
 from images.services.web_presets import nginx_process, setting_text, socket_address, web_tier
 
@@ -28,6 +38,10 @@ _DATABASE_PACKAGES: Final = {
 }
 _SERVERS: Final = {"mariadb": mariadb_server, "postgresql": postgresql_server}
 _GUNICORN: Final = "/usr/bin/gunicorn"
+_REDIS_NAMES: Final = {"bookworm": "redis", "trixie": "valkey"}
+"""What the package, the programs and the user of `[redis]` are named after."""
+REDIS_COMMAND: Final = "redis-cli"
+"""The management command that `[redis]` adds."""
 _SKIPPED_SOURCES: Final = frozenset({".git", "__pycache__"})
 _ENTRY: Final = 'exec python3 -m exec_wrapper.adapters serve --link "$SPARE_LINK" --image "$SPARE_IMAGE"'
 
@@ -83,7 +97,8 @@ def compile_recipe(
 ) -> Recipe:
     """Return the image recipe of a checked description, given its gateway's public keys and its hosts' certificate."""
     web = web_tier(service)
-    database_packages = (package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind])
+    database_packages = [package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind]]
+    database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     return Recipe(
         name=service.name,
@@ -134,7 +149,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
     own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
     steps_before = [_step(service, step) for step in service.step if step.before_start]
     steps_after = [_step(service, step) for step in service.step if not step.before_start]
-    return guest.Description(
+    description = guest.Description(
         name=service.name,
         http_address=web.address,
         host=urlsplit(service.url).netloc,
@@ -164,6 +179,23 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         gateway_keys=list(gateway_keys),
         outside_address=outside.ADDRESS if service.outside else guest.Description.outside_address,
         outside_certificate=outside.CERTIFICATE_PATH if outside.hosts(service, "https") else "",
+    )
+    return description if service.redis is None else _with_redis(description, service.redis, service.release)
+
+
+def _with_redis(description: guest.Description, preset: Redis, release: str) -> guest.Description:
+    """Add the store, its processes, its client, and the job that deletes expired keys."""
+    name = _REDIS_NAMES[release]
+    processes, store = redis.redis_server(f"/usr/bin/{name}-server", name, code_directory=GUEST_ROOT)
+    client = guest.Command(REDIS_COMMAND, [f"/usr/bin/{name}-cli", "-e"], SERVICE_USER)
+    expiry = guest.Periodic("redis-expiry", preset.expire_every_s, command=[REDIS_COMMAND, redis.EXPIRE])
+    return replace(
+        description,
+        environment={"REDIS_URL": f"redis://{redis.HOST}:{redis.PORT}/0", **description.environment},
+        processes=[*processes, *description.processes],
+        stores=[*description.stores, store],
+        commands=[*description.commands, client],
+        periodic=[*description.periodic, expiry],
     )
 
 

@@ -506,7 +506,8 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
 def _directives(service: ServiceDescription, apache: Apache) -> Iterator[str]:
     # Apache passes no other variables to a CGI program. The shim adds its own.
     hooks = ("PYTHONHASHSEED", "PYTHONPATH", "PERL_HASH_SEED", "PERL_PERTURB_KEYS", "RUBYOPT", "NODE_OPTIONS")
-    yield "  PassEnv " + " ".join(("LANG", "SITE_URL", "PYTHONDONTWRITEBYTECODE", *hooks, *service.environment))
+    own = (*service.environment, *(() if service.redis is None else ("REDIS_URL",)))
+    yield "  PassEnv " + " ".join(("LANG", "SITE_URL", "PYTHONDONTWRITEBYTECODE", *hooks, *own))
     yield apache.config
     for prefix, program in apache.cgi.items():
         yield f"  ScriptAlias {prefix} {program}{'/' if prefix.endswith('/') else ''}"

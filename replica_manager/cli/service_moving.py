@@ -48,6 +48,7 @@ _image_option = click.option("--image", metavar="NAME", default="", help="Image 
 @click.option(
     "--files", multiple=True, metavar="[PATH=]DIR", help="Import DIR as the content of the state directory PATH."
 )
+@click.option("--redis", multiple=True, metavar="FILE", help="RDB file to import as the content of Redis.")
 @_run_option
 @click.option("--to", "state", type=_FILE, help="Write this state file instead of starting a cell.")
 @click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
@@ -59,6 +60,7 @@ def import_command(
     directory: Path | None,
     sql: tuple[str, ...],
     files: tuple[str, ...],
+    redis: tuple[str, ...],
     commands: "Commands",
     state: Path | None,
     fresh: bool,
@@ -66,18 +68,18 @@ def import_command(
 ) -> int:
     """Start a new cell with the data of an existing site.
 
-    DIRECTORY is the output of `spare service dump`. For other data, use --sql and --files. The sources are not
-    modified. A store without a source keeps the content that it has in the image.
+    DIRECTORY is the output of `spare service dump`. For other data, use --sql, --files and --redis. The sources are
+    not modified. A store without a source keeps the content that it has in the image.
     """
     from replica_manager.admin.services.moving import find_sources, scratch_directory
 
-    if directory is None and not sql and not files:
-        raise click.UsageError("Specify --sql, --files, or a directory that `spare service dump` wrote.")
+    if directory is None and not sql and not files and not redis:
+        raise click.UsageError("Specify --sql, --files, --redis, or a directory that `spare service dump` wrote.")
     if state is not None and fresh:
         raise click.UsageError("--to starts no cell, so --fresh has no effect.")
     config = context.obj.load() if state else _new_cell(context.obj, fresh=fresh)
     mover = _mover(config)
-    sources = find_sources(mover.description, directory, sql, files)
+    sources = find_sources(mover.description, directory, sql, files, redis)
     if state is not None:
         return _report(state, mover.import_site(sources, commands, _target(config, state)))
     mover.require_gateway(context.obj.path)

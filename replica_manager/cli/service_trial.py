@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from replica_manager.admin.services.site import Site
 
 _SCRATCH: Final = (
-    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
+    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql", "/var/lib/spare-redis"),
     *("/var/lib/nginx", "/var/log", "/var/tmp"),  # noqa: S108 - in the guest
 )
 """Directories outside the stores whose content does not reach replies."""

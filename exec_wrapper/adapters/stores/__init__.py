@@ -1,4 +1,4 @@
-"""The stores in which an unmodified service keeps its state: directories, MariaDB and PostgreSQL.
+"""The stores in which an unmodified service keeps its state: directories, MariaDB, PostgreSQL and Redis.
 
 In:     the changes that the service makes; updates and snapshots from other replicas.
 Out:    canonical updates, undo data and snapshots.

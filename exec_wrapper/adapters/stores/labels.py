@@ -21,7 +21,8 @@ def describe_update(update: bytes) -> Iterator[Tuple[str, bytes]]:
     """
     fields = iter(unpack_fields(update))
     for name, content in zip(map(text, fields), fields):  # noqa: B905 - a guest may have Python 3.9
-        describe = {"mariadb": describe_mariadb, "postgresql": describe_postgresql}.get(name, _describe_files)
+        databases = {"mariadb": describe_mariadb, "postgresql": describe_postgresql, "redis": describe_redis}
+        describe = databases.get(name, _describe_files)
         for label, value in describe(unpack_fields(content)):
             yield "%s: %s" % (name, label), value
 
@@ -34,6 +35,18 @@ def describe_mariadb(records: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
 def describe_postgresql(records: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
     """Yield a label and the value of each row and sequence, and of the schema."""
     return number_repeats(chain.from_iterable(map(_describe_postgresql, records)))
+
+
+def describe_redis(records: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:
+    """Yield a label with the database and the first key of each command, and the command without that key."""
+    return number_repeats(map(_describe_redis, records))
+
+
+def _describe_redis(record: bytes) -> Tuple[str, bytes]:
+    database, name, *arguments = unpack_fields(record)
+    at = 1 if name == b"BITOP" else 0
+    key = ", key " + text(arguments.pop(at)[:60]) if arguments and not name.startswith((b"FLUSH", b"SWAP")) else ""
+    return "database %s%s" % (text(database), key), b" ".join([name, *arguments])
 
 
 def _describe_files(records: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:

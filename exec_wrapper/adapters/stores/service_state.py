@@ -60,7 +60,7 @@ from exec_wrapper.state_parts import cut_into_parts
 
 __all__ = ["STATE_FORMAT", "STORE_KINDS", "RestartNeeded", "ServiceState", "changed_places", "make_store"]
 
-STORE_KINDS = ("files", "mariadb", "postgresql")
+STORE_KINDS = ("files", "mariadb", "postgresql", "redis")
 COMPACTION_BYTES_MIN = 8 << 20
 """A journal with fewer bytes of updates is not compacted, however small its snapshot is."""
 JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"

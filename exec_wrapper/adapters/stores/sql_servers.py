@@ -150,7 +150,7 @@ def mariadb_server(
         command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options],
         user="mysql",
         directories=[Directory(directory, "mysql", 0o700), Directory(socket_directory, "mysql")],
-        prepare_command=_prepare_command(directory, initialize),
+        prepare_command=reset_command(directory, initialize),
         ready_address="unix:" + socket,
         is_database=True,
     )
@@ -198,7 +198,7 @@ def postgresql_server(
         command=[postgres, "-D", directory + "/data", *options],
         user="postgres",
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
-        prepare_command=_prepare_command(directory, initialize) + [socket_directory + "/.s.PGSQL.5432.lock"],
+        prepare_command=reset_command(directory, initialize) + [socket_directory + "/.s.PGSQL.5432.lock"],
         ready_command=[POSTGRESQL_PROGRAMS + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
         # Immediate shutdown: only a rescue uses the data directory again, and it runs the crash recovery.
         stop_signal="SIGQUIT",
@@ -228,7 +228,7 @@ def replace_template(data_directory: Path, recovered: Path) -> None:
     template.chmod(0o700)
 
 
-def _prepare_command(directory: str, initialize: str) -> List[str]:
+def reset_command(directory: str, initialize: str) -> List[str]:
     """Return the command that resets the data directory.
 
     It also deletes any files appended as arguments. These are stale lock files: after a restart, the process id in one

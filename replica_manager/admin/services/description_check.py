@@ -12,11 +12,12 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from exec_wrapper.adapters import shim
+from exec_wrapper.adapters.stores.redis import server as redis
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from images.errors import BuildFailed
 from images.npm import read_lock
-from images.services.compiler import database_server, read_prefixes, source_files, split_refusal
+from images.services.compiler import REDIS_COMMAND, database_server, read_prefixes, source_files, split_refusal
 from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import WEB_SECTIONS
@@ -34,14 +35,15 @@ _PRESET_PROCESSES: Final = {
     "nginx": ("php", "gunicorn", "rack"),
     "php-fpm": ("php",),
     "unicorn": ("rack",),
-    **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql")},
+    **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql", "redis")},
+    "redis-relay": ("redis",),
 }
 """The sections that start each process."""
 _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
 """Directories that are empty whenever a domain starts."""
 _NOT_STATE: Final = (
     *("/etc/spare", "/opt/spare", "/outside", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
-    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
+    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql", "/var/lib/spare-redis"),
 )
 _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
 _SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
@@ -77,6 +79,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     service = decode_as(ServiceDescription, parsed.values, report)
     for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work, _check_reads):
         rule(service, report)
+    _check_redis(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_outside(service, path.parent, report)
@@ -129,6 +132,19 @@ def _check_databases(service: ServiceDescription, report: Report) -> None:
             report.error((kind,), f"this preset needs the release `bookworm`, not `{service.release}`")
 
 
+def _check_redis(service: ServiceDescription, report: Report) -> None:
+    if service.redis is None:
+        return
+    if "/redis" in service.state:
+        report.error(("state", service.state.index("/redis")), "/redis maps to the store name of [redis]", "rename it")
+    for index, command in enumerate(service.command):
+        if command.name == REDIS_COMMAND:
+            report.error(("command", index, "name"), f"[redis] already has a command `{REDIS_COMMAND}`", "remove it")
+    for index, process in enumerate(service.process):
+        if process.ready == f"{redis.HOST}:{redis.PORT}":
+            report.error(("process", index, "ready"), "[redis] already listens there", "remove this [[process]]")
+
+
 def _check_state(service: ServiceDescription, report: Report) -> None:
     for index, directory in enumerate(service.state):
         path: KeyPath = ("state", index)
@@ -144,7 +160,7 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
             report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
         elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):
             report.error(path, f"{directory} maps to the same store name as an earlier directory", "rename one")
-    has_store = service.state or service.mariadb is not None or service.postgresql is not None
+    has_store = service.state or any(one is not None for one in (service.mariadb, service.postgresql, service.redis))
     if not has_store and not report.is_partial and not report.findings:
         report.warning(
             ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
@@ -202,7 +218,7 @@ def _repeated(names: list[str]) -> Iterator[int]:
 
 
 def _check_work(service: ServiceDescription, report: Report) -> None:
-    commands = [command.name for command in service.command]
+    commands = [command.name for command in service.command] + ([] if service.redis is None else [REDIS_COMMAND])
     lines = {"process": [one.command for one in service.process], "command": [one.command for one in service.command]}
     for key, command_lines in lines.items():
         for index, line in enumerate(command_lines):

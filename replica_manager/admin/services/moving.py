@@ -1,8 +1,8 @@
 """Converts between state files and plain dumps of a service's data, using a temporary instance of its image.
 
-A dump is a directory with `mariadb.sql` or `postgresql.sql`, and `files/PATH` for each state directory. If mail or
-calls wait for delivery, it also has `outside/`. Inputs are never modified, and an output appears under its final name
-only when it is complete.
+A dump is a directory with `mariadb.sql` or `postgresql.sql`, `redis.rdb`, and `files/PATH` for each state directory.
+If mail or calls wait for delivery, it also has `outside/`. Inputs are never modified, and an output appears under its
+final name only when it is complete.
 """
 
 import contextlib
@@ -37,6 +37,7 @@ _NOTE_PREFIX: Final = "exec_wrapper.adapters.dumps: "
 _START_TIMEOUT_S: Final = 24 * 3600.0
 """Generous, because starting the service restores the whole state, which may be large."""
 _OUTPUT_LINES: Final = 12
+_OPTIONS: Final = {"files": "--files", "redis": "--redis"}
 
 Commands = Sequence[Sequence[str]]
 """Management commands from the service description, each a name followed by arguments."""
@@ -216,7 +217,11 @@ class Mover:
 
 
 def find_sources(
-    description: Description, directory: Path | None, sql: Sequence[str], files: Sequence[str]
+    description: Description,
+    directory: Path | None,
+    sql: Sequence[str],
+    files: Sequence[str],
+    redis: Sequence[str] = (),
 ) -> dict[str, Path]:
     """Return the source path for each store that has one, by store name.
 
@@ -224,19 +229,20 @@ def find_sources(
         directory: a dump directory. It must contain every store that `sql` and `files` do not cover.
         sql: SQL dumps, as `FILE` or `KIND=FILE`.
         files: directories, as `DIR` or `PATH=DIR`, where `PATH` is a state directory or a suffix of one.
+        redis: an RDB file. A dump directory may lack one, because it may be older than the service's `[redis]`.
 
     Raises:
         ServiceError: a source is missing, or does not match exactly one store.
     """
     sources: dict[str, Path] = {}
-    for option, values in (("--sql", sql), ("--files", files)):
-        stores = [store for store in description.stores if _is_directory(store) == (option == "--files")]
+    for option, values in (("--sql", sql), ("--files", files), ("--redis", redis)):
+        stores = [store for store in description.stores if _OPTIONS.get(store.kind, "--sql") == option]
         for value in values:
             store, path = _assign(option, value, stores)
             if sources.setdefault(store.name, path) != path:
                 raise ServiceError(f"{label(store)} is given twice.")
     for store in description.stores:
-        if directory is not None:
+        if directory is not None and (store.kind != "redis" or (directory / ordinary_path(store)).exists()):
             sources.setdefault(store.name, directory / ordinary_path(store))
         source = sources.get(store.name)
         # An SQL dump may be a directory too: `pg_dump --format=directory` writes one.
@@ -255,7 +261,9 @@ def label(store: StoreSpec) -> str:
 
 def ordinary_path(store: StoreSpec) -> Path:
     """Return a store's path within a dump directory."""
-    return Path("files", label(store).lstrip("/")) if _is_directory(store) else Path(f"{store.name}.sql")
+    if _is_directory(store):
+        return Path("files", label(store).lstrip("/"))
+    return Path(f"{store.name}.{'rdb' if store.kind == 'redis' else 'sql'}")
 
 
 def require_absent(path: Path) -> None:

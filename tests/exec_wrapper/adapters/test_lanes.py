@@ -90,7 +90,9 @@ class Site:
 
 
 @contextmanager
-def running(shim_library: str, database: str = "", replace_workers: bool = False, **changes: Any) -> Iterator[Site]:
+def running(
+    shim_library: str, database: str = "", replace_workers: bool = False, others: Any = None, **changes: Any
+) -> Iterator[Site]:
     with tempfile.TemporaryDirectory(prefix="spare-") as root, pytest.MonkeyPatch.context() as patch:
         os.chmod(root, 0o755)
         patch.setenv(LANES_VARIABLE, str(LANES))
@@ -121,6 +123,8 @@ def running(shim_library: str, database: str = "", replace_workers: bool = False
             read_prefixes=["GET /"],
             lane_directories=[f"{root}/web", f"{root}/scratch"],
         )
+        if others is not None:  # The processes and the store of a further database.
+            changes |= {"processes": [*others[0], application], "stores": [others[1], *description.stores]}
         with closing(GenericAdapter(replace(description, **changes))) as adapter:
             yield Site(adapter)
 

@@ -229,8 +229,8 @@ def test_a_bad_state_is_refused_and_the_previous_one_stays(start: Start, fields:
 
 
 def test_the_factory_names_bad_arguments(tmp_path: Path) -> None:
-    with pytest.raises(StoreError, match="unknown kind 'redis'; use one of files, mariadb, postgresql"):
-        make_store("redis", "cache", {}, tmp_path)
+    with pytest.raises(StoreError, match="unknown kind 'mongodb'; use one of files, mariadb, postgresql, redis"):
+        make_store("mongodb", "cache", {}, tmp_path)
     with pytest.raises(StoreError, match="needs the option `path`"):
         make_store("files", "data", {}, tmp_path)
     with pytest.raises(StoreError, match="overlaps"):
