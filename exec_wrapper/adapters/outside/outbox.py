@@ -7,6 +7,7 @@ contains the queue and two times, so that a poll can choose among thousands of i
 import json
 from email.parser import BytesHeaderParser
 from email.policy import default as default_policy
+from itertools import islice
 from typing import Dict, List, NamedTuple, Optional, Sequence, Tuple
 
 from exec_wrapper.adapters import http_messages as http
@@ -86,11 +87,8 @@ class Outbox:
 
     def due(self, kind: str) -> List[Tuple[str, int]]:
         """Return the id and the step of the items that have been due for longest."""
-        due: List[Tuple[str, int]] = []
-        for key in map(_parse_key, self._records.select(kind + ".")):
-            if len(due) < POLLED_MAX and self._is_due(key):
-                due.append((key.id, self._entry(key).attempts))
-        return due
+        due = filter(self._is_due, map(_parse_key, self._records.select(kind + ".")))
+        return [(key.id, self._entry(key).attempts) for key in islice(due, POLLED_MAX)]
 
     def claim(self, message: m.Message) -> m.Status:
         """Lease an item. A repetition of the claim returns the item again, but does not extend the lease."""

@@ -276,6 +276,8 @@ class GatewayCore:
             outcome, reply, status = yield from self._order(payload, start.startswith((b"GET ", b"HEAD ")), is_wanted)
             if status is not None:
                 outcome, reply = _outcome_of((yield from self._complete(status, is_wanted)))
+            elif outcome == Outcome.REPLY_LOST:  # It means "executed", but the lost reply may have been `busy`.
+                outcome = Outcome.UNDECIDED
         if is_wanted():
             del self._clients[token]
             self._output.append(Reply(token, outcome, reply))
@@ -374,12 +376,13 @@ class GatewayCore:
     def _work(self, worker: str, job: str, failure: str = "") -> _Task[None]:
         """Run a job, or report its failure. Whatever follows is a new task, with a new place in the line."""
         decided = yield from self._order(m.Message(m.WORK, worker, nonce=job, failure=failure), may_overtake=False)
+        following = None
         if decided.status is not None:
             is_parked = decided.status.state == m.PARKED
             status = (yield from self._complete(decided.status, lambda: True)) if is_parked else decided.status
             decided = _Decided(*_outcome_of(status), None)
-        head, _, body = bytes(decided.reply[:4096]).partition(b"\r\n\r\n")
-        following = json.loads(body)["next"] if head.startswith(b"HTTP/1.1 200 ") else None
+            if decided.reply.startswith(b"HTTP/1.1 200 "):
+                following = json.loads(decided.reply.partition(b"\r\n\r\n")[2])["next"]
         if following and not self._is_stopped:
             self._start(self._work(worker, following))
         elif following is None and decided.has_failed and not failure:

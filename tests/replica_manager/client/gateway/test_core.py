@@ -71,7 +71,8 @@ def gateway() -> Gateway:
 @pytest.mark.parametrize("outcome", [outcome for outcome in Outcome if outcome != Outcome.ANSWERED])
 def test_no_outcome_but_busy_repeats_a_request(gateway: Gateway, outcome: Outcome) -> None:
     (order,) = gateway.submit(b"POST /")
-    assert gateway.decide(order, outcome) == [Reply(b"POST /", outcome, b"")]
+    told = Outcome.UNDECIDED if outcome == Outcome.REPLY_LOST else outcome
+    assert gateway.decide(order, outcome) == [Reply(b"POST /", told, b"")]
     assert gateway.core.open_count == 0
 
 
