@@ -1,4 +1,4 @@
-"""The simulators of a cell (`cell`), of agreement alone (`agreement`) and of the Byzantine modes (`byzantine`).
+"""The simulators of a cell (`cell`), of agreement alone (`agreement`), of `byzantine` modes and of `outside` calls.
 
 A campaign also fails if an event in `named_events.py` occurs in under 1% of its seeds. One seed in ten starts at
 protocol version 1, and one at version 2. A test that names a seed uses `draw_pinned_options`, so that new versions do
