@@ -111,7 +111,7 @@ def up(
     the cell serves but is still restoring its redundancy.
 
     If the service has rules for mail, outside calls or workers, the command also starts its gateway. In a running cell,
-    it restarts the gateway if the description or a secret has changed.
+    it restarts the gateway if the description, a secret or the HTTPS certificate has changed.
 
     With --import, every domain of a new cell loads the state in FILE and is verified against it before the start
     completes.

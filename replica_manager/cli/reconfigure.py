@@ -45,9 +45,11 @@ def reconfigure(settings: Settings, timeout_s: float, output: str, yes: bool, dr
     if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
         if config.cell.kind == "one-machine":
             from replica_manager.lab.membership import following_the_file
+            from replica_manager.lab.proxy_process import restart_gateway
 
             with following_the_file(config, report):
                 steps = change()
+            restart_gateway(config, report)
         else:
             steps = change()
     return _show(steps, output, dry_run=dry_run)
@@ -68,12 +70,15 @@ def refresh(settings: Settings, names: tuple[str, ...], timeout_s: float, output
     directory: copy that to where it is used.
     """
     from replica_manager.admin.byzantine.reconfiguration import refresh_keys
+    from replica_manager.lab.proxy_process import restart_gateway
 
     config = _load_with_membership(settings)
     change = partial(refresh_keys, config, names, progress(), timeout_s)
     steps = change(dry_run=True)
     if _is_confirmed(steps, output, yes=yes, dry_run=dry_run):
         change()
+        if config.byzantine.clients[0] in names:
+            restart_gateway(config, progress())
         _advise(config, names)
     return _show(steps, output, dry_run=dry_run)
 
@@ -85,6 +90,7 @@ def _advise(config: "Config", names: Sequence[str]) -> None:
 
     for name in sorted({*config.byzantine.clients, "operator"}.intersection(names)):
         step = "back it up; older copies no longer work" if name == "operator" else "copy it to a proxy elsewhere"
+        step = "run `spare deploy`" if name.startswith("gateway-") and config.cell.kind == "hosts" else step
         click.echo(f"the new key is in {party_directory(key_directory(config), name)}: {step}", err=True)
 
 

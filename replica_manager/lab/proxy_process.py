@@ -3,6 +3,7 @@
 A cell has one with `pbft` and `rebft`, and whenever its service needs a gateway. In that case the proxy is the gateway.
 """
 
+import os
 import sys
 import time
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ from replica_manager.config.defaults import proxy_deadline_s
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import start_member, tail_of
-from replica_manager.lab.network.cell_network import CellNetwork
+from replica_manager.lab.network.cell_network import CellNetwork, network_of
 from replica_manager.lab.readiness import POLL_S, require_alive
 from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
@@ -60,10 +61,24 @@ def gateway_url(config: Config) -> str:
 
 
 def is_gateway_current(config: Config, gateway: "GatewaySettings | None") -> bool:
-    """Return whether the running cell has a gateway with these settings, or rightly none."""
+    """Return whether the running cell has a gateway with these settings and the newest certificate, or rightly none.
+
+    Unlike a plain proxy, the gateway gives up root, and may then be unable to read a renewed certificate.
+    """
     file = CellPaths.of(config).gateway_settings
-    stored = msgspec.json.decode(file.read_bytes()) if file.exists() else None
-    return bool(stored == msgspec.json.decode(msgspec.json.encode(gateway)))
+    if gateway is None or not file.exists():
+        return gateway is None and not file.exists()
+    certificate = config.http.tls_certificate
+    is_renewed = os.path.exists(certificate) and os.stat(certificate).st_ctime > file.stat().st_mtime
+    return not is_renewed and msgspec.json.decode(file.read_bytes(), type=type(gateway)) == gateway
+
+
+def restart_gateway(config: Config, report: Reporter) -> None:
+    """Restart the gateway of a one-machine cell, if it has one, so that it reads its keys and the cell file again."""
+    if config.cell.kind == "one-machine" and (file := CellPaths.of(config).gateway_settings).exists():
+        from images.services.gateway import read_gateway_settings
+
+        start_proxy(config, network_of(config), read_gateway_settings(file), report)
 
 
 def start_proxy(config: Config, network: CellNetwork, gateway: "GatewaySettings | None", report: Reporter) -> None:

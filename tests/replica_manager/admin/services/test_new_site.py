@@ -41,8 +41,9 @@ def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: s
     directory = tmp_path / "2nd Site!"
     words = ["new", str(directory), "--from", template, "--driver", driver]
     result = CliRunner().invoke(service, words, **ROOT_SETTINGS)
-    assert "spare proxy --listen 127.0.0.1:8080" in result.output
-    config = load(directory / "spare.toml")
+    config, has_rules = load(directory / "spare.toml"), open_site(directory, Catalog(tmp_path)).description.has_rules
+    assert ("spare proxy --listen 127.0.0.1:8080" in result.output) != has_rules
+    assert config.gateway.address == ("127.0.0.1:8080" if has_rules else "")
     assert (config.cell.name, config.hypervisor.driver) == ("nd-site", driver)
     assert (config.service.determinism, config.http.forwarded_headers) == ("best-effort", True)
     assert definition_of(open_site(directory, Catalog(tmp_path))).name == config.service.image

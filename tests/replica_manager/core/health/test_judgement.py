@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice, OutboxReport
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.protocol.health import Condition, Kind, takes_commands
@@ -130,6 +130,10 @@ def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None
     for kind in (WARM_UP_FAILED, REQUESTS_FAILING):
         watch.listener(kind)(Notice(kind, "failed"))
         judged |= {(one.kind.value, one.effect.value) for one in watch.judge(judge(cell()), [kind], 0, 0).conditions}
+    polled = OutboxReport(waiting=1, gateway_us=10**9)
+    for report in (OutboxReport(waiting=1, failed=1, used_bytes=1), polled, polled._replace(lacks_relay=True)):
+        watch.listener("s0.g1")(report.notice())
+        judged |= {(one.kind.value, one.effect.value) for one in watch.outbox_warnings(["s0.g1"])}
     manual = (Path(__file__).parents[4] / "docs/health.md").read_text().split("## Conditions")[1]
     rows = re.findall(r"(?m)^\| (`.*?`) \| `(\w+)` \|", manual)
     assert {kind for kind, _ in judged} == set(Kind)
