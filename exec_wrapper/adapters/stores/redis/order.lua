@@ -121,6 +121,8 @@ local redis = (function(real)
       local has_worked, reply = pcall(find(name), name, ...)
       return (has_worked or type(reply) == 'table') and reply or not has_worked and {err = reply}
     end,
+    -- The append-only file must get every change.
+    set_repl = function() end,
     setresp = function(version) if version ~= 2 then refuse('redis.setresp(3)') end end,
   }, {__index = real})
 end)(redis)

@@ -156,9 +156,7 @@ class Recorder:
     def take_change(self) -> Change:
         """Return what the commands have changed since the last call."""
         if self._has_written:
-            # On a full disk, the server acknowledges a write that is missing from its log, and then refuses PING.
-            if isinstance(reply := self._ask([b"PING"], self._database), CommandFailed):
-                raise StoreError("Redis cannot write its log: %s" % reply)
+            self._require_complete_log()
             self._record_log(set(), is_late=True)
         change = Change(pack_fields(self._update), None if self._undo is None else b"".join(reversed(self._undo)))
         self._update, self._undo, self._undo_bytes, self._copied, self._has_written = [], [], 0, set(), False
@@ -203,7 +201,10 @@ class Recorder:
         """The server writes a command to the file before it replies."""
         data, position = bytearray(self._log.read()), 0
         while position < len(data):
-            parsed = parse_command(data, position)
+            try:
+                parsed = parse_command(data, position)
+            except CommandFailed as error:  # As an error reply, it would hide that the change is lost.
+                raise StoreError("a script has made a change that is too large: %s" % error) from error
             if parsed is None:
                 raise StoreError("the log of Redis ends inside a command")
             command, position = parsed
@@ -221,10 +222,15 @@ class Recorder:
         """Leave the commands that the store has run out of the next update."""
         if self._log.tell() != os.fstat(self._log.fileno()).st_size:
             # The log names a database only when it changes. This write has no effect, except that it ends in 0.
-            if isinstance(reply := self._ask([b"SWAPDB", b"0", b"0"], 0), CommandFailed):
-                raise StoreError("Redis cannot write its log: %s" % reply)
+            self._ask([b"SWAPDB", b"0", b"0"], 0)
             self._log.seek(0, os.SEEK_END)
             self._log_database = 0
+        self._require_complete_log()
+
+    def _require_complete_log(self) -> None:
+        """On a full disk, the server acknowledges a write that is missing from its log, and then refuses PING."""
+        if isinstance(reply := self._ask([b"PING"], self._database), CommandFailed):
+            raise StoreError("Redis cannot write its log: %s" % reply)
 
     def flush(self) -> None:
         """Sync the log. Once it has outgrown the data, have the server replace it in the background."""

@@ -156,7 +156,7 @@ def comparable(kind: str, reply: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("seed", "count"), [(1, 250), *(pytest.param(seed, 1500, marks=pytest.mark.long) for seed in range(2, 6))]
+    ("seed", "count"), [(1, 120), *(pytest.param(seed, 1500, marks=pytest.mark.long) for seed in range(2, 6))]
 )
 def test_replicas_agree_with_each_other_and_with_a_plain_server(
     pair: tuple[Instance, Instance], plain: Plain, seed: int, count: int

@@ -159,6 +159,17 @@ def test_a_script_keeps_its_flags(one: Instance) -> None:
         client.call(b"EVAL", b"#!lua flags=no-writes\nredis.call('set', 'a', 1)", b"0")
 
 
+def test_a_script_cannot_hide_its_changes(one: Instance) -> None:
+    assert one.run("EVAL redis.set_repl(redis.REPL_NONE)return(redis.call('incr','n')) 0") == 1
+    assert one.store.capture().update
+
+
+@pytest.mark.long
+def test_a_change_that_is_too_large_is_not_reported_as_no_change(one: Instance) -> None:
+    with pytest.raises(ConnectionLost):
+        one.store.call(NOW_US, *words("EVAL redis.call('set','a',string.rep('x',2^26)) 0"))
+
+
 def test_commands_whose_replies_are_never_read_belong_to_the_request(one: Instance) -> None:
     one.store.call(NOW_US, b"SET", b"large", bytes(1 << 20))
     with one.connect() as client:
@@ -235,7 +246,7 @@ def test_the_flushed_files_can_be_rescued_also_after_the_log_was_replaced(
     one.service.kill_databases()
     with pytest.raises(ConnectionLost):
         one.store.capture()
-    (tmp_path / offline.STORES).mkdir()
+    (tmp_path / offline.STORES / "outside").mkdir(parents=True)
     subprocess.run(["cp", "-a", one.data_directory, tmp_path / offline.STORES / "redis"], check=True)
     with running_instance(shim_library) as rescuer:
         rescuer.service.kill_databases()
