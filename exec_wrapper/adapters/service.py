@@ -155,7 +155,7 @@ class Service:
                 kept += process.process_ids()[: None if process.spec.is_stateless else 1]
         process_table.kill_all([one for one in self._paused if one not in kept])
         self._paused = [one for one in self._paused if one in kept]
-        self.lacks_workers = True
+        self.lacks_workers = bool(self._application)
 
     def pause_application(self) -> None:
         """Keep the application from running until `resume_application`."""

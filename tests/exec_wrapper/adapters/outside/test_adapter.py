@@ -88,7 +88,7 @@ def test_what_a_request_does_not_wait_for_belongs_to_it(cell: Cell) -> None:
 
 
 def test_a_request_that_fails_or_is_rewound_sends_nothing(cell: Cell) -> None:
-    for failure in ("os.abort()", "os.mkfifo(DATA / 'pipe')", "smtp(700_000), smtp(700_000)"):
+    for failure in ("os._exit(1)", "os.mkfifo(DATA / 'pipe')", "smtp(700_000), smtp(700_000)"):
         reply, update = cell.order(request(f"smtp(), {failure}"))
         assert (reply.split()[1][:1], update) == (b"5", b"")
     assert cell.run("sendmail(900_000)") == "65"
@@ -175,7 +175,7 @@ def test_an_abandoned_effect_keeps_its_prefix_on_every_kind_of_replica(cell: Cel
 
 
 def test_a_replay_that_crashes_after_an_effect_is_abandoned(cell: Cell) -> None:
-    parked = cell.submit(request(f"write('pending'), call('{PAY}', 'x'), write('late'), os.abort()"))
+    parked = cell.submit(request(f"write('pending'), call('{PAY}', 'x'), write('late'), os._exit(1)"))
     cell.claim(parked.id, 0)
     assert b"X-Spare-Error: interrupted" in cell.resume(parked, PAID).body
     assert cell.run("(DATA / 'pending').exists(), (DATA / 'late').exists()") == "(True, False)"
