@@ -198,8 +198,8 @@ class GenericAdapter:
         if isinstance(work, http.HttpReply):
             return self._carry_out(self._ledger.fail(execution, work), context)
         disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
-        for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-            with self._strays.held():
+        with self._strays.held():
+            for attempts_left in reversed(range(_ATTEMPTS_MAX)):
                 self._prepare_service()
                 reply, update = self._attempt(work, execution)
                 may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
@@ -211,6 +211,7 @@ class GenericAdapter:
                 self._strays.expect()
                 self.rewind(context.sequence)
                 execution = cast(Execution, self._ledger.begin(payload, context))
+        self._service.resume_application()
         self._failures.count(reply)
         if disturbed and disturbed != update:
             own, places = set(self._places(update)), self._places(disturbed)
@@ -263,18 +264,18 @@ class GenericAdapter:
         return verdict
 
     def _interrupt(self, needs_changes: bool) -> bytes:
-        """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left."""
+        """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left.
+
+        The application stays paused, because the start of a new worker would look like a timer's write.
+        """
         self._service.kill_callers()
         self._exits.has_used_workers = False
-        try:
-            self._end_statements()
-            if not self._service.are_databases_running():
-                raise RequestFailed("a database has exited")
-            changes = self._state.peek() if needs_changes else b""
-            self._discard()
-            return changes
-        finally:
-            self._service.resume_application()
+        self._end_statements()
+        if not self._service.are_databases_running():
+            raise RequestFailed("a database has exited")
+        changes = self._state.peek() if needs_changes else b""
+        self._discard()
+        return changes
 
     def _carry_out(self, verdict: Verdict, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
         """Make the changes of a verdict, while the stores hold none of the service. An idle poll touches nothing."""
@@ -390,7 +391,9 @@ class GenericAdapter:
             if isinstance(error, DiskFull):
                 self._state.revert_files()
             self._discard()
+        self._service.resume_application()
         self._start_application()
+        self._strays.remember_writer()  # Nothing is left of what it has written.
         return next(reply for kind, reply in _ERROR_REPLIES.items() if isinstance(error, kind))
 
     def _end_statements(self) -> None:

@@ -26,6 +26,7 @@ class Strays:
         self._notify = notify
         self._writer = _UNKNOWN
         self._expected_until_s = 0.0
+        self._is_in_block = False
         self._checked_s = 0.0
         self._reported: Dict[str, float] = {}
 
@@ -37,14 +38,17 @@ class Strays:
     def expect(self) -> None:
         """Take precautions from now on."""
         self._expected_until_s = time.monotonic() + MEMORY_S
+        self._shim.hold_timers(self._is_in_block)
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """If stray changes are expected, have the application's timers fire after the block."""
+        """Once stray changes are expected, have the application's timers fire after the block."""
+        self._is_in_block = True
         self._shim.hold_timers(self.are_expected)
         try:
             yield
         finally:
+            self._is_in_block = False
             self._shim.hold_timers(False)
 
     def is_check_due(self) -> bool:

@@ -1,6 +1,7 @@
 """Mail and calls of a real gunicorn under the generic adapter. `Cell` fails if two replicas differ in any byte."""
 
 import json
+import logging
 import shutil
 import smtplib
 import subprocess
@@ -51,12 +52,14 @@ def shared_cell(shim_library: str) -> Iterator[Cell]:
 
 
 @pytest.fixture
-def cell(shared_cell: Cell) -> Iterator[Cell]:
+def cell(shared_cell: Cell, caplog: pytest.LogCaptureFixture) -> Iterator[Cell]:
     """Two replicas, of which one has tried to send mail and to call while it warmed up."""
+    caplog.set_level(logging.INFO)
     yield shared_cell
     assert shared_cell.deliver() == []
     assert shared_cell.active[0].state() == shared_cell.active[1].state()
-    shared_cell.active[0].take_notices()
+    assert shared_cell.notices(STRAY_CHANGE) == []
+    assert "repeating request" not in "".join(record.message for record in caplog.get_records("call"))
 
 
 @pytest.fixture
@@ -229,8 +232,8 @@ def test_the_adapter_does_not_listen_in_a_network_that_leads_somewhere(new_cell:
 def test_an_additional_lane_cannot_add_mail_to_a_write(new_cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(LANES_VARIABLE, "2")
     cell, mark = new_cell, new_cell.root / "lane-has-tried"
-    # Only the additional lane finds the stores read-only. It tries to send while the first lane executes a write.
-    is_lane = "os.statvfs(DATA).f_flag & os.ST_RDONLY"
+    # The additional lane tries to send during its warm-up, while the first lane executes a write.
+    is_lane = "os.environ['SPARE_SHIM_PAGE'].endswith('-1')"
     attempt = f"{is_lane} and (time.sleep(1), sendmail(), Path('{mark}').touch(), smtp())"
     cell.active = [replica := cell.start(cell.describe(warm_up=[Request("/?" + quote(attempt))]))]
     replica.begin_reads()
@@ -252,7 +255,8 @@ def test_a_server_that_cannot_replace_its_worker_is_restarted(new_cell: Cell) ->
 
 
 @pytest.mark.db
-@pytest.mark.parametrize("kind", ["mariadb", pytest.param("postgresql", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["mariadb", "postgresql"])
 def test_the_prefix_has_committed_rows_and_no_open_transaction(new_cell: Cell, kind: str) -> None:
     cell, description = new_cell, new_cell.describe()
     root = Path(description.run_directory).parent
