@@ -84,7 +84,7 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
     with ThreadPoolExecutor(1) as pool:
         recovery = pool.submit(cell.spare, "recover")
         until(lambda: cell.status(0)["recoveries"]["begun"] or recovery.done(), "the recovery begins")
-        _log_in(author, demo_site.administrator_password("wordpress", catalog.directory))
+        log_in(author, demo_site.administrator_password("wordpress", catalog.directory))
         address = _publish(author)
         _comment(visitor, address)
         while not recovery.done():
@@ -109,7 +109,7 @@ def test_uploaded_code_runs_and_survives_a_recovery(directory: Path, catalog: Ca
     with site_cell(directory, catalog, site) as cell:
         page = browser.new_page(base_url=f"http://{address_of(cell)}")
         page.set_default_timeout(1000 * TIMEOUT_S)
-        _log_in(page, site.secret("admin_password"))
+        log_in(page, site.secret("admin_password"))
         for kind, files in (("plugin", {"greeter.php": plugin}), ("theme", theme)):
             with zipfile.ZipFile(packed := io.BytesIO(), "w") as archive:
                 for name, text in files.items():
@@ -157,7 +157,7 @@ def _open(browser: Browser, cell: OperatedCell, wrong: list[str]) -> Page:
     return page
 
 
-def _log_in(page: Page, password: str) -> None:
+def log_in(page: Page, password: str) -> None:
     page.goto("/wp-login.php")
     assert SITE_NAME in page.title()
     # The page clears the password field when it moves the focus, shortly after loading.

@@ -1,0 +1,128 @@
+"""A dead gateway and a silent provider stop no read, and stop writes once. Beyond each limit comes a refusal."""
+
+import json
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from exec_wrapper.adapters.outside import messages
+from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from tests.outside.servers import Answer
+from tests.outside.shop_cell import CALL_TIMEOUT_S, DEADLINE_S, ShopCell, shop_cell
+from tests.vm.probe_cell import repeating
+from tests.vm.waiting import until
+
+pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+
+PROMPT_S = 2.5
+"""A reply that waits for nothing takes less, even on a busy machine. Any timeout of the shop is longer."""
+CUSTOMER = "customer@example.test"
+
+
+@pytest.fixture
+def cell(shim_library: str) -> Iterator[ShopCell]:  # noqa: F811
+    with shop_cell(shim_library) as running:
+        yield running
+
+
+def promptly(cell: ShopCell, request: str, is_direct: bool = False, **form: object) -> tuple[int, str]:
+    began_s = time.monotonic()
+    reply = cell.send(request, is_direct, **form)
+    assert time.monotonic() - began_s < PROMPT_S, (request, reply)
+    return reply
+
+
+@contextmanager
+def reading(cell: ShopCell, is_direct: bool) -> Iterator[None]:
+    statuses = []
+    with repeating(lambda: (statuses.append(promptly(cell, "GET /orders", is_direct)[0]), time.sleep(0.2))):
+        yield
+    assert set(statuses) == {200}
+    print(len(statuses), "reads, all answered")
+
+
+def test_a_dead_gateway_stops_writes_once(cell: ShopCell) -> None:
+    def is_written() -> bool:
+        status, body = promptly(cell, "POST /quotes", True, item="quote", email=CUSTOMER)
+        assert status == 200 or (status, "Nothing was changed" in body) == (503, True), body
+        return status == 200
+
+    with reading(cell, is_direct=True), ThreadPoolExecutor() as pool:
+        cell.payments.answering.clear()
+        pool.submit(cell.send, "POST /orders", item="interrupted")
+        until(lambda: cell.payments.charges, "the order is charged")
+        cell.kill_gateway()
+        began_s = time.monotonic()
+        cell.payments.answering.set()
+        until(is_written, "writes go on")
+        stopped_s = time.monotonic() - began_s
+        print(f"writes stopped for {stopped_s:.1f} s; the deadline is {DEADLINE_S:g} s")
+        assert abs(stopped_s - DEADLINE_S) < PROMPT_S
+        for number in range(3):
+            assert promptly(cell, "POST /orders", True, item=f"refused {number}")[0] == 424
+            assert promptly(cell, "POST /carts", True, item=f"cart {number}")[0] == 200
+        until(lambda: "no gateway" in cell.spare("status", codes=(0, 1, 2, 3)), "status says why mail waits")
+        assert (cell.relay.mails, len(cell.payments.charges)) == ([], 1)
+
+        cell.start_gateway()
+        until(lambda: cell.relay.mails, "the quote arrives")
+        assert cell.send("POST /orders", item="later")[0] == 200
+    assert (cell.rows()["interrupted"]["state"], len(cell.payments.charges)) == ("pending", 2)
+
+
+def test_a_silent_provider_stops_writes_once(cell: ShopCell) -> None:
+    cell.payments.answering.clear()
+    with reading(cell, is_direct=False), ThreadPoolExecutor() as pool:
+        lookup = pool.submit(cell.send, "GET /prices", currency="EUR")
+        until(lambda: cell.payments.calls, "the lookup arrives")
+        assert promptly(cell, "POST /carts", item="during a lookup")[0] == 200
+        assert lookup.result()[0] == 424
+
+        order = pool.submit(cell.send, "POST /orders", item="unanswered")
+        until(lambda: cell.payments.charges, "the order is charged")
+        began_s = time.monotonic()
+        assert cell.send("POST /carts", item="during an effect")[0] == 200
+        stopped_s = time.monotonic() - began_s
+        print(f"writes stopped for {stopped_s:.1f} s; the call's timeout is {CALL_TIMEOUT_S} s")
+        assert stopped_s < CALL_TIMEOUT_S + PROMPT_S
+        assert order.result()[0] == 424
+        for number in range(3):
+            assert promptly(cell, "POST /orders", item=f"refused {number}")[0] == 424
+    assert (cell.rows()["unanswered"]["state"], len(cell.payments.charges)) == ("pending", 1)
+
+
+def require_refusal(reply: tuple[int, str], status: int, words: str) -> None:
+    print(reply[0], reply[1].strip())
+    assert (reply[0], words in reply[1]) == (status, True)
+
+
+def test_each_limit_has_a_refusal(cell: ShopCell) -> None:
+    assert cell.send("GET /prices", currency=",".join(["EUR"] * messages.CALLS_MAX))[0] == 200
+    currencies = ",".join(["EUR"] * (messages.CALLS_MAX + 1))
+    require_refusal(cell.send("GET /prices", currency=currencies), 508, "more than 16 outside calls")
+    require_refusal(cell.send("POST /orders", item="a", note="x" * messages.RECORD_BYTES_MAX), 507, "exceed 4 MiB")
+    cell.payments.answer = lambda call: Answer(body=bytes(messages.ANSWER_BYTES_MAX + 1))
+    require_refusal(cell.send("GET /prices", currency="EUR"), 424, "512 KiB")
+    line = "x" * 70 + "\n"
+    too_large = line * (messages.ITEM_BYTES_MAX // len(line))
+    require_refusal(cell.send("POST /quotes", email=CUSTOMER, text=too_large), 424, "at most 10485760 bytes")
+    assert (cell.payments.charges, cell.relay.mails) == ([], [])
+
+    cell.kill_gateway()
+    large = line * (messages.OUTBOX_BYTES_MAX // 15 // len(line))
+    assert {cell.send("POST /quotes", True, email=CUSTOMER, text=large)[0] for _ in range(14)} == {200}
+    require_refusal(cell.send("POST /quotes", True, email=CUSTOMER, text=large), 424, "outbox is full")
+    assert len(json.loads(cell.spare("outbox", "list", "-o", "json"))["items"]) == 14
+
+    assert {cell.send("GET /prices", True, currency="EUR")[0] for _ in range(messages.PARKED_MAX)} == {504}
+    require_refusal(cell.send("GET /prices", True, currency="EUR"), 503, "64 requests are waiting")
+
+
+def test_calls_beyond_the_rate_limit_are_not_made(shim_library: str) -> None:  # noqa: F811
+    with shop_cell(shim_library, per_minute=2) as cell:
+        assert [cell.send("POST /orders", item=item)[0] for item in "ab"] == [200, 200]
+        require_refusal(promptly(cell, "POST /orders", item="c"), 424, "per_minute")
+        assert len(cell.payments.charges) == 2

@@ -1,0 +1,93 @@
+"""A site without rules gains mail and outside calls by an ordinary upgrade, and keeps its data."""
+
+import json
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from benchmarks.sites.client import Client, FlowFailed, send_to
+from benchmarks.sites.outside_costs import SENDER, create_shop
+from images.catalog import Catalog
+from images.services.schema import File
+from replica_manager.admin.services.site import Site
+from replica_manager.config.loader import load
+from replica_manager.lab.cell import LocalCell, loopback_members
+from replica_manager.lab.loopback_ports import free_port
+from tests.outside.servers import MailServer, PaymentServer
+from tests.outside.shop_cell import require_secrets_only_in_the_gateway
+from tests.upgrade.recordings import unpack_program
+from tests.vm.probe_cell import repeating
+from tests.vm.site_cell import spare
+from tests.vm.test_moving import CELL
+from tests.vm.waiting import until
+
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+
+COMPILE = """\
+import dataclasses, sys, msgspec
+from images.services.compiler import compile_description
+from images.services.schema import ServiceDescription
+
+compiled = compile_description(msgspec.toml.decode(sys.stdin.read(), type=ServiceDescription))
+processes = [dataclasses.replace(process, preload=False) for process in compiled.processes]
+print(dataclasses.replace(compiled, processes=processes).to_json())
+"""
+QUOTE = {"item": "quote", "email": "customer@example.test"}
+
+
+def with_release_0_2_0(site: Site) -> Site:
+    """Let the image run that release's wrapper and adapter. Its shim is not recorded, and the shop needs none."""
+    program, text = unpack_program(3, site.directory / "release"), (site.directory / "service.toml").read_text()
+    compiled = subprocess.check_output([sys.executable, "-c", COMPILE], input=text, cwd=program, text=True)
+    files = [
+        File("/opt/release/exec_wrapper", source="release/exec_wrapper"),
+        File("/opt/spare/lib/sitecustomize.py", content="import sys; sys.path.insert(0, '/opt/release')"),
+        File("/etc/spare/service.json", content=compiled),
+    ]
+    return replace(site, description=msgspec.structs.replace(site.description, file=[*site.description.file, *files]))
+
+
+@pytest.mark.parametrize("release", ["0.2.0", "today"])
+@pytest.mark.parametrize("command", ["image roll", "service upgrade"])
+def test_a_site_gains_mail_and_keeps_its_data(directory: Path, catalog: Catalog, release: str, command: str) -> None:
+    place, port = directory / str(time.monotonic_ns()), free_port()
+    secrets, file = catalog.directory / ".secrets" / "shop", place / "site" / "spare.toml"
+    rest = f'[gateway]\naddress = "127.0.0.1:{port}"\n' + loopback_members(is_http=True)
+
+    def use(site: Site) -> None:
+        text = CELL.format(image=site.build(catalog).image_id, images=catalog.directory)
+        file.write_text(text.replace('"run"', f'"/dev/shm/spare-mail-{port}"') + rest)
+
+    old = create_shop(file.parent, secrets, "")
+    use(with_release_0_2_0(old) if release == "0.2.0" else old)
+    with PaymentServer(place) as payments, MailServer(place) as relay, LocalCell(load(file)).running() as cell:
+        direct = Client(send_to(cell.client_addresses[0]))
+        for number in range(10):
+            direct.post("/carts", {"item": f"cart {number}"})
+        if release == "0.2.0":
+            with pytest.raises(FlowFailed, match="Connection refused"):
+                direct.post("/quotes", QUOTE)
+        else:
+            direct.post("/quotes", QUOTE)  # Its mail waits for a gateway.
+        rows = json.loads(direct.get("/orders").body)
+
+        new = create_shop(place / "new", secrets, relay.section(SENDER) + payments.rules())
+        (old.directory / "service.toml").write_bytes((new.directory / "service.toml").read_bytes())
+        use(new)
+        with repeating(*[lambda: direct.post("/carts", {})] * (command == "image roll")):
+            print(spare(cell, *command.split(), *["--yes"] * (command == "service upgrade")))
+        print(spare(cell, "cell", "up"))
+
+        client = Client(send_to(("127.0.0.1", port)))
+        assert json.loads(client.get("/orders?count=-1").body)[-len(rows) :] == rows
+        order = json.loads(client.post("/orders", QUOTE).body)
+        assert [charge["id"] for charge in payments.charges] == [order["charge"]]
+        subjects = {f"Receipt {order['id']}", *["Quote 11"] * (release == "today")}
+        until(lambda: {mail.message["Subject"] for mail in relay.mails} == subjects, "the mail arrives")
+        spare(cell, "checkpoint")
+        require_secrets_only_in_the_gateway(cell, new, order["charge"], new.build(catalog).directory / "rootfs.tar")
