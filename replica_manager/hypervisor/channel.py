@@ -29,13 +29,13 @@ _LISTENING_FLAG: Final = 0x10000
 """`__SO_ACCEPTCON` in the flags of /proc/net/unix. Source: Linux, include/linux/net.h."""
 
 
-def is_listening(path: Path) -> bool:
-    """Return whether a process in this network namespace listens on the Unix socket `path`.
+def is_listening(path: Path, pid: int | None = None) -> bool:
+    """Return whether a process listens on the Unix socket `path`, in the network namespace of `pid` or in this one.
 
     This reads /proc instead of connecting, because a test connection would use up the only one that a wrapper expects.
     """
     wanted = str(path)
-    with contextlib.suppress(FileNotFoundError), Path("/proc/net/unix").open() as table:
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/{pid or 'self'}/net/unix") as table:
         for line in table:
             fields = line.rstrip("\n").split(maxsplit=7)
             if len(fields) == 8 and fields[7] == wanted and int(fields[3], 16) & _LISTENING_FLAG:

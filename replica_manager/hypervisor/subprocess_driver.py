@@ -243,7 +243,7 @@ class SubprocessHypervisor:
             return
         what = f"Domain {child.spec.domain_id} did not listen on {child.spec.channel_path}"
         await _until(
-            lambda: child.pid is None or child.is_ending or is_listening(child.spec.channel_path),
+            lambda: child.pid is None or child.is_ending or is_listening(child.spec.channel_path, child.pid),
             self._start_timeout_s,
             what,
             _LISTENING_POLL_INTERVAL_S,
