@@ -181,7 +181,7 @@ def _cell_text(site: Site, mode: str, deadline_s: int) -> str:
         "hypervisor": {"driver": "subprocess", "isolation": "none", "cpu_weight_background": 1.0},
         "gateway": {"address": f"127.0.0.1:{free_port()}", "service": site.directory},
         "recovery": {"dissent_interval_s": 1},
-        "timeouts": {"stall_start_ms": 5000, "crash_ms": 2000 if mode == "spare" else None},
+        "timeouts": {"boot_ms": 120_000, "stall_start_ms": 5000, "crash_ms": 2000 if mode == "spare" else None},
         "limits": {"request_bytes_max": 12_000_000 if mode == "spare" else None},
     }
     members = loopback_members(is_http=True) if mode == "spare" else byzantine_members(is_http=True)
