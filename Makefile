@@ -6,7 +6,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki tests/vm/probe_site
 IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres \
-  wordpress mediawiki django redmine git webdav node soul
+  wordpress mediawiki django django-jobs redmine git webdav node soul
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
 .PHONY: help setup images deb demo test test-long check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean

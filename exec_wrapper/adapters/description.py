@@ -130,6 +130,21 @@ class Periodic:
 
 
 @dataclass(frozen=True)
+class Worker:
+    """Runs the jobs in some Redis queues."""
+
+    command: Command
+    """Has the worker's name. With a preset, its command line is only the argument of the preset's runner."""
+    preset: str
+    """One of "rq", "celery" and "sidekiq", or empty if the command takes a job from its queue itself."""
+    queues: List[str]
+    """Their names in the preset's library, or else their keys. The most urgent is first."""
+    take_from: str = "left"
+    attempts_max: int = 3
+    retry_s: int = 10
+
+
+@dataclass(frozen=True)
 class Step:
     """A setup step of the image build: a script for `sh -e`."""
 
@@ -205,6 +220,7 @@ class Description:
     """The IPv4 address that `/etc/hosts` gives for the hosts of `outside`. The adapter adds it to `lo`."""
     outside_certificate: str = ""
     """A PEM file with the certificate for those hosts and its key. Empty if no rule uses HTTPS."""
+    workers: List[Worker] = field(default_factory=list)
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -15,6 +15,10 @@ class WorkerCrashed(RequestFailed):
     """Raised when a worker or a command has died, and the service's processes are otherwise intact and idle."""
 
 
+class JobFailed(WorkerCrashed):
+    """Raised when the command of a `[[worker]]` fails. The message is equal on all replicas, and becomes the reply."""
+
+
 class BarrierRejected(RequestFailed):
     """Raised when the service answers the barrier probe with a 4xx status: the path in the description is wrong."""
 

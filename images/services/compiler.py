@@ -175,6 +175,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         framings=list(service.replies.framing),
         restart_after=service.restart_after,
         has_own_network=True,
+        workers=list(_workers(service)),
         outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
         gateway_keys=list(gateway_keys),
         outside_address=outside.ADDRESS if service.outside else guest.Description.outside_address,
@@ -330,3 +331,13 @@ def _request(service: ServiceDescription, path: str) -> guest.Request:
 def _periodic(service: ServiceDescription, periodic: Periodic) -> guest.Periodic:
     request = None if periodic.path is None else _request(service, periodic.path)
     return guest.Periodic(periodic.path or shlex.join(periodic.command), periodic.every_s, request, periodic.command)
+
+
+def _workers(service: ServiceDescription) -> Iterator[guest.Worker]:
+    web = service.gunicorn or service.rack or service.node
+    for one in service.worker:
+        app = one.app or ("config/environment.rb" if one.preset == "sidekiq" else "")
+        directory = one.directory or (web.directory if web else "/")
+        line = [app] if one.preset else one.command
+        command = guest.Command(one.name, line, one.user, {}, directory, service.request_timeout_s * 1000)
+        yield guest.Worker(command, one.preset or "", one.queue_names, one.take_from, one.attempts_max, one.retry_s)

@@ -222,6 +222,31 @@ class Periodic(Struct, frozen=True):
     """Instead of `path`: the name of a management command, and its arguments."""
 
 
+class Worker(Struct, frozen=True):
+    """Runs the jobs in some Redis queues, each as one ordered request."""
+
+    name: ImageName
+    preset: Literal["rq", "celery", "sidekiq"] | None = None
+    app: Line | None = None
+    """What the preset loads: a module for RQ, the application for Celery, a Ruby file for Sidekiq."""
+    command: list[Line] = []
+    """Instead of `preset`: a program that takes one job from its queue, runs it and exits."""
+    queues: Annotated[list[Line], Meta(max_length=32)] = []
+    """The most urgent is first. With `command`, these are the keys of Redis lists."""
+    take_from: Literal["left", "right"] = "left"
+    """The end of a list from which `command` takes a job."""
+    user: UserName = SERVICE_USER
+    directory: GuestDirectory | None = None
+    attempts_max: Annotated[int, Meta(ge=1, le=100)] = 3
+    retry_s: Annotated[int, Meta(ge=1, le=3600)] = 10
+    """The wait after a job's first failure. It doubles with each further one."""
+
+    @property
+    def queue_names(self) -> list[str]:
+        """`queues`, or the default queue of the preset's library."""
+        return self.queues or ["celery" if self.preset == "celery" else "default"]
+
+
 class Mail(Struct, frozen=True):
     """How the gateway delivers the service's mail. None of this enters the image."""
 
@@ -312,11 +337,12 @@ class ServiceDescription(Struct, frozen=True):
     mail: Mail | None = None
     outside: list[Outside] = []
     redis: Redis | None = None
+    worker: list[Worker] = []
 
     @property
     def has_rules(self) -> bool:
         """Whether the service needs a gateway."""
-        return self.mail is not None or bool(self.outside)
+        return self.mail is not None or bool(self.outside) or bool(self.worker)
 
 
 # -- the shipped descriptions --------------------------------------------------------------------------------

@@ -37,4 +37,17 @@ def _accept_and_reseed(listener: socket.socket) -> Any:
     return connection
 
 
+class _CeleryFinder:
+    """Makes Celery's messages independent of the sending process. It finds no module, but sees Celery being loaded."""
+
+    @staticmethod
+    def find_spec(name: str, *_: Any) -> None:
+        if name == "celery.app.base":
+            # Each message has a reply address, which Celery derives from a memory address and a network address.
+            __import__("kombu.common").common.oid_from = lambda *_, **__: "spare"
+            # A process declares a queue only once, even if the request that has declared it is undone.
+            __import__("kombu.entity").entity.Queue.can_cache_declaration = False
+
+
 socket.socket.accept = _accept_and_reseed  # type: ignore[method-assign,assignment]
+sys.meta_path.insert(0, _CeleryFinder)

@@ -80,6 +80,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work, _check_reads):
         rule(service, report)
     _check_redis(service, report)
+    _check_workers(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_outside(service, path.parent, report)
@@ -192,6 +193,7 @@ def _check_names(service: ServiceDescription, report: Report) -> None:
         "secrets": service.secrets,
         "process": [process.name for process in service.process],
         "command": [command.name for command in service.command],
+        "worker": [worker.name for worker in service.worker],
     }
     for key, names in lists.items():
         for index in _repeated(names):
@@ -233,6 +235,27 @@ def _check_work(service: ServiceDescription, report: Report) -> None:
         elif periodic.command and periodic.command[0] not in commands and not report.is_partial:
             name = periodic.command[0]
             report.error((*path, "command"), f"there is no [[command]] `{name}`", did_you_mean(name, commands))
+
+
+def _check_workers(service: ServiceDescription, report: Report) -> None:
+    if service.worker and service.redis is None and not report.is_partial:
+        report.error(("worker", 0), "a worker takes its jobs from Redis", "add [redis]")
+    watched: set[tuple[str | None, str]] = set()
+    for index, worker in enumerate(service.worker):
+        path: KeyPath = ("worker", index)
+        uses = tuple((*path, key) for key in ("preset", "command", "queues", "app"))
+        if (worker.preset is None) == (not worker.command):
+            report.error(path, "needs either `preset` or `command`", uses=uses)
+        elif worker.command and not worker.queues:
+            report.error(path, "needs `queues`", "list the keys of the Redis lists that hold the jobs", uses=uses)
+        elif worker.preset == "celery" and worker.app is None:
+            report.error(path, "needs `app`", "write what you pass to `celery --app`", uses=uses)
+        elif report.is_given((*path, unused := "app" if worker.command else "take_from")):
+            report.error((*path, unused), f"has no effect with `{'command' if worker.command else 'preset'}`")
+        for queue in worker.queue_names:
+            if (worker.preset, queue) in watched:
+                report.error(path, f"the queue `{queue}` is listed twice", "give each queue to one worker", uses=uses)
+            watched.add((worker.preset, queue))
 
 
 def _check_reads(service: ServiceDescription, report: Report) -> None:

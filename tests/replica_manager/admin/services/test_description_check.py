@@ -17,6 +17,7 @@ PHP = '[php]\nroot = "/srv/shop"\n'
 NODE = '[node]\ndirectory = "/srv"\nscript = "a.js"\n'
 READS = TOP + 'reads = ["/"]\n'
 PROCESS = '[[process]]\nname = "a"\ncommand = ["a"]\n'
+WORKER = TOP + PHP + '[redis]\n[[worker]]\nname = "a"\n'
 REFERENCE = Path(__file__).parents[4] / "docs" / "reference" / "service-description.md"
 
 
@@ -79,6 +80,13 @@ def written(directory: Path, text: str) -> Path:
         (TOP + PHP + "[[periodic]]\nevery_s = 5", 5, "either `path` or `command`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\ncommand = ["a"]', 7, "no [[command]] `a`"),
         (TOP + PHP + '[[periodic]]\nevery_s = 5\npath = "/a"\n' * 2, 8, "the same work"),
+        (TOP + PHP + '[[worker]]\nname = "a"\npreset = "rq"', 5, "add [redis]"),
+        (WORKER, 6, "either `preset` or `command`"),
+        (WORKER + 'preset = "resque"', 8, "sidekiq"),
+        (WORKER + 'preset = "celery"', 6, "needs `app`"),
+        (WORKER + 'command = ["a"]', 6, "needs `queues`"),
+        (WORKER + 'preset = "rq"\ntake_from = "right"', 9, "no effect with `preset`"),
+        (WORKER + 'preset = "rq"\n[[worker]]\nname = "b"\npreset = "rq"', 9, "`default` is listed twice"),
         (TOP + "memory_mib =\N{NO-BREAK SPACE}512\n" + PHP, 3, "no-break space"),
     ],
 )

@@ -1,0 +1,97 @@
+"""Where RQ, Celery, Sidekiq and a custom command keep their jobs in Redis, and what a job says about itself. No I/O.
+
+A service can put anything into a queue, so every function here accepts any bytes as a job.
+"""
+
+import json
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any, Dict, List, NamedTuple
+
+from exec_wrapper.adapters.description import Worker
+
+RQ, CELERY, SIDEKIQ, CUSTOM = "rq", "celery", "sidekiq", ""
+_RUNNERS = Path(__file__).with_name("runners")
+_PROGRAMS = {
+    RQ: ["python3", str(_RUNNERS / "run_rq.py")],
+    CELERY: ["python3", str(_RUNNERS / "run_celery.py")],
+    SIDEKIQ: ["ruby", str(_RUNNERS / "run_sidekiq.rb")],
+    CUSTOM: [],
+}
+_CELERY_PRIORITIES = (b"", b"\x06\x163", b"\x06\x166", b"\x06\x169")
+"""Celery has one list for each of four ranges of priorities. These end their keys."""
+
+
+class Queue(NamedTuple):
+    """A Redis list of jobs."""
+
+    key: bytes
+    is_reversed: bool
+    """Whether the next job is the last element of the list, and not the first."""
+
+
+def command_line(worker: Worker) -> List[str]:
+    """Return the command that runs one job."""
+    return [*_PROGRAMS[worker.preset], *worker.command.command]
+
+
+def queues(worker: Worker) -> List[Queue]:
+    """Return the worker's queues, the most urgent first."""
+    names = [name.encode() for name in worker.queues]
+    if worker.preset == CELERY:
+        return [Queue(name + priority, True) for priority in _CELERY_PRIORITIES for name in names]
+    if worker.preset == SIDEKIQ:
+        return [Queue(b"queue:" + name, True) for name in names]
+    if worker.preset == RQ:
+        return [Queue(b"rq:queue:" + name, False) for name in names]
+    return [Queue(name, worker.take_from == "right") for name in names]
+
+
+def schedules(worker: Worker) -> Dict[bytes, Queue]:
+    """Return the sorted sets in which the service puts jobs for later, each with the queue that they are for.
+
+    The score of a job is the time at which it is due, in seconds.
+    """
+    if worker.preset == CELERY:
+        return {}
+    if worker.preset == SIDEKIQ:
+        return dict.fromkeys((b"schedule", b"retry"), queues(worker)[0])
+    pattern = b"rq:scheduled:%s" if worker.preset == RQ else b"%s:delayed"
+    return {pattern % worker.queues[index].encode(): queue for index, queue in enumerate(queues(worker))}
+
+
+def destination(worker: Worker, job: bytes, default: Queue) -> Queue:
+    """Return the queue for a job from one of the `schedules`. All queues of Sidekiq share theirs."""
+    name = _text(job, "queue") if worker.preset == SIDEKIQ else ""
+    return Queue(b"queue:" + name.encode(errors="replace"), True) if name else default
+
+
+def not_before_us(worker: Worker, job: bytes) -> int:
+    """Return when a job in a queue is due, or 0. Celery queues a job with a countdown at once."""
+    try:
+        moment = datetime.fromisoformat(_text(job, "headers", "eta") if worker.preset == CELERY else "")
+        return round(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp() * 1_000_000)
+    except (ValueError, OverflowError):
+        return 0
+
+
+def title(worker: Worker, job: bytes) -> str:
+    """Return the name and id that the library has given to a job. Its arguments may be private, and are left out."""
+    if worker.preset == RQ:
+        return job.decode(errors="replace")
+    if worker.preset == CELERY:
+        return "%s %s" % (_text(job, "headers", "task"), _text(job, "headers", "id"))
+    if worker.preset == SIDEKIQ:
+        return "%s %s" % (_text(job, "wrapped") or _text(job, "class"), _text(job, "jid"))
+    return ""
+
+
+def _text(job: bytes, *path: str) -> str:
+    """Return the string at `path` in a JSON document; empty if there is none."""
+    try:
+        value: Any = json.loads(job)
+        for name in path:
+            value = value[name]
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return ""
+    return value if isinstance(value, str) else ""

@@ -1,0 +1,176 @@
+"""Executes the gateway's `work` messages. Each takes one step for one worker, and names that step with a token.
+
+Taking a job from its queue and the job's changes are one update, and an attempt that fails is undone. A job therefore
+commits once. An attempt can fail in ways that leave no update at all, for example if the replicas disagree about it.
+So a failure is counted by a request of its own, which the gateway orders and which runs none of the service's code.
+"""
+
+import hashlib
+import json
+import logging
+import re
+from dataclasses import replace
+from functools import partial
+from typing import Callable, Dict, List, Sequence
+
+from exec_wrapper.adapters import http_messages as http
+from exec_wrapper.adapters.description import Command, Worker
+from exec_wrapper.adapters.errors import JobFailed
+from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
+from exec_wrapper.adapters.stores.store import StoreError
+from exec_wrapper.adapters.workers import layouts
+from exec_wrapper.adapters.workers.queues import Call, DeadJob, DeadList, Job, WorkerQueues
+from exec_wrapper.protocol.wire import JOB_DEAD, Notice
+from exec_wrapper.service_adapter import RequestContext
+
+_logger = logging.getLogger(__name__)
+
+RunCommand = Callable[[Command, Sequence[str], str, RequestContext, int], http.HttpReply]
+INTERRUPTED = "interrupted after an outside call that may have taken effect"
+RETRY_S_MAX = 3600
+"""The wait before the next attempt stops doubling here."""
+_DUE = "due"
+"""The token of the step that moves due jobs to their queues. That of reporting a dead job is the job's id."""
+_OUTPUT_BYTES_MAX = 16 << 20
+_LOGGED_BYTES_MAX = 8192
+_TEXT_CHARACTERS_MAX = 300
+
+
+class Workers:
+    """The workers of a description."""
+
+    def __init__(
+        self, workers: Sequence[Worker], call: Call, run_command: RunCommand, notify: Callable[[Notice], None]
+    ) -> None:
+        """`call` takes the agreed time and a Redis command. `run_command` is that of `Service`."""
+        self._workers = {worker.command.name: worker for worker in workers}
+        self._call = call
+        self._run_command = run_command
+        self._notify = notify
+
+    def waiting(self, timestamp_us: int) -> Dict[str, str]:
+        """Return the token of the next step of each worker that has one. Changes nothing."""
+        tokens = {name: self._next(worker, timestamp_us) for name, worker in self._workers.items()}
+        return {name: token for name, token in tokens.items() if token}
+
+    def work(self, name: str, token: str, failure: str, context: RequestContext) -> http.HttpReply:
+        """Take the step `token`, or count its `failure`, unless the step is past. The reply has the next token.
+
+        Raises:
+            RequestFailed: the step has failed, and the caller must undo it.
+        """
+        worker = self._workers.get(name)
+        if worker is None:
+            return http.error_reply(404, "unknown-worker", "The service has no worker %r." % name)
+        try:
+            self._step(worker, token, _printable(failure), context)
+        except StoreError as error:
+            raise JobFailed(_printable("Redis has refused a command: %s" % error)) from error
+        body = json.dumps({"next": self._next(worker, context.timestamp_us)})
+        return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [body.encode()])
+
+    def dead_list(self, timestamp_us: int) -> DeadList:
+        """Return the dead list for a request with this time."""
+        return DeadList(partial(self._call, timestamp_us))
+
+    def _queues(self, worker: Worker, timestamp_us: int) -> WorkerQueues:
+        return WorkerQueues(worker, partial(self._call, timestamp_us), timestamp_us)
+
+    def _next(self, worker: Worker, timestamp_us: int) -> str:
+        queues = self._queues(worker, timestamp_us)
+        try:
+            dead_id = self.dead_list(timestamp_us).next_unreported(worker.command.name)
+            return dead_id or (_DUE if queues.has_due_jobs() else next((job.token for job in queues.heads()), ""))
+        except StoreError as error:  # The service has put a value of another type under one of the keys.
+            _logger.warning("worker %r cannot read its queues: %s", worker.command.name, error)
+            return ""
+
+    def _step(self, worker: Worker, token: str, failure: str, context: RequestContext) -> None:
+        now_us = context.timestamp_us
+        queues, dead_list = self._queues(worker, now_us), self.dead_list(now_us)
+        if token == _DUE:
+            queues.queue_due_jobs()
+        elif token and token == dead_list.next_unreported(worker.command.name):
+            dead_list.mark_reported(worker.command.name)
+            dead = dead_list.find(token)
+            if dead is not None and not failure:
+                self._report(worker, dead, context)
+        # A more urgent job may have arrived while this one was parked. A custom command would take that one instead.
+        for job in queues.heads()[: None if worker.preset else 1]:
+            if job.token != token:
+                continue
+            if failure:
+                self._count_failure(worker, job, failure, context)
+            elif (due_us := layouts.not_before_us(worker, job.content)) > now_us:
+                queues.postpone(job, due_us, _new_id(context))
+            else:
+                self._attempt(worker, job, context)
+
+    def _attempt(self, worker: Worker, job: Job, context: RequestContext) -> None:
+        queues, dead_list = self._queues(worker, context.timestamp_us), self.dead_list(context.timestamp_us)
+        # If the request is abandoned after an effect, its changes up to that call are kept. The job must then be in
+        # the dead list: it has left its queue, and another attempt could repeat the effect.
+        dead = _dead_job(worker, job, INTERRUPTED, context)
+        dead_list.add(dead, job.content)
+        queues.set_failures(job, 0)
+        if worker.preset:
+            queues.take(job)
+            self._run(worker, [], job.content, context)
+        else:
+            copies = queues.copies(job)
+            self._run(worker, [], b"", context)
+            if queues.copies(job) >= copies:  # It would be started again at once, for ever.
+                raise JobFailed("the command has exited with status 0, but has left the job in its queue")
+        dead_list.delete(dead)
+
+    def _count_failure(self, worker: Worker, job: Job, failure: str, context: RequestContext) -> None:
+        queues = self._queues(worker, context.timestamp_us)
+        if job.failures + 1 < worker.attempts_max:
+            wait_s = min(worker.retry_s << job.failures, RETRY_S_MAX)
+            queues.set_failures(job, job.failures + 1)
+            queues.postpone(job, context.timestamp_us + wait_s * 1_000_000, _new_id(context))
+        else:
+            queues.set_failures(job, 0)
+            queues.take(job)
+            self.dead_list(context.timestamp_us).add(_dead_job(worker, job, failure, context), job.content)
+
+    def _report(self, worker: Worker, dead: DeadJob, context: RequestContext) -> None:
+        """Tell the operator about a dead job. Also tell its library, so that nobody waits for the job's result."""
+        names = " ".join(filter(None, (dead.id, dead.title)))
+        self._notify(Notice(JOB_DEAD, "%s: %s: %s" % (dead.worker, names, dead.error)))
+        if worker.preset in (layouts.RQ, layouts.CELERY):
+            self._run(worker, [dead.error], self.dead_list(context.timestamp_us).content(dead), context)
+
+    def _run(self, worker: Worker, arguments: List[str], job: bytes, context: RequestContext) -> None:
+        command = replace(worker.command, command=layouts.command_line(worker))
+        reply = self._run_command(command, arguments, job.decode(errors="replace"), context, _OUTPUT_BYTES_MAX)
+        output = b"".join(reply.body or ())[-_LOGGED_BYTES_MAX:].decode(errors="replace").strip()
+        status = int(http.header_value(reply.header_lines, EXIT_STATUS_HEADER.lower()) or 0)
+        if output:
+            _logger.log(logging.WARNING if status else logging.INFO, "output of worker %r:\n%s", command.name, output)
+        if status:
+            # Replicas vote on this text, and the addresses of objects differ between them.
+            last_line = re.sub(r"\b0x[0-9a-f]{6,}", "0x...", output.rpartition("\n")[2])
+            raise JobFailed(_printable(last_line) or "the command has exited with status %d" % status)
+
+
+def _dead_job(worker: Worker, job: Job, error: str, context: RequestContext) -> DeadJob:
+    return DeadJob(
+        id=_new_id(context),
+        worker=worker.command.name,
+        title=_printable(layouts.title(worker, job.content))[:100],
+        attempts=job.failures + 1,
+        error=error,
+        died_us=context.timestamp_us,
+        size=len(job.content),
+        key=job.queue.key.decode(),
+        is_reversed=job.queue.is_reversed,
+    )
+
+
+def _new_id(context: RequestContext) -> str:
+    return "job-" + hashlib.sha256(b"spare job\0" + context.seed).hexdigest()[:16]
+
+
+def _printable(text: str) -> str:
+    return re.sub(r"[^ -~]", "?", text.strip()[:_TEXT_CHARACTERS_MAX])
