@@ -11,6 +11,7 @@ import os
 import time
 from collections import deque
 from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union, cast
 
@@ -23,7 +24,15 @@ from exec_wrapper.adapters.description import (
     live_directories,
     read_description,
 )
-from exec_wrapper.adapters.errors import DiskFull, Parked, RequestFailed, RequestTimeout, WorkerCrashed, WorkNotFinished
+from exec_wrapper.adapters.errors import (
+    DiskFull,
+    JobFailed,
+    Parked,
+    RequestFailed,
+    RequestTimeout,
+    WorkerCrashed,
+    WorkNotFinished,
+)
 from exec_wrapper.adapters.failures import RecentFailures
 from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
@@ -35,9 +44,14 @@ from exec_wrapper.adapters.outside.messages import MESSAGE_START
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.shim import LANES_MAX
+from exec_wrapper.adapters.stores.redis import RedisStore
+from exec_wrapper.adapters.stores.redis.protocol import CommandFailed
+from exec_wrapper.adapters.stores.redis.server import NAME as REDIS
 from exec_wrapper.adapters.stores.service_state import RestartNeeded, ServiceState, changed_places, make_store
 from exec_wrapper.adapters.stores.store import DatabaseStore, Store, StoreError, StrayChange, UnsupportedChange
 from exec_wrapper.adapters.strays import Strays
+from exec_wrapper.adapters.workers import dead_jobs
+from exec_wrapper.adapters.workers.workers import Workers
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
@@ -88,7 +102,8 @@ class GenericAdapter:
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
         self.lanes = min(configured_lanes(), LANES_MAX)
         self._lanes = Lanes(description, self._service, self._state.stores.values(), self.lanes)
-        self._keeper = Keeper(description, self._state.stores, lambda _: {}, self._notices.append)
+        self._workers = Workers(description.workers, self._call_redis, self._service.run_command, self._notices.append)
+        self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, self._notices.append)
         self._ledger = self._keeper.ledger
         self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse, self._notices.append)
         self._service.exits = self._exits
@@ -127,7 +142,12 @@ class GenericAdapter:
             is_too_large = (
                 request.startswith(PREFIX) and not step.prefix and update_bytes_max(step, 0) > self._result_bytes_max
             )
-            reply, update = (http.UPDATE_TOO_LARGE, b"") if is_too_large else self._carry_out(step, context)
+            if is_too_large:
+                reply, update = http.UPDATE_TOO_LARGE, b""
+            elif request.startswith(PREFIX) and step.reply.status == 200 and REDIS in self._state.stores:
+                reply, update = self._carry_out_with_dead_jobs(step, request, context)
+            else:
+                reply, update = self._carry_out(step, context)
         else:
             reply, update = self._perform(step, request)
             self._last_write = context if update else None
@@ -158,7 +178,7 @@ class GenericAdapter:
     def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
         """Return either the work to run or, if the service is not needed, the reply."""
         if wanted.job is not None:
-            return http.error_reply(404, "unknown-worker", "The service has no worker %r." % wanted.job.worker)
+            return partial(self._workers.work, *wanted.job)
         if wanted.payload.startswith(PREFIX):
             return self._plan_operator_request(decode_operator_request(wanted.payload))
         request = http.parse_request(wanted.payload)
@@ -289,6 +309,35 @@ class GenericAdapter:
             self._keeper.write(verdict)
             return verdict.reply, self._state.capture(context.sequence, [OUTSIDE_STORE])
 
+    def _carry_out_with_dead_jobs(
+        self, verdict: Verdict, payload: bytes, context: RequestContext
+    ) -> Tuple[http.HttpReply, bytes]:
+        """Like `_carry_out`, for an operator's request about the outbox, which also covers the dead list."""
+        _, action, ids, _ = cast(OperatorRequest, decode_operator_request(payload))
+        dead_list = self._workers.dead_list(context.timestamp_us)
+        with self._working_on_stores():
+            self._undo_strays()
+            try:
+                reply = dead_jobs.operate(dead_list, action, ids, verdict.reply, not self._ledger.is_held)
+            except CommandFailed as error:
+                self._discard()
+                return http.error_reply(500, "job-failed", "Redis has refused a command: %s" % error), b""
+            if reply.status == 200:
+                self._keeper.write(verdict)
+            update = self._state.capture(context.sequence, [REDIS, OUTSIDE_STORE])
+        if len(update) + sum(map(len, reply.body or ())) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
+            self.rewind(context.sequence)
+            return http.UPDATE_TOO_LARGE, b""
+        return reply, update
+
+    def _waiting_jobs(self, timestamp_us: int) -> Dict[str, str]:
+        if self._description.workers and not self._service.are_databases_running():
+            self._prepare_stores()
+        return self._workers.waiting(timestamp_us)
+
+    def _call_redis(self, timestamp_us: int, *command: bytes) -> object:
+        return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command)
+
     def _begin_request(self, context: RequestContext) -> None:
         """Let each database store restore the canonical order of its rows."""
         for store in self._state.stores.values():
@@ -394,6 +443,8 @@ class GenericAdapter:
         self._service.resume_application()
         self._start_application()
         self._strays.remember_writer()  # Nothing is left of what it has written.
+        if isinstance(error, JobFailed):
+            return http.error_reply(500, "job-failed", str(error))
         return next(reply for kind, reply in _ERROR_REPLIES.items() if isinstance(error, kind))
 
     def _end_statements(self) -> None:

@@ -136,6 +136,11 @@ class Ledger:
         self._last_poll = m.Message(m.LIST)
         """Used only for `report`."""
 
+    @property
+    def is_held(self) -> bool:
+        """Whether a request has the hold, so that no other may change the service's stores (G3)."""
+        return _HOLD in self._stored
+
     def begin(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:
         """Decide whether the service executes a request, and which one."""
         if payload.startswith(m.MESSAGE_START):

@@ -5,6 +5,7 @@ Out:    commands for the Redis store, and one run of a worker's command for each
 Owns:   the keys `spare:*` in Redis: the jobs that wait for their time, the counts of attempts, and the dead list.
 Never:  keeps anything in memory between requests, or starts a command while no job is due.
 
-`layouts` knows where each library keeps its jobs, `queues` moves jobs between those keys and ours, and `workers`
-executes them. The programs in `runners` run as the service, with its libraries, and import nothing of the wrapper.
+`layouts` knows where each library keeps its jobs, `queues` moves jobs between those keys and ours, `workers`
+executes them, and `dead_jobs` serves the operator. The programs in `runners` run as the service, with its libraries,
+and import nothing of the wrapper.
 """

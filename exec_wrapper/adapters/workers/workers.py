@@ -15,8 +15,9 @@ from typing import Callable, Dict, List, Sequence
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import Command, Worker
-from exec_wrapper.adapters.errors import JobFailed
+from exec_wrapper.adapters.errors import JobFailed, RequestFailed
 from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
+from exec_wrapper.adapters.stores.redis.protocol import CommandFailed
 from exec_wrapper.adapters.stores.store import StoreError
 from exec_wrapper.adapters.workers import layouts
 from exec_wrapper.adapters.workers.queues import Call, DeadJob, DeadList, Job, WorkerQueues
@@ -64,9 +65,11 @@ class Workers:
             return http.error_reply(404, "unknown-worker", "The service has no worker %r." % name)
         try:
             self._step(worker, token, _printable(failure), context)
-        except StoreError as error:
+            body = json.dumps({"next": self._next(worker, context.timestamp_us)})
+        except CommandFailed as error:
             raise JobFailed(_printable("Redis has refused a command: %s" % error)) from error
-        body = json.dumps({"next": self._next(worker, context.timestamp_us)})
+        except StoreError as error:
+            raise RequestFailed(str(error)) from error
         return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [body.encode()])
 
     def dead_list(self, timestamp_us: int) -> DeadList:
@@ -81,7 +84,7 @@ class Workers:
         try:
             dead_id = self.dead_list(timestamp_us).next_unreported(worker.command.name)
             return dead_id or (_DUE if queues.has_due_jobs() else next((job.token for job in queues.heads()), ""))
-        except StoreError as error:  # The service has put a value of another type under one of the keys.
+        except CommandFailed as error:  # The service has put a value of another type under one of the keys.
             _logger.warning("worker %r cannot read its queues: %s", worker.command.name, error)
             return ""
 

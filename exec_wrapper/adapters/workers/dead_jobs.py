@@ -1,0 +1,39 @@
+"""Adds the dead jobs to the operator's requests about the outbox, in which they are failed items of the kind "job"."""
+
+import json
+from typing import Dict, Sequence
+
+from exec_wrapper.adapters import http_messages as http
+from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
+from exec_wrapper.adapters.workers.queues import DeadJob, DeadList
+
+HELD = http.error_reply(503, "busy", "A request is waiting for an outside call. Nothing was changed; try again.")
+
+
+def operate(
+    dead_list: DeadList, action: str, ids: Sequence[str], reply: http.HttpReply, may_change: bool
+) -> http.HttpReply:
+    """List, retry or delete dead jobs, and add them to the `reply` of `Outbox.operate` for the same arguments.
+
+    Without `may_change`, a request that would change a job gets `HELD`.
+    """
+    result, known = json.loads(b"".join(reply.body or ())), dead_list.ids()
+    wanted = set(ids or (["all"] if action == "list" else []))
+    selected = [one for one in known if wanted & {"all", "failed", one}]
+    jobs = sorted(filter(None, map(dead_list.find, selected)), key=lambda job: job.died_us)
+    result["unknown"] = sorted(set(result["unknown"]) - set(known))
+    if action == "list":
+        result["failed"] += len(known)
+        result["items"] = [*map(_item, jobs), *result["items"]][:SHOWN_MAX]
+    elif jobs and not may_change:
+        return HELD
+    else:
+        result["changed"] += [job.id for job in jobs]
+        for job in jobs:
+            (dead_list.retry if action == "retry" else dead_list.delete)(job)
+    return reply._replace(body=[json.dumps(result).encode()])
+
+
+def _item(job: DeadJob) -> Dict[str, object]:
+    names = {"id": job.id, "kind": "job", "state": "failed", "worker": job.worker, "name": job.title}
+    return {**names, "created_us": job.died_us, "attempts": job.attempts, "error": job.error, "size": job.size}
