@@ -73,7 +73,7 @@ class Jobs:
 
     def enqueue(self, kind: str, text: str) -> Any:
         if kind == "sidekiq":
-            assert self.shell(f"ruby active_jobs.rb {text}") == ""
+            assert self.shell(f"ruby active_jobs.rb {text}; echo queued").endswith("queued\n")
             return None
         return self.ask("redis", f"RPUSH|jobs|{text}") if kind == "custom" else self.ask(kind, text)
 
