@@ -312,7 +312,7 @@ class _Turn:
         return m.Status(m.PARKED if parked.is_open(self.now_us) else m.TAKEN, identity, parked.step)
 
     def ended(self, identity: str) -> Optional[m.Status]:
-        key = next((key for key in self.records.select("ended.") if key.endswith("." + identity)), None)
+        key = self.records.find(identity, "ended.")
         return m.unpack(m.Status, self.records[key]) if key else None
 
     def busy(self) -> Verdict:

@@ -135,7 +135,7 @@ class Outbox:
     def report(self) -> OutboxReport:
         """Return what the records say about the outbox."""
         totals = self._totals()
-        waiting = [_parse_key(key).queued_us for key in self._records.select(*_QUEUES[:2])]
+        waiting = [int(key.split(".")[2]) for key in self._records.select(*_QUEUES[:2])]
         failed, oldest_us = totals.items - len(waiting), min(waiting, default=0)
         return OutboxReport(len(waiting), failed, totals.used_bytes, m.OUTBOX_BYTES_MAX, oldest_us, error=totals.error)
 
@@ -193,7 +193,8 @@ class Outbox:
         return bool(entry.nonce) and not self._is_due(key)
 
     def _find(self, identity: str) -> Optional[_Key]:
-        return next((_parse_key(key) for key in self._records.select(*_QUEUES) if key.endswith("." + identity)), None)
+        key = self._records.find(identity, *_QUEUES)
+        return _parse_key(key) if key else None
 
     def _entry(self, key: _Key) -> _Entry:
         return m.unpack(_Entry, self._records[str(key)])

@@ -1,6 +1,7 @@
 """The records of the store `outside` as one request sees them, together with the changes that it makes. No I/O."""
 
 import hashlib
+from itertools import chain
 from typing import Dict, List, Mapping, Optional
 
 from exec_wrapper.service_adapter import RequestContext
@@ -40,6 +41,12 @@ class Records:
             self.writes[key] = None
         else:
             self.writes.pop(key, None)
+
+    def find(self, identity: str, *starts: str) -> Optional[str]:
+        """Return the key that begins with one of `starts` and ends with this id, if there is one."""
+        end = "." + identity
+        keys = (key for key in chain(self.writes, self._stored) if key.endswith(end) and key.startswith(starts))
+        return next((key for key in keys if self.get(key) is not None), None)
 
     def select(self, *starts: str) -> List[str]:
         """Return the keys that begin with one of `starts`, sorted."""

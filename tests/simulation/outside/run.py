@@ -190,7 +190,10 @@ class World:
             self.cell.submit(payload, partial(self.tell, tag))
             return
         gateway.clients.add(tag)
-        gateway.input(partial(gateway.core.submit, tag, payload))
+        gateway.input(partial(self._arrive, gateway, tag, payload))
+
+    def _arrive(self, gateway: _Gateway, tag: str, payload: bytes, now_ms: int) -> None:
+        gateway.core.submit(tag, payload, now_ms)
         if self.happens("client leaves"):
             self.clock.after(self.random.randrange(300), partial(gateway.input, partial(self._leave, gateway, tag)))
 

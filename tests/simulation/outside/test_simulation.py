@@ -23,6 +23,7 @@ def test_a_seed_repeats_exactly() -> None:
     assert first == second != []
 
 
+@pytest.mark.long
 def test_500_orders_under_faults() -> None:
     """Long outages of the gateways are left out, so that most of the orders get as far as their payment."""
     rates = {fault: rate / 30 for fault, rate in RATES.items() if "pause" not in fault and fault != "all gateways die"}
