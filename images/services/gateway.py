@@ -88,6 +88,20 @@ def public_keys(secrets_directory: Path) -> list[str]:
     return sorted({public_key(key) for key in keys})
 
 
+def read_signing_key(secrets_directory: Path) -> bytes:
+    """Return the site's signing key.
+
+    Raises:
+        RecipeInvalid: it is missing or malformed.
+        OSError: it cannot be read.
+    """
+    directory = secrets_directory / GATEWAY_DIRECTORY_NAME
+    if not (directory / SIGNING_KEY).exists():
+        hint = "`spare image build` creates it. If the image was built elsewhere, copy the key from there."
+        raise RecipeInvalid(f"The gateway's signing key {directory / SIGNING_KEY} does not exist.", hint)
+    return _read_key(directory, SIGNING_KEY)
+
+
 def public_key(signing_key: bytes) -> str:
     """Return the public key of a signing key, in hexadecimal."""
     return Ed25519PrivateKey.from_private_bytes(signing_key).public_key().public_bytes_raw().hex()
@@ -102,12 +116,9 @@ def gateway_settings(service: ServiceDescription, directory: Path, secrets_direc
     own = secrets_directory / GATEWAY_DIRECTORY_NAME
     ca_files = filter(None, (service.mail and service.mail.ca_file, *(rule.ca_file for rule in service.outside)))
     try:
-        if not (own / SIGNING_KEY).exists():
-            hint = "`spare image build` creates it. If the image was built elsewhere, copy the key from there."
-            raise RecipeInvalid(f"The gateway's signing key {own / SIGNING_KEY} does not exist.", hint)
         return GatewaySettings(
             name=service.name,
-            signing_key=_read_key(own, SIGNING_KEY),
+            signing_key=read_signing_key(secrets_directory),
             url=service.url,
             request_timeout_s=service.request_timeout_s,
             mail=service.mail,

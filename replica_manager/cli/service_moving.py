@@ -82,7 +82,7 @@ def import_command(
     sources = find_sources(mover.description, directory, sql, files, redis)
     if state is not None:
         return _report(state, mover.import_site(sources, commands, _target(config, state)))
-    mover.require_gateway(context.obj.path)
+    _require_gateway(config)
     with scratch_directory(context.obj.path.parent) as scratch:
         digest = mover.import_site(sources, commands, _target(config, scratch / "imported.state"))
         return _start(context, scratch / "imported.state", digest, fresh=fresh, yes=yes)
@@ -231,7 +231,7 @@ def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, 
     old_images, mover = running_images(config), _mover(config)
     commands = commands or mover.default_commands()
     mover.require_commands(commands)
-    mover.require_gateway(context.obj.path)
+    _require_gateway(config)
     stem = (keep_in or context.obj.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     old, new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
     plan = [
@@ -271,6 +271,13 @@ def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
             f"The cell {config.cell.name} already has a state. To replace it, run `spare cell down` and add --fresh."
         )
     return config
+
+
+def _require_gateway(config: "Config") -> None:
+    """Raise now what `cell up` would raise about the gateway's settings when the old cell is already gone."""
+    from replica_manager.admin.services.cell_gateway import configured_gateway
+
+    configured_gateway(config)
 
 
 def _require_importable(config: "Config", state: Path, digest: str) -> None:

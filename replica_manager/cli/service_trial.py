@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
@@ -55,12 +56,18 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
     The body goes to standard output. The headers, the end of this request's log and the files that were written outside
     the stores go to standard error. The exit code is 1 if the status is 400 or higher. The image is built if necessary.
     """
+    from replica_manager.admin.services.rehearsal.outside import CannedGateway
+
     if not path.startswith("/"):
         raise click.UsageError(f"PATH must start with a slash, as in /{path}")
     with _instance(settings, place, directory) as (site, instance):
         wrapper = instance.start().connect()
         start_log = instance.console()
-        head, _, body = wrapper.execute(_request(path, site.description.url)).reply.partition(b"\r\n\r\n")
+        gateway, reply = CannedGateway(site), wrapper.execute(_request(path, site.description.url)).reply
+        reply = gateway.complete(reply, 1, lambda make: wrapper.execute(make(time.time_ns() // 1000)).reply)
+        for contact in gateway.contacts.values():
+            _print_stderr(f"Answered with {{}} instead of calling: {contact.target}")
+        head, _, body = reply.partition(b"\r\n\r\n")
         _print_stderr(head.decode(errors="replace") + "\n")
         print_service_output(body)
         _print_log(instance.console(), len(start_log), full_log)
@@ -150,6 +157,13 @@ def _print_stderr(text: str) -> None:
     help=f"Follow links for COUNT requests.  [default: {CRAWL_COUNT}; 0 with other traffic]",
 )
 @click.option("--path", "paths", multiple=True, help="Also start crawling at this path. May be repeated.")
+@click.option(
+    "--answer",
+    "answers",
+    multiple=True,
+    metavar="URL=FILE",
+    help="Answer the outside calls that start with URL with this file, instead of {}. May be repeated.",
+)
 @click.option("--state", type=_FILE, help="Start from a file written by `spare state export`.")
 @directory_option
 @config_option
@@ -166,16 +180,18 @@ def rehearse(
     directory: Path | None,
     output: str,
     listen: str | None = None,
+    answers: tuple[str, ...] = (),
 ) -> int:
     """Test a service for nondeterminism.
 
     Replays requests on three instances and reports where they diverge; the exit code is 1 if they do. No cell is
-    involved, and the image is built if necessary.
+    involved, and the image is built if necessary. Mail and outside calls are listed, and never sent.
 
     DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
     example. See docs/rehearsal.md.
     """
     from replica_manager.admin.services.instance import Instance
+    from replica_manager.admin.services.rehearsal.outside import CannedGateway, read_answers
     from replica_manager.admin.services.rehearsal.report import render_text, to_document
     from replica_manager.admin.services.rehearsal.runner import InitialState, Rehearsal
     from replica_manager.admin.services.rehearsal.traffic import Traffic
@@ -196,12 +212,13 @@ def rehearse(
     place = Path(description) if description_path(Path(description)).exists() else description
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
+    gateway = CannedGateway(site, read_answers(answers))
     with ExitStack() as stack:
         initial = None if state is None else InitialState.of(stack.enter_context(OpenStateFile(state)).verify())
         image = site.build(catalog, ProgressLine().show)
         if address is not None:
             stop_heartbeat()  # it serves the user's browser until Ctrl-C
-        result = Rehearsal(lambda: Instance(catalog, image), progress()).run(traffic, initial)
+        result = Rehearsal(lambda: Instance(catalog, image), progress(), gateway).run(traffic, initial)
     if output == "json":
         print_json(to_document(result))
     else:

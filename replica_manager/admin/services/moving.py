@@ -21,7 +21,6 @@ from images.catalog import Catalog, Image
 from replica_manager.admin.services.errors import InstanceFailed, ServiceError
 from replica_manager.admin.services.instance import Instance
 from replica_manager.admin.services.loading import require_loads
-from replica_manager.admin.services.site import gateway_of_cell
 from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
@@ -148,10 +147,6 @@ class Mover:
                     f"Its commands are: {', '.join(known) or 'none'}. Add a [[command]] to the description and rebuild."
                 )
                 raise ServiceError(f"The image {self.image_id} has no command {name!r}.", hint)
-
-    def require_gateway(self, cell_file: Path) -> None:
-        """Raise now what `spare cell up` would raise about the gateway's settings, after the old cell is gone."""
-        gateway_of_cell(cell_file, self._image, self._catalog)
 
     @contextlib.contextmanager
     def _instance_with(self, state: Path, parent: Path) -> Iterator[tuple[Instance, StateHead, Path]]:

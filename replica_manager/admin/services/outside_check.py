@@ -49,6 +49,17 @@ def check_outside(service: ServiceDescription, directory: Path, report: Report) 
     _check_leaks(service, directory, report)
 
 
+def is_own_url(service: ServiceDescription, url: str) -> bool:
+    """Return whether a URL leads to the site itself, perhaps by a redirect between HTTP and HTTPS."""
+    own, other = _origin(service.url), _origin(url)
+    return own is not None and other is not None and (own == other or {own, other} == {(own[0], 80), (own[0], 443)})
+
+
+def is_rule_host(host: str) -> bool:
+    """Return whether `/etc/hosts` can lead a host, in lower case, to the adapter."""
+    return bool(_HOST_NAME.fullmatch(host)) and host != "localhost" and not re.fullmatch(r"[0-9.]+", host)
+
+
 def _check_mail(mail: Mail, report: Report) -> None:
     if not mail.senders:
         report.error(("mail", "senders"), "no sender is allowed", 'write ["@DOMAIN"] or ["NAME@DOMAIN"]')
@@ -100,16 +111,15 @@ def _check_url(service: ServiceDescription, rule: Outside, path: KeyPath, report
     sockets = [process.ready for process in service.process] + [service.http.socket if service.http else ""]
     kinds = {rule.kind or default_kind(method) for method in rule.methods}
     uses = [(*path[:-1], "kind"), (*path[:-1], "methods"), ("url",)]
-    own = _origin(service.url)
-    is_own = own is not None and own[0] == host and (own[1] == port or {own[1], port} == {80, 443})
+    is_own = is_own_url(service, rule.url)
     if is_own and "effect" in kinds:
         message = "an effect on the site's own URL would wait for itself, because an effect stops all other writes"
         report.error(path, message, 'write kind = "deferred", or use a [[periodic]] job', uses=uses)
-    elif host == "localhost" or re.fullmatch(r"[0-9.]+", host):
-        hint = f'let the service call a name such as api.internal, and write address = "{host}:{port}"'
-        report.error(path, f"a domain reaches the outside only through host names, not through {host}", hint)
     elif not _HOST_NAME.fullmatch(host):
         report.error(path, f"{host} is not a valid host name")
+    elif not is_rule_host(host):
+        hint = f'let the service call a name such as api.internal, and write address = "{host}:{port}"'
+        report.error(path, f"a domain reaches the outside only through host names, not through {host}", hint)
     elif split_url(rule.url) is None:
         report.error(path, "the path has a segment `.` or `..`", "write the path as the server understands it")
     elif port == _SMTP_PORT:

@@ -90,8 +90,8 @@ _EXPLANATIONS = {
         "Close memory-mapped files before the request ends.",
     ),
     Cause.OUTSIDE_CALL: Explanation(
-        "the service calls another host, but a domain has no network",
-        "Switch off update checks, mail and remote services. The call always fails in a cell.",
+        "the service makes a call that no rule allows",
+        "Add an [[outside]] rule, or switch the feature off. Until then, the call always fails in a cell.",
     ),
     Cause.FAILED_REQUEST: Explanation(
         "the adapter answered with an error in place of the service",
@@ -177,6 +177,21 @@ class Finding:
 
 
 @dataclass
+class Contact:
+    """All mail from one sender, or all calls with one method and URL."""
+
+    kind: str
+    """`mail`, the kind of the call's rule, or `call` if it has none."""
+    target: str
+    """The sender, or the method and the URL without its query."""
+    rule: str
+    """The item of `senders`, or the `url` of the rule, that allows it. Empty if none does."""
+    number: int
+    """The first request that caused it."""
+    count: int = 0
+
+
+@dataclass
 class Result:
     """The outcome of a rehearsal."""
 
@@ -195,6 +210,9 @@ class Result:
     """The number of requests with each HTTP method."""
     store_writes: dict[str, int] = field(default_factory=dict)
     """For each store that the description lists, the number of requests that changed it."""
+    contacts: list[Contact] = field(default_factory=list)
+    missing_rules: str = ""
+    """The lines of `service.toml` that would allow the contacts that have no rule."""
 
     @property
     def unwritten_stores(self) -> list[str]:

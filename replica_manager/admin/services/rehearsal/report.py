@@ -2,6 +2,7 @@
 
 import textwrap
 from collections.abc import Iterator
+from dataclasses import asdict
 from typing import Any, Final
 
 from replica_manager.admin.services.rehearsal.findings import Excerpt, Finding, Result
@@ -19,6 +20,7 @@ def render_text(result: Result) -> str:
     blocks = [list(_finding_lines("Divergence", finding)) for finding in result.divergences]
     blocks += [list(_finding_lines("Warning", finding)) for finding in result.warnings]
     blocks += [list(_status_lines(result, status)) for status in sorted(result.error_requests)]
+    blocks += [list(_contact_lines(result))] if result.contacts else []
     return "\n\n".join("\n".join(lines) for lines in [*blocks, _summary_lines(result)])
 
 
@@ -36,6 +38,8 @@ def to_document(result: Result) -> dict[str, Any]:
         "error_requests": dict(sorted(result.error_requests.items())),
         "divergences": list(map(_finding_document, result.divergences)),
         "warnings": list(map(_finding_document, result.warnings)),
+        "outside": list(map(asdict, result.contacts)),
+        "missing_rules": result.missing_rules,
     }
 
 
@@ -98,6 +102,17 @@ def _status_lines(result: Result, status: int) -> Iterator[str]:
     yield f"Status {status} for {_count(count, 'request')}{', such as' if count > len(requests) else ''}:"
     for request in requests:
         yield f"  {request}" if len(request) <= WIDTH - 2 else f"  {request[: WIDTH - 5]}..."
+
+
+def _contact_lines(result: Result) -> Iterator[str]:
+    yield "Mail and outside calls; none was sent"
+    for contact in result.contacts:
+        yield from _field(contact.kind, f"from {contact.target or '<>'}" if contact.kind == "mail" else contact.target)
+        allowed = f"allowed by {contact.rule}" if contact.rule else "NOT ALLOWED"
+        yield from _field("", f"{contact.count} x, first at request {contact.number}; {allowed}")
+    if result.missing_rules:
+        yield "\nThese lines of service.toml would allow the others:\n"
+        yield result.missing_rules.rstrip("\n")
 
 
 def _summary_lines(result: Result) -> list[str]:

@@ -6,6 +6,8 @@
 
 With live traffic, a further instance repeats each request at once, so that a divergence shows while the operator works.
 
+The messages that answer a request's calls, empty the outbox and run jobs are requests too, and are compared likewise.
+
 An instance that diverges is reset to the warm instance's state, so that one cause is not reported again for every later
 request. If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
 """
@@ -20,22 +22,24 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from exec_wrapper.adapters.description import NO_READS_VARIABLE, Description
+from exec_wrapper.adapters.description import NO_READS_VARIABLE, OUTSIDE_STORE, Description
 from exec_wrapper.adapters.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
 from exec_wrapper.adapters.operator_requests import JOB, OperatorRequest
 from exec_wrapper.adapters.stores.service_encoding import split_update
-from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, WARM_UP_FAILED
+from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, UNLISTED_CALL, WARM_UP_FAILED
 from images.services.web_presets import PHP_SESSIONS
 from replica_manager.admin.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.admin.services.instance import Instance
 from replica_manager.admin.services.rehearsal.diagnosis import (
     Diagnosis,
+    Observation,
     cause_from_evidence,
     cause_from_trials,
     compare_replies,
 )
 from replica_manager.admin.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
 from replica_manager.admin.services.rehearsal.messages import encode_request, printable, request_line, split_reply
+from replica_manager.admin.services.rehearsal.outside import CannedGateway
 from replica_manager.admin.services.rehearsal.replica import Execution, Replica, Request, Transcript
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
@@ -52,6 +56,10 @@ _REAL_TIME_GAP_S: Final = 2.0
 """A replay is at least this much later than the first execution, so that a clock in whole seconds differs."""
 _BACKGROUND_WAIT_S: Final = 1.0
 _LIVE_LINE_CHARACTERS: Final = 36
+_JOB_ROUNDS_MAX: Final = 20
+"""After one request. Jobs may queue further jobs without end."""
+_ALL_EXPIRED_US: Final = 2 * 3600 * 1_000_000
+"""Later than the deadline of any call."""
 _SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 
 
@@ -85,10 +93,19 @@ class Rehearsal:
 
     description: Description
 
-    def __init__(self, make_instance: Callable[[], Instance], report: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(
+        self,
+        make_instance: Callable[[], Instance],
+        report: Callable[[str], None] = lambda _: None,
+        gateway: CannedGateway | None = None,
+    ) -> None:
         """`make_instance` returns a new instance of the service's image; `report` receives progress lines."""
         self._make_instance = make_instance
         self._report = report
+        self._gateway = gateway or CannedGateway()
+        self._origins = [(0, "")]
+        """For each number, that of the client's request or job to which it belongs, and its description."""
+        self._origin = self._origins[0]
         self._result = Result()
         self._unexplained: list[_Unexplained] = []
         self._timestamp_us = 0
@@ -110,6 +127,8 @@ class Rehearsal:
                 self._result.is_complete = False
             self._run_trials()
         self._result.divergences.sort(key=lambda finding: finding.number)
+        self._result.contacts = list(self._gateway.contacts.values())
+        self._result.missing_rules = self._gateway.missing_rules()
         return self._result
 
     def send(self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None) -> bytes:
@@ -117,20 +136,11 @@ class Rehearsal:
         cell.
         """
         self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
-        request = Request(payload, self._timestamp_us, seed or secrets.token_bytes(SEED_BYTES))
-        number = self._transcript.cursor
-        if number - 1 >= _SNAPSHOT_FACTOR * max(self._transcript.snapshot_cursors[-1] - 1, 1):
-            self._transcript.add_snapshot(self._warm.wrapper.take_state())
-        execution = self._execute(self._warm, number, request)
-        self._transcript.append(request, execution)
-        self._record_limits(number, request_line(payload), execution)
-        if self._live is not None:
-            self._replay(self._live, number)
-            writes = ", changed the state" if execution.update else ""
-            line, half = request_line(payload), _LIVE_LINE_CHARACTERS // 2
-            line = line if len(line) <= _LIVE_LINE_CHARACTERS else f"{line[:half]}...{line[3 - half :]}"
-            self._report(f"{number}: {line}: {split_reply(execution.reply).status}{writes}")
-        return execution.reply
+        write_count = self._result.write_count
+        reply = self._serve(request_line(payload), payload, seed)
+        if self._result.write_count > write_count:
+            self._run_jobs()
+        return reply
 
     @contextmanager
     def comparing_live(self) -> Iterator[None]:
@@ -152,6 +162,61 @@ class Rehearsal:
         known = [warning.evidence for warning in self._result.warnings if warning.cause is cause]
         if len(known) < _WARNINGS_PER_CAUSE_MAX and (evidence not in known or not evidence):
             self._result.warnings.append(Finding(cause, number, request, evidence))
+
+    # ── the requests of the warm instance ──
+
+    def _serve(self, line: str, payload: bytes, seed: bytes | None = None) -> bytes:
+        """Execute a client's request or a job, with its calls."""
+        number = self._transcript.cursor
+        self._origin = number, line
+        reply = self._gateway.complete(self._order(payload, seed), number, self._order_next)
+        names = [OUTSIDE_STORE, *(store.name for store in self.description.stores)]
+        updates = map(self._transcript.update, range(number, self._transcript.cursor))
+        written = {name for update in updates for name in split_update(update, names)}
+        self._record_result(number, line, reply, written - {OUTSIDE_STORE})
+        if OUTSIDE_STORE in written:
+            self._gateway.empty_outbox(number, self._order_next)
+        if self._live is not None:
+            half, writes = _LIVE_LINE_CHARACTERS // 2, ", changed the state" if written - {OUTSIDE_STORE} else ""
+            line = line if len(line) <= _LIVE_LINE_CHARACTERS else f"{line[:half]}...{line[3 - half :]}"
+            self._report(f"{number}: {line}: {split_reply(reply).status}{writes}")
+        return reply
+
+    def _run_jobs(self) -> None:
+        tried: set[tuple[str, str]] = set()
+        for _ in range(_JOB_ROUNDS_MAX):
+            jobs = [job for job in self._gateway.poll(self._order_next) if job not in tried]
+            if not jobs:
+                return
+            tried.update(jobs)
+            for worker, token in jobs:
+                self._timestamp_us += 1
+                self._serve(f"worker {worker}", self._gateway.job(worker, token)(self._timestamp_us))
+
+    def _order_next(self, make_payload: Callable[[int], bytes]) -> bytes:
+        self._timestamp_us += 1
+        return self._order(make_payload(self._timestamp_us))
+
+    def _order(self, payload: bytes, seed: bytes | None = None) -> bytes:
+        request = Request(payload, self._timestamp_us, seed or secrets.token_bytes(SEED_BYTES))
+        number = self._transcript.cursor
+        if number - 1 >= _SNAPSHOT_FACTOR * max(self._transcript.snapshot_cursors[-1] - 1, 1):
+            self._transcript.add_snapshot(self._warm.wrapper.take_state())
+        self._origins.append(self._origin)
+        execution = self._execute(self._warm, number, request)
+        self._transcript.append(request, execution)
+        self._record_limits(*self._origin, execution.observation)
+        if self._live is not None:
+            self._replay(self._live, number)
+        return execution.reply
+
+    def _clear_outside(self) -> None:
+        """End the calls that were open in the given state, and discard its outbox."""
+        timestamp_us = self._timestamp_us
+        self._timestamp_us += _ALL_EXPIRED_US
+        self._gateway.poll(self._order_next)
+        self._timestamp_us = timestamp_us
+        self._gateway.empty_outbox(0, self._order_next)
 
     # ── the instances ──
 
@@ -180,6 +245,8 @@ class Rehearsal:
                 self._warm.wrapper.set_state(1, state.parts, state.state_format)
                 self._timestamp_us = state.timestamp_us
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
+            if state is not None:
+                self._clear_outside()
             traffic(self)
             time.sleep(_BACKGROUND_WAIT_S)  # Let background work run, so that the next request detects its changes.
             for job in self.description.periodic:
@@ -242,7 +309,7 @@ class Rehearsal:
         try:
             execution = replica.execute(request)
         except InstanceFailed as error:
-            self._recover(replica, number, request, error)
+            self._recover(replica, number, error)
             execution = replica.execute(request)
         self._read_notices(replica, number)
         return execution
@@ -251,9 +318,11 @@ class Rehearsal:
         notices = replica.wrapper.take_notices()
         for notice in notices:
             if notice.kind == STRAY_CHANGE:
-                last = request_line(self._transcript.request(number - 1).payload) if number > 1 else ""
+                last = self._origins[number - 1][1]
                 evidence = "after this request or an earlier one, " + re.sub(r" \(pid \d+\)", "", notice.text)
                 self._add_divergence(replica, Finding(Cause.BACKGROUND, number - 1, last, evidence))
+            elif notice.kind == UNLISTED_CALL and replica is self._warm:
+                self._gateway.note_call(notice.text, self._origin[0])
         # A later warm-up, with the state that was given, overrides that of the start.
         if failure := {notice.kind: notice.text for notice in notices}.get(WARM_UP_FAILED):
             self.warn(Cause.WARM_UP, failure)
@@ -262,14 +331,14 @@ class Rehearsal:
         try:
             replica.apply_until(number + 1)
         except InstanceFailed as error:
-            self._recover(replica, number, self._transcript.request(number), error)
+            self._recover(replica, number, error)
             replica.fill(number + 1)
 
-    def _recover(self, replica: Replica, number: int, request: Request, error: InstanceFailed) -> None:
+    def _recover(self, replica: Replica, number: int, error: InstanceFailed) -> None:
         """Record why an instance failed, restart it, and restore the state before request `number`."""
         if isinstance(error, InstanceStartFailed):
             raise error
-        self._add_divergence(replica, Finding(Cause.FAILURE, number, request_line(request.payload), str(error)))
+        self._add_divergence(replica, Finding(Cause.FAILURE, number, self._origins[number][1], str(error)))
         replica.restart()
         replica.fill(number)
 
@@ -285,7 +354,7 @@ class Rehearsal:
         if differences:
             diagnosis = cause_from_evidence(differences, expected.observation, actual.observation)
             cause, evidence = diagnosis or (Cause.RANDOM, "")
-            finding = Finding(cause, number, request_line(request.payload), evidence)
+            finding = Finding(cause, number, self._origins[number][1], evidence)
             self._add_divergence(replica, finding, differences, is_explained=diagnosis is not None)
 
     def _compare_state(self, replica: Replica) -> None:
@@ -320,24 +389,25 @@ class Rehearsal:
         if len(self._result.divergences) >= DIVERGENCES_MAX:
             raise _Stopped
 
-    def _record_limits(self, number: int, request: str, execution: Execution) -> None:
-        reply, observation = split_reply(execution.reply), execution.observation
-        self._result.record_status(reply.status, request)
-        self._result.request_count += 1
-        self._result.write_count += bool(execution.update)
-        method = request.partition(" ")[0]
-        self._result.methods[method] = self._result.methods.get(method, 0) + 1
-        for name in split_update(execution.update, [store.name for store in self.description.stores]):
-            if name in self._result.store_writes:
-                self._result.store_writes[name] += 1
+    def _record_limits(self, number: int, request: str, observation: Observation) -> None:
         for program in sorted(observation.static_programs):
             self.warn(Cause.STATIC_BINARY, program, number, request)
         for path in sorted(observation.written):
             self.warn(Cause.UNLISTED_FILE, path, number, request)
         if observation.has_called_outside:
             self.warn(Cause.OUTSIDE_CALL, "", number, request)
+
+    def _record_result(self, number: int, request: str, data: bytes, written: set[str]) -> None:
+        reply = split_reply(data)
+        self._result.record_status(reply.status, request)
+        self._result.request_count += 1
+        self._result.write_count += bool(written)
+        method = request.partition(" ")[0]
+        self._result.methods[method] = self._result.methods.get(method, 0) + 1
+        for name in written & self._result.store_writes.keys():
+            self._result.store_writes[name] += 1
         if reply.status >= 500 and reply.headers(ERROR_HEADER.decode().lower()):
-            marker = f"undoing request {number}: "  # logged by exec_wrapper/adapters/adapter.py
+            marker = f"undoing request {self._transcript.cursor - 1}: "  # logged by exec_wrapper/adapters/adapter.py
             before, _, after = self._warm.instance.console().rpartition(marker)
             evidence = after.partition("\n")[0] if before else printable(reply.body.strip())
             own = [line for line in before.splitlines()[-2:-1] if reply.status == 502 and "exec_wrapper" not in line]

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from exec_wrapper.adapters.outside.messages import MESSAGE_START, read_status
 from replica_manager.admin.services.errors import ServiceError
 from replica_manager.admin.services.rehearsal.browser import Browser, crawl
 from replica_manager.admin.services.rehearsal.findings import Cause
@@ -81,9 +82,11 @@ def _replay_recording(rehearsal: Rehearsal, recording: Recording) -> list[str]:
     """Send the requests with their recorded times and seeds, so that recorded sessions stay valid."""
     mismatches = []
     for request in recording.requests():
+        if request.payload.startswith(MESSAGE_START):  # The rehearsal has a gateway of its own.
+            continue
         status = split_reply(rehearsal.send(request.payload, request.timestamp_us, request.seed)).status
         recorded = split_reply(request.reply).status
-        if status != recorded:
+        if status != recorded and read_status(request.reply) is None:
             mismatches.append(f"{request_line(request.payload)}: {status} instead of {recorded}")
     return mismatches
 

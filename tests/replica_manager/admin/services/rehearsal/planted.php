@@ -42,6 +42,9 @@ case 'look-up':
     // What a resolver does in a domain.  This stays in the instance's own network namespace.
     @fwrite(stream_socket_client('udp://127.0.0.1:53'), 'query');
     break;
+case 'mail':
+    mail('ann@user.test', 'Hello', 'Text', 'From: planted@wiki.test');
+    break;
 case 'link':
     link("$data/token", "$data/second");
     break;

@@ -59,7 +59,7 @@ def assert_no_findings(report: dict) -> None:
 
 def test_planted_divergences_and_limits_are_found_with_their_causes() -> None:
     pages = ("upload", "memory", "download", "memory", "clock", "random", "static", "order", "look-up", "link", "none")
-    result = rehearse_planted(*pages)
+    result = rehearse_planted(*pages, "mail")
     document, text = to_document(result), render_text(result)
     assert causes(document["divergences"]) == [
         ("download", "unlisted-file"),
@@ -80,6 +80,9 @@ def test_planted_divergences_and_limits_are_found_with_their_causes() -> None:
     assert random["place"] == "var-lib-dokuwiki-data: file token"
     assert "busybox ran during the request" in text
     assert "has several hard links" in document["warnings"][3]["evidence"]
+    assert document["outside"] == [
+        {"kind": "mail", "target": "planted@wiki.test", "rule": "", "number": 12, "count": 1}
+    ]
     assert max(map(len, text.splitlines())) <= 80
 
 
