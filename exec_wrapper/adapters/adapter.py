@@ -38,7 +38,7 @@ from exec_wrapper.adapters.lanes import Lanes
 from exec_wrapper.adapters.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
 from exec_wrapper.adapters.outside.execution import Execution, Request
 from exec_wrapper.adapters.outside.exits import ServiceExits
-from exec_wrapper.adapters.outside.keeper import Keeper, update_bytes_max
+from exec_wrapper.adapters.outside.keeper import Keeper
 from exec_wrapper.adapters.outside.ledger import Verdict
 from exec_wrapper.adapters.outside.messages import MESSAGE_START
 from exec_wrapper.adapters.outside.store import OutsideStore
@@ -105,7 +105,7 @@ class GenericAdapter:
         self._workers = Workers(description.workers, self._call_redis, self._service.run_command, self._notices.append)
         self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, self._notices.append)
         self._ledger = self._keeper.ledger
-        self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse, self._notices.append)
+        self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse)
         self._service.exits = self._exits
         try:
             self._state.start_databases(self._service.start_databases)
@@ -124,27 +124,21 @@ class GenericAdapter:
 
     def take_notices(self) -> List[Notice]:
         """Return what the operator should learn about the service, once."""
-        self._exits.report_unknown_host()
-        return [self._notices.popleft() for _ in range(len(self._notices))] + self._keeper.take_report()
+        own = [self._notices.popleft() for _ in range(len(self._notices))]
+        return own + self._exits.take_notices() + self._keeper.take_report()
 
     # ── requests ──
 
     def limit_results(self, bytes_max: int) -> None:
         """See `Rewindable`."""
-        self._result_bytes_max = bytes_max
+        self._result_bytes_max = self._keeper.result_bytes_max = bytes_max
         self._exits.limit_items(bytes_max)
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """See `ServiceAdapter`."""
-        step = self._ledger.begin(request, context)
+        step = self._keeper.begin(request, context)
         if isinstance(step, Verdict):
-            self._keeper.expect_news()
-            is_too_large = (
-                request.startswith(PREFIX) and not step.prefix and update_bytes_max(step, 0) > self._result_bytes_max
-            )
-            if is_too_large:
-                reply, update = http.UPDATE_TOO_LARGE, b""
-            elif request.startswith(PREFIX) and step.reply.status == 200 and REDIS in self._state.stores:
+            if request.startswith(PREFIX) and step.reply.status == 200 and REDIS in self._state.stores:
                 reply, update = self._carry_out_with_dead_jobs(step, request, context)
             else:
                 reply, update = self._carry_out(step, context)
@@ -271,10 +265,7 @@ class GenericAdapter:
             with self._exits.open_for(execution):
                 reply = work(execution.request.context)
         except Parked:
-            verdict = self._ledger.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
-            # The saved changes must also fit the update that applies them, so allow for each mail in them.
-            fits = update_bytes_max(verdict, len(execution.deferred)) <= self._result_bytes_max
-            return verdict if fits else self._ledger.fail(execution, http.UPDATE_TOO_LARGE)
+            return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
         self._require_no_lost_write()
         verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
         if not verdict.keeps_changes:

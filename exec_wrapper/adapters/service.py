@@ -396,7 +396,7 @@ def _read_to_end(
         left_s = deadline_s - time.monotonic()
         if left_s <= 0:
             raise RequestTimeout("the command timed out")
-        if pipe not in select.select([pipe, *alarms], [], [], min(left_s, WAIT_STEP_S))[0]:
+        if pipe.fileno() not in select.select([pipe.fileno(), *alarms], [], [], min(left_s, WAIT_STEP_S))[0]:
             on_wait()
             continue
         piece = os.read(pipe.fileno(), 65536)

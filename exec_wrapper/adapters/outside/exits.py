@@ -8,10 +8,11 @@ import logging
 import re
 import socket
 import time
+from collections import deque
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Callable, Dict, Iterator, Optional, Sequence
+from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.errors import Parked
@@ -29,16 +30,15 @@ from exec_wrapper.protocol.wire import OUTBOX_FULL, STRAY_CHANGE, UNLISTED_CALL,
 
 _logger = logging.getLogger(__name__)
 
-_NO_REQUEST = "Only a request that a client or the cell has sent can use the network"
+_NOTICES_MAX = 64
+_NO_REQUEST = "Only a request that the cell has ordered can send mail or call another host"
 _ADDRESS = re.compile(r"[^\x00-\x20\x7f<>\ufffd]{1,254}")
 
 
 class ServiceExits:
     """Implements `service.Exits`. The methods whose names begin with `_take` run under the terminator's lock."""
 
-    def __init__(
-        self, description: Description, shim: Shim, refuse_reads: Callable[[], bool], notify: Callable[[Notice], None]
-    ) -> None:
+    def __init__(self, description: Description, shim: Shim, refuse_reads: Callable[[], bool]) -> None:
         """Start listening. `refuse_reads` is `Lanes.refuse`.
 
         Raises:
@@ -47,7 +47,9 @@ class ServiceExits:
         self._item_bytes_max = m.ITEM_BYTES_MAX
         self.has_used_workers = False
         """A process may remember an answer or a TLS setup, which the same process of another replica does not."""
-        self._shim, self._refuse_reads, self._notify = shim, refuse_reads, notify
+        self._shim, self._refuse_reads = shim, refuse_reads
+        self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
+        """Not those of the adapter, so that a request with many unlisted calls cannot displace an alarm."""
         self._execution: Optional[executions.Execution] = None
         self._silent_until_s = 0.0
         tcp = addresses.tcp_addresses(description)
@@ -100,12 +102,15 @@ class ServiceExits:
         self._terminator.serve()
         self.check()
 
-    def report_unknown_host(self) -> None:
-        """Report a call to a host that no rule names. Its method is unknown, because it has ended at the name."""
+    def take_notices(self) -> List[Notice]:
+        """Return what was refused, once. The method of a call is unknown if no rule names its host."""
         host, _, port = self._shim.take_unknown_host().rpartition(":")
         if host:
             shown = "" if port in ("80", "443") or not port.isdigit() else ":" + port
-            self._notify(Notice(UNLISTED_CALL, "* %s://%s%s/" % ("http" if port == "80" else "https", host, shown)))
+            self._notices.append(
+                Notice(UNLISTED_CALL, "* %s://%s%s/" % ("http" if port == "80" else "https", host, shown))
+            )
+        return [self._notices.popleft() for _ in range(len(self._notices))]
 
     def _take_mailer(self, speak: Callable[..., Dialogue], stream: Stream, _uses_tls: bool) -> Dialogue:
         return speak(stream, self._take_mail, self._item_bytes_max)
@@ -124,7 +129,7 @@ class ServiceExits:
             return Rejection(_NO_REQUEST, is_temporary=True)
         if self._execution.send_mail(m.Mail(sender, recipients, data)):
             return None
-        self._notify(Notice(OUTBOX_FULL, "a mail from %s" % sender))
+        self._notices.append(Notice(OUTBOX_FULL, "a mail from %s" % sender))
         return Rejection("The outbox is full; see `spare outbox list`", is_temporary=True)
 
     def _take_call(self, call: m.Call) -> Optional[m.Answer]:
@@ -142,9 +147,9 @@ class ServiceExits:
         if answered.context is not None:
             self._shim.switch(answered.context.timestamp_us, answered.context.seed)
         elif answered.answer is executions.UNLISTED:
-            self._notify(Notice(UNLISTED_CALL, call.describe()))
+            self._notices.append(Notice(UNLISTED_CALL, call.describe()))
         elif answered.answer is executions.OUTBOX_FULL:
-            self._notify(Notice(OUTBOX_FULL, call.describe()))
+            self._notices.append(Notice(OUTBOX_FULL, call.describe()))
         return answered.answer
 
     def _refuse(self, attempt: str) -> None:
@@ -155,4 +160,4 @@ class ServiceExits:
         _logger.warning("%s", text)
         if not self._shim.is_open and time.monotonic() >= self._silent_until_s:
             self._silent_until_s = time.monotonic() + MEMORY_S
-            self._notify(Notice(STRAY_CHANGE, text))
+            self._notices.append(Notice(STRAY_CHANGE, text))

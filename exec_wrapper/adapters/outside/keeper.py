@@ -2,10 +2,13 @@
 
 import os
 import time
-from typing import Callable, List, Mapping, Sequence
+from typing import Callable, List, Mapping, Sequence, Union
 
 from exec_wrapper.adapters.description import OUTSIDE_STORE, Description
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http_messages import UPDATE_TOO_LARGE
+from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
 from exec_wrapper.adapters.outside.messages import OUTBOX_BYTES_MAX
 from exec_wrapper.adapters.outside.store import OutsideStore
@@ -38,9 +41,30 @@ class Keeper:
         self._store = _own_store(stores)
         is_signed = signature_check(description.gateway_keys)
         self.ledger = Ledger(self._store, description.outside, description.request_timeout_ms, is_signed, waiting_jobs)
+        self.result_bytes_max = 2**31
         self._notify = notify
         self._reported = OutboxReport(bytes_max=OUTBOX_BYTES_MAX)
         self._reported_version = -1
+
+    def begin(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:
+        """Like `Ledger.begin`, but refuse an operator's request that changes more records than fit an update."""
+        step = self.ledger.begin(payload, context)
+        if isinstance(step, Verdict):
+            self._reported_version = -1  # A poll changes the report, but no record.
+            if payload.startswith(PREFIX) and step.reply.status == 200 and not self._fits(step, 0):
+                return Verdict(UPDATE_TOO_LARGE, {})
+        return step
+
+    def park(self, execution: Execution, changes: bytes) -> Verdict:
+        """Like `Ledger.park`, but fail unless this update fits, and also one that would abandon the request."""
+        verdict = self.ledger.park(execution, changes)
+        fits = self._fits(verdict, 2 * len(execution.deferred))
+        return verdict if fits else self.ledger.fail(execution, UPDATE_TOO_LARGE)
+
+    def _fits(self, verdict: Verdict, more_records: int) -> bool:
+        records = len(verdict.writes) + more_records + _SPARE_RECORDS
+        value_bytes = sum(len(value or b"") for value in verdict.writes.values())
+        return records * _EDIT_BYTES_MAX + value_bytes <= self.result_bytes_max
 
     def write(self, verdict: Verdict) -> None:
         """Change the records as a verdict says."""
@@ -48,22 +72,12 @@ class Keeper:
         if verdict.abandoned:
             self._notify(Notice(EFFECT_ABANDONED, verdict.abandoned))
 
-    def expect_news(self) -> None:
-        """Make `take_report` look again although no record has changed, because a gateway may have polled."""
-        self._reported_version = -1
-
     def take_report(self) -> List[Notice]:
         """Return the state of the outbox, if it has changed since the last call."""
         if self._reported_version == self._store.version:
             return []
         earlier, self._reported, self._reported_version = self._reported, self.ledger.report(), self._store.version
         return [] if earlier == self._reported else [self._reported.notice()]
-
-
-def update_bytes_max(verdict: Verdict, more_items: int) -> int:
-    """Return a bound on the size of a verdict's reply and records, with room for the records of further items."""
-    records = len(verdict.writes) + 2 * more_items + _SPARE_RECORDS
-    return records * _EDIT_BYTES_MAX + sum(len(value or b"") for value in verdict.writes.values())
 
 
 def signature_check(public_keys: Sequence[str]) -> Callable[[bytes, bytes], bool]:

@@ -207,7 +207,7 @@ def _listen(address: Address) -> socket.socket:
         if isinstance(address, Path):
             address.parent.mkdir(parents=True, exist_ok=True)
             address.unlink(missing_ok=True)
-            listener = socket.create_server(os.fspath(address), family=socket.AF_UNIX)  # type: ignore[arg-type]
+            listener = socket.create_server(os.fspath(address), family=socket.AF_UNIX)
             address.chmod(0o666)
         else:
             if not ipaddress.ip_address(address[0]).is_loopback:

@@ -184,6 +184,11 @@ def test_a_replay_that_crashes_after_an_effect_is_abandoned(cell: Cell) -> None:
     assert cell.run("(DATA / 'pending').exists(), (DATA / 'late').exists()") == "(True, False)"
 
 
+def test_a_prefix_that_would_not_fit_an_update_is_refused_before_the_effect(cell: Cell) -> None:
+    reply, update = cell.order(request(f"write('large', os.urandom(600_000).hex()), call('{PAY}', 'x')"))
+    assert (b"X-Spare-Error: update-too-large" in reply, update) == (True, b"")
+
+
 def test_only_the_gateways_key_signs_a_message(cell: Cell) -> None:
     message = m.encode_message(m.Message(m.LIST), cell.now_us, Ed25519PrivateKey.generate().sign)
     for payload in (message, m.MESSAGE_START + b"\r\n"):
