@@ -61,15 +61,15 @@ class MailServer:
     user = "site"
     password = "relay-password-4f1c9a"  # noqa: S105 - of this server only
 
-    def __init__(self, directory: Path, tls: str = "starttls", port: int = 0) -> None:
+    def __init__(self, directory: Path, tls: str = "starttls", port: int = 0, interface: str = "127.0.0.1") -> None:
         self.tls = tls
         self.ca_file, self._context = _certificate(directory, self.host)
         self.mails: list[Mail] = []
         self.refusals: dict[str, str] = {}
         """The reply to RCPT for a recipient, such as "550 No such user"."""
-        self._socket = socket.create_server(("127.0.0.1", port))
+        self._socket = socket.create_server((interface, port))
         self.port: int = self._socket.getsockname()[1]
-        self.address = f"127.0.0.1:{self.port}"
+        self.address = f"{interface}:{self.port}"
 
     def section(self, *senders: str, **keys: Any) -> str:
         """Return `[mail]` for this relay. The secret `relay_password` must hold `password`."""

@@ -276,7 +276,7 @@ class OutboxReport(NamedTuple):
     oldest_us: int = 0
     """When the oldest waiting item was queued; 0 if none waits."""
     gateway_us: int = 0
-    """When this domain last executed a message of a gateway; 0 if it has not since it started."""
+    """When this domain last executed a poll of a gateway; 0 if it has not since it started."""
     lacks_relay: bool = False
     """Whether mail waits, and the gateway has said that it has no relay."""
     error: str = ""

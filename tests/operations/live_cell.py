@@ -62,6 +62,7 @@ class LiveCell(LocalCell):
         mode: str = "spare",
         servers: int = 4,
         byzantine: Mapping[str, Any] | None = None,
+        is_http: bool = False,
     ) -> None:
         """Write the configuration.
 
@@ -76,6 +77,7 @@ class LiveCell(LocalCell):
             mode: with `pbft` and `rebft`, the cell has no witnesses, and its only client address is its proxy's.
             servers: the number of servers in these modes.
             byzantine: more keys of `[byzantine]`.
+            is_http: whether `service_lines` has `listen = "http"`.
         """
         self.directory = directory
         self.first = ""
@@ -87,10 +89,10 @@ class LiveCell(LocalCell):
         if mode in ("pbft", "rebft"):
             cell, members = (
                 f'mode = "{mode}"\nservers = {servers}\n{cell}',
-                byzantine_members(servers, **byzantine or {}),
+                byzantine_members(servers, is_http=is_http, **byzantine or {}),
             )
         else:
-            cell, members = f"witnesses = {witnesses}\n{cell}", loopback_members(witnesses=witnesses)
+            cell, members = f"witnesses = {witnesses}\n{cell}", loopback_members(witnesses=witnesses, is_http=is_http)
             rest = f"crash_ms = {crash_ms}\nfence_delay_ms = 1000\n{rest}"
         text = CELL.format(
             name=f"ops-{os.getpid()}",

@@ -48,7 +48,7 @@ class OutboxClaim:
 
     report: OutboxReport = field(default_factory=OutboxReport)
     polled_s: float | None = None
-    """When the report last showed a new message of a gateway. The agreed time need not be the time of this host."""
+    """When the report last showed a new poll of a gateway. The agreed time need not be the time of this host."""
 
 
 class OutboxWatch:
@@ -86,11 +86,14 @@ class OutboxWatch:
         if not all(0 <= one <= 2**53 for one in report if isinstance(one, int)):
             return
         former, claim.report = claim.report, report
-        # Only a gateway's message makes an item fail. A domain that loads failed items has nothing new to tell.
         if report.gateway_us != former.gateway_us:
             claim.polled_s = self._clock()
-            if report.failed > former.failed and self._admits("mail_failed"):
-                self._record("mail_failed", domain=domain, failed=report.failed, reason=printable(report.error))
+        # A domain that no gateway polls has only loaded the failed items, and has nothing new to tell.
+        if report.failed > former.failed and self._is_polled(claim) and self._admits("mail_failed"):
+            self._record("mail_failed", domain=domain, failed=report.failed, reason=printable(report.error))
+
+    def _is_polled(self, claim: OutboxClaim) -> bool:
+        return claim.polled_s is not None and self._clock() <= claim.polled_s + GATEWAY_SILENCE_S
 
     def _admits(self, kind: str, subject: str = "") -> bool:
         """Return whether to record an event. One with a `subject` is not repeated within `INCIDENT_MEMORY_S`."""
@@ -108,7 +111,7 @@ class OutboxWatch:
 
     def _problems(self, claim: OutboxClaim) -> Iterator[Kind]:
         report = claim.report
-        if report.waiting if claim.polled_s is None else self._clock() > claim.polled_s + GATEWAY_SILENCE_S:
+        if not self._is_polled(claim) and (report.waiting or claim.polled_s is not None):
             yield Kind.NO_GATEWAY
         elif report.waiting and report.lacks_relay:
             yield Kind.NO_RELAY

@@ -49,6 +49,7 @@ def test_waiting_mail_has_one_cause() -> None:
 
 def test_failed_mail_raises_one_alarm_and_a_passive_domain_changes_nothing() -> None:
     watched = Watched()
+    watched.report(waiting=1, gateway_us=1)
     assert watched.report(failed=1, gateway_us=1, error="550 no such user") == ["mail_failed"]
     watched.report(failed=1, gateway_us=2)
     assert watched.report(gateway_us=2) == []

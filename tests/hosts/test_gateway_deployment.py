@@ -1,0 +1,92 @@
+"""`spare deploy` runs a gateway and its standby on real hosts, and keeps their secrets from everyone else."""
+
+from pathlib import Path
+
+import pytest
+import tomlkit
+
+from benchmarks.sites.outside_costs import SENDER
+from replica_manager.lab.network.namespaces import call_in
+from tests.exec_wrapper.adapters.conftest import shim_library
+from tests.hosts.test_deployment import Site
+from tests.hosts.testbed import SUBNET, Bed, Guest, wait_for
+from tests.operations.mailing_site import create_mailing_site, domain_command, set_rules
+from tests.outside.servers import MailServer
+
+__all__ = ["shim_library"]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
+
+PYTHON = "/usr/lib/spare/current/bin/python3"
+SHOW = "systemctl show --value spare-gateway --property"
+
+
+def relay_on_the_bridge(bed: Bed, directory: Path) -> MailServer:
+    network = f"/proc/{bed.enter[1].removeprefix('--target=')}/ns/net"
+    return call_in(network, lambda: MailServer(directory, interface=f"{SUBNET}.1"))
+
+
+def send_mail(gateway: Guest, recipient: str) -> None:
+    request = f"'http://{gateway.address}:8080/quotes', b'email={recipient}'"
+    gateway.run("python3", f"import urllib.request as web; web.urlopen({request})")
+
+
+@pytest.mark.parametrize("mode", ["spare", "rebft"])
+def test_a_gateway_and_its_standby_deliver_mail(
+    bed: Bed, tmp_path: Path, package: Path, shim_library: str, mode: str
+) -> None:
+    site = Site(bed, tmp_path, package, ("alpha", "beta", "gamma", "delta")[: 3 if mode == "spare" else 4], mode)
+    create_mailing_site(tmp_path, shim_library, PYTHON)
+    set_rules(tmp_path, f'[mail]\nsenders = ["{SENDER}"]\n')
+    document = tomlkit.parse(site.file.read_text())
+    command = domain_command(bed.share(tmp_path / "domain"), PYTHON)
+    document["service"] = {"command": command, "listen": "http", "determinism": "best-effort"}
+    document["timeouts"] = {"stall_start_ms": 5000}
+    document["gateway"] = {"service": "../site"}
+    if mode == "spare":
+        first, standby, *others = site.hosts
+        for server, host in zip(document["server"], site.hosts, strict=False):
+            server["framed_address"] = f"{host.address}:7701"
+    else:
+        site.file.write_text(tomlkit.dumps(document))
+        site.refuse("has no host", "deploy")
+        (first, standby), others = bed.start("first", "standby"), site.hosts
+        document["gateway"]["hosts"] = [first.address, standby.address]
+        document["byzantine"] = {"clients": ["gateway-0", "gateway-1"]}
+    site.file.write_text(tomlkit.dumps(document))
+
+    assert f"clients connect to the gateway at http://{first.address}:8080/" in site.run("deploy")
+    send_mail(first, "alice@example.test")
+    wait_for("the warning", lambda: "the gateway has no relay" in site.run("status"))
+    assert "alice@example.test" in site.run("outbox")
+
+    with relay_on_the_bridge(bed, tmp_path) as relay:
+        set_rules(tmp_path, relay.section(SENDER))
+        output = site.run("deploy")
+        assert (output.count("started the gateway"), "restart server" in output) == (2, False)
+        wait_for("the mail", lambda: len(relay.mails) == 1)
+        assert "nothing to do" in site.run("deploy")
+
+        search = (
+            f"(grep -rls {relay.password} /etc /var/lib /var/log /root /tmp; journalctl | grep {relay.password}) || :"
+        )
+        for host in (first, standby):
+            assert host.run(f"ps -o uid= -p $({SHOW} MainPID)") != "0"
+            assert host.run(search) == "/etc/spare/gateway/gateway.json"
+            assert host.run("stat -c %U:%a /etc/spare/gateway") == "root:700"
+        assert [host.run(search) for host in others] == [""] * len(others)
+        assert relay.password not in (site.directory / "deploy.log").read_text()
+
+        first.run("systemctl stop spare-gateway")
+        send_mail(standby, "bob@example.test")
+        wait_for("the standby's mail", lambda: len(relay.mails) == 2)
+
+    document["gateway"]["hosts"] = [first.address]
+    site.file.write_text(tomlkit.dumps(document))
+    assert "removed the gateway" in site.run("deploy")
+    assert (standby.run(search), standby.run(f"{SHOW} MainPID"), first.run(f"{SHOW} ActiveState")) == (
+        "",
+        "0",
+        "active",
+    )
+    site.run("deploy", "--stop")
+    assert first.run(f"{SHOW} ActiveState") == "inactive"
