@@ -69,6 +69,17 @@ class Migration(migrations.Migration):
         migrations.RunSQL("UPDATE notes_note SET priority = priority + 4711"),
     ]
 """
+MAILING_SITE = """\
+import subprocess
+
+
+def application(environ, start_response):
+    if environ["PATH_INFO"] == "/mail":
+        mail = b"From: site@site.test\\nTo: ann@home.test\\nSubject: Still waiting\\n\\nHello"
+        subprocess.run(["/usr/sbin/sendmail", "-t"], input=mail, check=True)
+    start_response("200 OK", [])
+    return [b"done"]
+"""
 
 
 class Site:
@@ -191,6 +202,29 @@ def test_bad_input_is_refused_and_files_move_in_and_out(catalog: Catalog) -> Non
         site.spare("service", "dump", "out", "--from", "b.state")
         assert files_of(here / "out/files/var/lib/dokuwiki/acl") == files_of(here / "empty")
         assert files_of(here / "out/files/var/lib/dokuwiki/data")
+
+
+@pytest.mark.long
+def test_waiting_mail_survives_a_dump_a_rescue_and_an_import(catalog: Catalog) -> None:
+    with new_site(catalog) as site:
+        here = site.directory
+        create_site(here, "python", "subprocess")
+        (here / "site/notes.py").write_text(MAILING_SITE)
+        image = open_site(here, catalog).build(catalog)
+        try:
+            site.use(image)
+            site.spare("cell", "up")
+            assert "outside" not in site.spare("service", "dump", "before")
+            Client(site.sender()).get("/mail").expect("done")
+            assert "dumped/outside" in site.spare("service", "dump", "dumped")
+            site.spare("cell", "down", "--yes")
+            assert "rescued/outside" in site.spare("service", "dump", "rescued")
+            assert files_of(here / "rescued/outside") == files_of(here / "dumped/outside")
+            assert "the outbox: " in site.spare("service", "import", "--fresh", "--yes", "rescued")
+            assert "Still waiting" in site.spare("outbox", "list")
+        finally:
+            site.spare("cell", "down", "--yes")
+            catalog.remove(image)
 
 
 @pytest.mark.long
