@@ -26,6 +26,7 @@ SIGNING_KEY: Final = "signing-key"
 NEXT_SIGNING_KEY: Final = "signing-key.next"
 """If this file exists, images accept its key too, so that it can replace `SIGNING_KEY` while the cell runs."""
 SETTINGS_FILE: Final = "gateway.json"
+_BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 
 
 class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -164,12 +165,13 @@ def read_authorities(path: Path) -> str:
         RecipeInvalid: it has no certificate, or a malformed one.
         OSError: it cannot be read.
     """
-    found = re.findall(rb"-----BEGIN CERTIFICATE-----[\w\s+/=]+-----END CERTIFICATE-----", path.read_bytes())
-    text = "".join(f"{one.decode()}\n" for one in found)
+    content = path.read_bytes().replace(b"\0", b"").decode("ascii", "replace")  # UTF-16 has a NUL for each letter.
+    bodies = re.findall(rf"{_BEGIN}([A-Za-z0-9+/=\s]+){_END}", content)
+    text = "".join("\n".join([_BEGIN, *body.split(), _END, ""]) for body in bodies)
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
     except (ssl.SSLError, ValueError) as error:
-        hint = "Name a file that starts with -----BEGIN CERTIFICATE-----."
+        hint = f"Name a file that starts with {_BEGIN}."
         raise RecipeInvalid(f"{path} is not a certificate in PEM format.", hint) from error
     return text
 
@@ -179,13 +181,13 @@ def _read_provided(directory: Path, name: str) -> str:
     if not (directory / name).exists():
         raise RecipeInvalid(f"The gateway's secret {directory / name} does not exist.", hint)
     try:
-        return read_secret(directory, name)
+        return read_secret(directory, name, is_trimmed=True)
     except RecipeInvalid as error:
         raise RecipeInvalid(str(error), hint) from error
 
 
 def _read_key(directory: Path, name: str) -> bytes:
-    text = read_secret(directory, name)
+    text = read_secret(directory, name, is_trimmed=True)
     if not re.fullmatch(r"[0-9a-fA-F]{64}", text):
         hint = "Restore the file, or create a key with `openssl rand -hex 32`."
         raise RecipeInvalid(f"The signing key {directory / name} must be 64 hexadecimal digits.", hint)

@@ -55,8 +55,8 @@ def create_once(path: Path, content: str) -> None:
     _create(path, content)
 
 
-def read_secret(directory: Path, name: str) -> str:
-    """Return one secret, without the newline that ends its file.
+def read_secret(directory: Path, name: str, *, is_trimmed: bool = False) -> str:
+    """Return one secret, without the newline that ends its file. If `is_trimmed`, without any white space around it.
 
     Raises:
         RecipeInvalid: it is empty, or not one line of text.
@@ -67,6 +67,7 @@ def read_secret(directory: Path, name: str) -> str:
         value = decode_text(path.read_bytes()).rstrip("\n")
     except NotText as error:
         raise RecipeInvalid(f"The secret {path} {error}.", error.hint) from error
+    value = value.strip() if is_trimmed else value
     if not value or not value.isprintable():
         raise RecipeInvalid(
             f"The secret {path} must be one non-empty line of text.", "Correct it, or delete it to have one generated."

@@ -177,7 +177,7 @@ def _check_secret(service: ServiceDescription, name: str, path: KeyPath, directo
     elif directory.resolve().parent != TEMPLATES.resolve():  # The secrets of a shipped description are in a catalog.
         # Only a warning, because the image can be built without it.
         try:
-            read_secret(file.parent, name)
+            read_secret(file.parent, name, is_trimmed=True)
         except (OSError, RecipeInvalid) as error:
             problem = error.strerror if isinstance(error, OSError) else "it is not one non-empty line of text"
             report.warning(path, f"the gateway cannot start without {file}: {problem}", "write the secret into it")
@@ -190,7 +190,7 @@ def _check_leaks(service: ServiceDescription, directory: Path, report: Report) -
     with suppress(OSError):
         for name in sorted(os.listdir(own)):
             with suppress(OSError, RecipeInvalid):
-                values[name] = read_secret(own, name).encode()
+                values[name] = read_secret(own, name, is_trimmed=True).encode()
     values = {name: value for name, value in values.items() if len(value) >= _SEARCHED_CHARACTERS_MIN}
     for path, source in _image_inputs(service, directory) if os.path.isdir(own) else ():
         with suppress(OSError):  # The check of files reports it.

@@ -14,7 +14,7 @@ from images.errors import RecipeInvalid
 from images.manifest import Manifest
 from images.overlay import BuildInputs, collect_inputs, write_overlay
 from images.services.compiler import define_service
-from images.services.gateway import public_key, write_gateway_settings
+from images.services.gateway import public_key, read_authorities, write_gateway_settings
 from images.services.outside import authority_of, certificate_for
 from replica_manager.admin.services.site import gateway_of_cell, open_gateway, open_site
 from tests.replica_manager.admin.services.test_description_check import PHP, TOP, written
@@ -25,7 +25,7 @@ RULES = MAIL + rule(more=KEY)
 
 def inputs_of(directory: Path, text: str) -> BuildInputs:
     (directory / "secrets/gateway").mkdir(parents=True, exist_ok=True)
-    (directory / "secrets/gateway/api_key").write_text(API_KEY + "\r\n")
+    (directory / "secrets/gateway/api_key").write_text(f"{API_KEY} \r\n \r\n")
     site = open_site(written(directory, text), Catalog(directory))
     return collect_inputs(define_service(site.description, site.directory, site.secrets_directory))
 
@@ -75,6 +75,13 @@ def test_the_certificate_is_valid_at_any_agreed_time_and_its_authority_has_no_ke
     path.write_text(path.read_text()[:-40])
     with pytest.raises(RecipeInvalid, match="damaged"):
         certificate_for(["a.test", "b.test"], tmp_path)
+
+
+@pytest.mark.parametrize(("line_end", "encoding"), [("\r\n", "utf-16"), ("\r", "latin-1"), (" \n", "utf-8-sig")])
+def test_a_ca_file_means_the_same_however_it_was_saved(tmp_path: Path, line_end: str, encoding: str) -> None:
+    authority = authority_of(certificate_for(["a.test"], tmp_path).read_text())
+    (tmp_path / "ca.pem").write_bytes(f"Zürich CA\n{authority}".replace("\n", line_end).encode(encoding))
+    assert read_authorities(tmp_path / "ca.pem") == authority
 
 
 def test_the_settings_can_be_moved_as_one_private_file(tmp_path: Path) -> None:

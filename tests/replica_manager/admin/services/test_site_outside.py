@@ -1,8 +1,12 @@
-"""An image with rules: every runtime reaches the adapter and trusts it."""
+"""An image with rules: every runtime reaches the adapter and trusts it, and a site gains rules with its data."""
 
 import json
 import subprocess
+import tomllib
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,7 +18,10 @@ from replica_manager.admin.services.rehearsal.outside import CannedGateway, read
 from replica_manager.admin.services.rehearsal.report import render_text
 from replica_manager.admin.services.rehearsal.runner import Rehearsal
 from replica_manager.admin.services.site import Site, open_site
-from replica_manager.lab.cell import spare_command
+from replica_manager.lab.cell import config_text, loopback_members, spare_command
+from replica_manager.lab.loopback_ports import free_port
+from tests.outside.servers import Endpoint
+from tests.vm.vm_cell import OperatedCell
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -74,13 +81,17 @@ echo trim(match ($_GET['page'] ?? '') {
 """
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
-    directory, secrets = tmp_path_factory.mktemp("outside"), CATALOG.directory / ".secrets" / "outside-probe"
-    (directory / "service.toml").write_text(SITE)
+def probe_site(directory: Path, text: str) -> Site:
+    (directory / "service.toml").write_text(text)
+    secrets = CATALOG.directory / ".secrets" / tomllib.loads(text)["name"]
     secrets.mkdir(parents=True, exist_ok=True)
     (directory / "secrets").symlink_to(secrets)  # With the secrets of the last run, its image is reused.
     return open_site(directory, CATALOG)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
+    return probe_site(tmp_path_factory.mktemp("outside"), SITE)
 
 
 def test_a_rehearsal_answers_every_runtime_and_lists_what_would_leave(site: Site, tmp_path: Path) -> None:
@@ -122,3 +133,66 @@ def test_get_shows_a_page_that_makes_a_call(site: Site) -> None:
     )
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert (done.stdout.strip(), "instead of calling: GET https://api.test/v1/rates" in done.stderr) == ("{}", True)
+
+
+# The packages are those that `SITE` gets, so that all images use one package layer.
+COUNTER = """
+name = "counter-probe"
+state = ["/var/lib/probe"]
+packages = ["php-curl", "nodejs", "ruby", "ca-certificates", "python3-cryptography"]
+
+[php]
+root = "/srv/probe"
+
+[[file]]
+path = "/srv/probe/index.php"
+content = '''<?php
+if (isset($_GET['call'])) exit(file_get_contents('https://api.test/v1/rates'));
+file_put_contents('/var/lib/probe/count', 'x', FILE_APPEND);
+echo strlen(file_get_contents('/var/lib/probe/count'));
+'''
+"""
+
+
+@pytest.mark.parametrize("way", ["upgrade", "roll-out"])
+def test_a_site_gains_rules_and_keeps_its_data(tmp_path: Path, way: str) -> None:
+    def get(address: object, query: str = "") -> str:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/{query}") as reply:
+            return str(reply.read().decode())
+
+    sections: dict[str, Any] = {
+        "cell": {"name": f"gaining-{way}", "network": "loopback", "state_dir": "cell"},
+        "service": {"image": "counter-probe"},
+        "hypervisor": {"driver": "subprocess", "isolation": "none", "image_dir": CATALOG.directory},
+        "recovery": {"proving_votes": 2},
+        "timeouts": {"stall_start_ms": 20_000},
+        "gateway": {"address": f"127.0.0.1:{free_port()}"},
+    }
+    (tmp_path / "spare.toml").write_text(config_text(sections) + loopback_members(is_http=True))
+    site = probe_site(tmp_path, COUNTER)
+    key = site.secrets_directory / "gateway" / "api_key"
+    key.unlink(missing_ok=True)
+    site.build(CATALOG)
+    with Endpoint(tmp_path) as endpoint, OperatedCell(tmp_path / "spare.toml").running() as cell:
+        server, gateway = cell.config.server[0].public_address, cell.config.gateway.address
+        count = int(get(server))
+        (tmp_path / "service.toml").write_text(COUNTER + endpoint.rule("/v1", secret="api_key", header="X-Key"))
+        open_site(tmp_path, CATALOG).build(CATALOG)
+        if way == "upgrade":
+            cell.spare("service", "upgrade", "--yes", codes=(1, 2))
+            assert not (tmp_path / "upgrades").exists(), "a missing secret is noticed before the cell pauses"
+            key.write_text("first-key")
+            cell.spare("service", "upgrade", "--yes")
+        else:
+            key.write_text("first-key")
+            with ThreadPoolExecutor() as pool:
+                rolled = pool.submit(cell.spare, "image", "roll", "--yes")
+                while not wait([rolled], timeout=1).done:
+                    count = int(get(server))
+                rolled.result()
+            cell.up()
+        assert (int(get(gateway)), json.loads(get(gateway, "?call"))) == (count + 1, {"path": "/v1/rates"})
+        key.write_text("second-key")
+        cell.up()
+        get(gateway, "?call")
+        assert [call.headers["X-Key"] for call in endpoint.calls] == ["first-key", "second-key"]
