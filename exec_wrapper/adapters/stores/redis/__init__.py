@@ -13,7 +13,7 @@ are lists of commands too. Each command is a *record*: its database and its argu
 
 Replicas must also agree on the keys that have expired but still exist. The server therefore never removes one by
 itself, and a read only hides it. Its clock is a file, which the shim reads. The relay sets it to the request's time for
-each command of the service, and to 0 for everything else, so that no key has expired then.
+each command of the service, and otherwise to `EARLIEST_US`, at which no key has expired.
 """
 
 from exec_wrapper.adapters.stores.redis.store import RedisStore, make_store

@@ -18,7 +18,7 @@ _READERS = {
 
 
 def read_records(server: Connection, database: int, keys: Sequence[bytes]) -> List[bytes]:
-    """Return the records that create `keys`. The server's clock must be 0."""
+    """Return the records that create `keys`. The server's clock must be at `EARLIEST_US`."""
     questions = [(question, key) for key in keys for question in (b"TYPE", b"PEXPIRETIME")]
     answers = server.call_all([(b"SELECT", b"%d" % database), *questions])
     kinds, expiries = answers[1::2], answers[2::2]

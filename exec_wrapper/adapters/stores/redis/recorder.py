@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, Dict, FrozenSet, Iterator, List, NamedTuple, O
 
 from exec_wrapper.adapters.stores.fields import pack_fields
 from exec_wrapper.adapters.stores.redis.protocol import Command, CommandFailed, Connection, parse_command
-from exec_wrapper.adapters.stores.redis.server import CLOCK_FILE, LOG_DIRECTORY, SERVER_SOCKET
+from exec_wrapper.adapters.stores.redis.server import CLOCK_FILE, EARLIEST_US, LOG_DIRECTORY, SERVER_SOCKET
 from exec_wrapper.adapters.stores.store import Change, StoreError
 
 COMMAND_TIMEOUT_S = 30.0
@@ -106,30 +106,30 @@ class Recorder:
         if command[0] in SCRIPT_COMMANDS:
             return command[3 : 3 + int(command[2])] if command[2].isdigit() and len(command[2]) < 10 else []
         if b"movablekeys" in info.flags:
-            keys = self._ask([b"COMMAND", b"GETKEYS", *command], self._database)
+            keys = self.ask([b"COMMAND", b"GETKEYS", *command], self._database)
             return [] if isinstance(keys, CommandFailed) else list(keys)
         return command[info.first_key : info.last_key + 1 or None : info.key_step] if info.first_key else []
 
     def delete_expired(self, time_us: int) -> int:
         """Delete the first expired keys in key order, and return their number."""
         count = size = 0
-        for number in re.findall(rb"db(\d+):keys=\d+,expires=[1-9]", self._ask([b"INFO", b"keyspace"], 0)):
-            keys, expired = [], self._ask([b"EVAL_RO", _FIND_EXPIRED, b"0", b"%d" % (time_us // 1000)], int(number))
+        for number in re.findall(rb"db(\d+):keys=\d+,expires=[1-9]", self.ask([b"INFO", b"keyspace"], 0)):
+            keys, expired = [], self.ask([b"EVAL_RO", _FIND_EXPIRED, b"0", b"%d" % (time_us // 1000)], int(number))
             for key in sorted(set(expired)):
                 if size < EXPIRED_BYTES_MAX:
                     keys.append(key)
                     size += len(key) + 4
             if keys:
-                count += self.write([b"DEL", *keys], keys, int(number), 0, None)
+                count += self.write([b"DEL", *keys], keys, int(number), EARLIEST_US, None)
         return count
 
     def set_time(self, time_us: int) -> None:
         """Set the server's clock."""
         self._clock_us.value = time_us
 
-    def _ask(self, command: Command, database: int) -> Any:
-        """Run a command of the relay's own."""
-        return self._run(command, database, 0, None, self._is_paused)
+    def ask(self, command: Command, database: int) -> Any:
+        """Run a command of the relay's own, which changes no key, and return its parsed reply."""
+        return self._run(command, database, EARLIEST_US, None, self._is_paused)
 
     def _run(self, command: Command, database: int, time_us: int, protocol: Optional[int], is_paused: bool) -> Any:
         before: List[Command] = []
@@ -170,7 +170,7 @@ class Recorder:
             return covered
         write = [command[0], *command[2:]] if command[0] in _INVERTIBLE else []
         limits = [b"%d" % (time_us // 1000), b"%d" % COPY_BYTES_MAX]
-        saved = self._ask([b"EVAL_RO", _UNDO, b"%d" % len(keys), *keys, *limits, *write], database)
+        saved = self.ask([b"EVAL_RO", _UNDO, b"%d" % len(keys), *keys, *limits, *write], database)
         if isinstance(saved, CommandFailed):
             raise StoreError("Redis cannot save a key: %s" % saved)
         for index, key in enumerate(keys):
@@ -215,21 +215,21 @@ class Recorder:
                 yield self._log_database, _without_limit(command) if command[0] in (b"XADD", b"XTRIM") else command
 
     def stand_aside(self) -> None:
-        """Let the store use the server, with the clock at 0. `skip_log` must follow."""
-        self._run([b"PING"], 0, 0, None, is_paused=False)
+        """Let the store use the server, with the clock at `EARLIEST_US`. `skip_log` must follow."""
+        self._run([b"PING"], 0, EARLIEST_US, None, is_paused=False)
 
     def skip_log(self) -> None:
         """Leave the commands that the store has run out of the next update."""
         if self._log.tell() != os.fstat(self._log.fileno()).st_size:
             # The log names a database only when it changes. This write has no effect, except that it ends in 0.
-            self._ask([b"SWAPDB", b"0", b"0"], 0)
+            self.ask([b"SWAPDB", b"0", b"0"], 0)
             self._log.seek(0, os.SEEK_END)
             self._log_database = 0
         self._require_complete_log()
 
     def _require_complete_log(self) -> None:
         """On a full disk, the server acknowledges a write that is missing from its log, and then refuses PING."""
-        if isinstance(reply := self._ask([b"PING"], self._database), CommandFailed):
+        if isinstance(reply := self.ask([b"PING"], self._database), CommandFailed):
             raise StoreError("Redis cannot write its log: %s" % reply)
 
     def flush(self) -> None:
@@ -237,7 +237,7 @@ class Recorder:
         os.fdatasync(self._log.fileno())
         size = self._log.tell()
         if size > REWRITE_BYTES_MIN and all(size > base.stat().st_size for base in self._files("base")[-1:]):
-            self._ask([b"BGREWRITEAOF"], self._database)  # Fails while the last one runs; the next flush repeats it.
+            self.ask([b"BGREWRITEAOF"], self._database)  # Fails while the last one runs; the next flush repeats it.
             if str(self._files("incr")[-1]) != self._log.name:
                 self._log.close()
                 self._log = self._open_log()

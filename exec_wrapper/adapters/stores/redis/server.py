@@ -1,5 +1,6 @@
 """How the server and the relay are started. As with `sql_servers`, the server starts empty every time."""
 
+import struct
 from typing import List, Tuple
 
 from exec_wrapper.adapters.description import Description, Directory, Process, StoreSpec
@@ -14,6 +15,8 @@ SERVER_SOCKET, CONTROL_SOCKET, CLOCK_FILE = "server.sock", "control.sock", "cloc
 """In the socket directory, which the service cannot enter."""
 DUMP_FILE, LOG_DIRECTORY = "dump.rdb", "appendonlydir"
 """In the data directory."""
+EARLIEST_US = -1000
+"""At this time, no key has expired. With 1 ms, one could have, and with 0, the server aborts in a long operation."""
 EXPIRE = "SPARE.EXPIRE"
 """The relay's command that deletes expired keys."""
 
@@ -49,15 +52,16 @@ def redis_server(
     """Return the server, the relay and the store. `code_directory` contains the package `exec_wrapper`."""
     data, clock = directory + "/data", "%s/%s" % (socket_directory, CLOCK_FILE)
     settings = {**_SETTINGS, "dir": data, "unixsocket": "%s/%s" % (socket_directory, SERVER_SOCKET)}
-    # The clock is 0 from the start, so that no key of a rescued data directory expires.
-    zero_clock = ["/bin/sh", "-ec", 'head -c 8 /dev/zero >"$0"; exec "$@"', clock]
+    # The clock is set from the start, so that no key of a rescued data directory expires.
+    earliest = "".join("\\%o" % byte for byte in struct.pack("=q", EARLIEST_US))
+    set_clock = ["/bin/sh", "-ec", 'printf "%s" >"$0"; exec "$@"' % earliest, clock]
     server = Process(
         name=NAME,
         command=[program, *(word for name, value in settings.items() for word in ("--" + name, value))],
         user=user,
         environment={"SPARE_SHIM_CLOCK": clock, "LC_ALL": "C"},  # Lua sorts by the locale.
         directories=[Directory(directory, user, 0o700), Directory(socket_directory, user, 0o700)],
-        prepare_command=[*zero_clock, *reset_command(directory, "mkdir new")],
+        prepare_command=[*set_clock, *reset_command(directory, "mkdir new")],
         ready_address="unix:" + settings["unixsocket"],
         stop_signal="SIGKILL",
         is_database=True,

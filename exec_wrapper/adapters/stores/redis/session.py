@@ -191,13 +191,13 @@ class Session:
 
     def _on_script(self, _: bytes, action: bytes, *arguments: bytes) -> bytes:
         if action.upper() == b"LOAD" and len(arguments) == 1:
-            reply = self._recorder.read([b"SCRIPT", b"LOAD", _with_prelude(arguments[0])], self._database, 0, None)
+            reply = self._recorder.ask([b"SCRIPT", b"LOAD", _with_prelude(arguments[0])], self._database)
             return encode(reply if isinstance(reply, CommandFailed) else self._remember(arguments[0]))
         if action.upper() == b"EXISTS":
             return encode([int(digest.lower() in self._scripts) for digest in arguments])
         if action.upper() == b"FLUSH":
             self._scripts.clear()
-            self._recorder.read([b"SCRIPT", b"FLUSH"], self._database, 0, None)
+            self._recorder.ask([b"SCRIPT", b"FLUSH"], self._database)
             return OK
         raise CommandFailed("ERR " + _REFUSAL % "this form of SCRIPT")
 
@@ -207,7 +207,7 @@ class Session:
         if len(self._scripts) > SCRIPTS_MAX:
             del self._scripts[next(iter(self._scripts))]
             # The server cannot forget a single script. It needs none, because it always gets the text.
-            self._recorder.read([b"SCRIPT", b"FLUSH"], self._database, 0, None)
+            self._recorder.ask([b"SCRIPT", b"FLUSH"], self._database)
         return digest
 
     # ── transactions ──

@@ -158,7 +158,7 @@ class RedisStore:
 
     @contextmanager
     def _server(self) -> Iterator[Connection]:
-        """Yield the connection to the server. Meanwhile its clock is 0, and the relay neither serves nor records."""
+        """Yield the connection to the server. Meanwhile no key is expired, and the relay neither serves nor records."""
         self._control(b"HOLD")
         try:
             with self._connection(SERVER_SOCKET) as server:

@@ -1,4 +1,4 @@
--- Runs before a write, while the clock is 0. For each of KEYS, returns how to restore it: {1, commands} restores the
+-- Runs before a write, at a time at which no key has expired. For each of KEYS, returns how to restore it: {1, commands} restores the
 -- whole key, {0, commands} reverts only this write, and {} means that the key is too large to copy.
 --
 -- ARGV has the time of the write in milliseconds, and the size limit. If the write may have a cheap inverse, its name

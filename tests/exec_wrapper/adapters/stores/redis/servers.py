@@ -3,7 +3,9 @@
 import os
 import secrets
 import socket
+import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -98,3 +100,19 @@ def running_instance(shim_library: str) -> Iterator[Instance]:
         with closing(instance.service), closing(instance.store):
             instance.service.start_databases()
             yield instance
+
+
+def plain_dump(directory: Path, *lines: str) -> Path:
+    """Return the file that an ordinary server writes."""
+    path = directory / "plain.sock"
+    with subprocess.Popen([PROGRAM, "--port", "0", "--unixsocket", path, "--dir", directory]) as server:
+        try:
+            while not path.exists():
+                assert server.poll() is None
+                time.sleep(0.01)
+            time.sleep(0.05)
+            with closing(Connection(str(path))) as connection:
+                connection.call_all([*map(words, lines), [b"SAVE"]])
+        finally:
+            server.kill()
+    return directory / "dump.rdb"

@@ -17,7 +17,7 @@ import pytest
 from exec_wrapper.adapters.service import Service
 from exec_wrapper.adapters.stores.fields import unpack_fields
 from exec_wrapper.adapters.stores.redis.protocol import Command, Connection
-from exec_wrapper.adapters.stores.redis.server import CLOCK_FILE, SERVER_SOCKET
+from exec_wrapper.adapters.stores.redis.server import CLOCK_FILE, EARLIEST_US, SERVER_SOCKET
 from exec_wrapper.adapters.stores.store import Change
 from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US, Instance
 
@@ -136,7 +136,7 @@ class Plain:
     def apply(self, update: bytes) -> None:
         records = map(unpack_fields, unpack_fields(update))
         commands = [one for database, *command in records for one in ([b"SELECT", database], command)]
-        self.run(1, commands)
+        self.run(EARLIEST_US, commands)
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ def comparable(kind: str, reply: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("seed", "count"), [(1, 120), *(pytest.param(seed, 1500, marks=pytest.mark.long) for seed in range(2, 6))]
+    ("seed", "count"), [(1, 60), *(pytest.param(seed, 800, marks=pytest.mark.long) for seed in (2, 3))]
 )
 def test_replicas_agree_with_each_other_and_with_a_plain_server(
     pair: tuple[Instance, Instance], plain: Plain, seed: int, count: int

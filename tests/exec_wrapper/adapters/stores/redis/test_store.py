@@ -2,7 +2,6 @@
 
 import random
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -18,7 +17,14 @@ from exec_wrapper.adapters.stores.redis.relay import CONNECTIONS_MAX
 from exec_wrapper.adapters.stores.redis.session import SCRIPTS_MAX
 from exec_wrapper.adapters.stores.store import StoreError
 from tests.exec_wrapper.adapters.stores.contract import MakeSubject, StoreContract
-from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US, PROGRAM, Client, Instance, running_instance, words
+from tests.exec_wrapper.adapters.stores.redis.servers import (
+    NOW_US,
+    Client,
+    Instance,
+    plain_dump,
+    running_instance,
+    words,
+)
 
 pytestmark = pytest.mark.db
 SECOND_US = 10**6
@@ -193,22 +199,6 @@ def test_a_large_key_can_be_undone_only_after_a_simple_write(one: Instance) -> N
 def test_a_key_that_a_script_has_not_declared_cannot_be_undone(one: Instance) -> None:
     one.run("EVAL redis.call('set','a',1) 0", "SET a 2")
     assert one.store.capture().undo is None
-
-
-def plain_dump(directory: Path, *lines: str) -> Path:
-    """Return the file that an ordinary server writes."""
-    path = directory / "plain.sock"
-    with subprocess.Popen([PROGRAM, "--port", "0", "--unixsocket", path, "--dir", directory]) as server:
-        try:
-            while not path.exists():
-                assert server.poll() is None
-                time.sleep(0.01)
-            time.sleep(0.05)
-            with closing(Connection(str(path))) as connection:
-                connection.call_all([*map(words, lines), [b"SAVE"]])
-        finally:
-            server.kill()
-    return directory / "dump.rdb"
 
 
 def test_the_dump_of_a_plain_server_is_imported(one: Instance, tmp_path: Path) -> None:
