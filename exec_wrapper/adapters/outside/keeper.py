@@ -68,7 +68,8 @@ class Keeper:
 
     def write(self, verdict: Verdict) -> None:
         """Change the records as a verdict says."""
-        self._store.write(verdict.writes)
+        if verdict.writes:
+            self._store.write(verdict.writes)
         if verdict.abandoned:
             self._notify(Notice(EFFECT_ABANDONED, verdict.abandoned))
 
