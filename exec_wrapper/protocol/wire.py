@@ -34,6 +34,7 @@ OPERATOR_PREFIX = b"\x00SPARE-OPERATOR "
 """Begins the payload of a management command or a periodic job. A manager refuses it from clients."""
 GATEWAY_PREFIX = b"POST /.spare/outside HTTP/1.1\r\n"
 """Begins the payload of a gateway's message, which the generic adapter answers itself."""
+GATEWAY_PREFIX_BYTES = len(GATEWAY_PREFIX)
 new_tuple = tuple.__new__
 """`new_tuple(Class, fields)` builds a `NamedTuple` in half the time of `Class(*fields)`; for hot paths."""
 

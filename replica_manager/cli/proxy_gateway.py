@@ -33,6 +33,7 @@ def gateway_hooks(
 ) -> Iterator[GatewayHooks]:
     """Read the settings and the secrets, and start the gateway's threads in the current network namespace."""
     account = _account(user)
+    ctypes.CDLL(None).prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # It applies only to threads that start later.
     settings = open_gateway(service if service in template_names() else Path(service), local_catalog(config))
     is_durable = config.cell.durability == "sync"
     if not is_durable and any(rule.kind == EFFECT for rule in settings.outside):
@@ -76,6 +77,4 @@ def _confine(account: pwd.struct_passwd | None, tell: Callable[[str], None], rer
         tell(f"gateway: running as {account.pw_name}")
         if unreadable := [str(path) for path in reread if not os.access(path, os.R_OK)]:
             tell(f"gateway: restart it after a change to {' or '.join(unreadable)}, which that user cannot read")
-    library = ctypes.CDLL(None)
-    library.prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
-    library.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)

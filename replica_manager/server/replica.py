@@ -15,7 +15,7 @@ from agreement.changes import ServerLeft
 from agreement.errors import ProposalError
 from agreement.identifiers import MemberId
 from agreement.output import Delivery, Event
-from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
+from exec_wrapper.protocol.wire import GATEWAY_PREFIX, GATEWAY_PREFIX_BYTES, FromWrapper, WrapperHello
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.entries import CellEntry
 from replica_manager.core.execution.power import PowerAction
@@ -198,11 +198,15 @@ class ReplicaServer:
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """Submit a request for ordering. While the intake is paused, refuse it as unavailable."""
+        is_counted = submission.payload[:GATEWAY_PREFIX_BYTES] != GATEWAY_PREFIX
         if self.pause.is_paused:
-            self.tally.outcomes[Outcome.UNAVAILABLE] += 1
+            self.tally.outcomes[Outcome.UNAVAILABLE] += is_counted
             sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
             return
-        self.tally.arrivals.setdefault((submission.client, submission.number), time.perf_counter())
+        if is_counted:
+            self.tally.arrivals.setdefault((submission.client, submission.number), time.perf_counter())
+        else:
+            self.tally.uncounted.add((submission.client, submission.number))
         self.core.submit(sink, submission, self._clock.wall_us(), self._random.take(RANDOM_BYTES))
         self._touch()
 

@@ -32,6 +32,8 @@ class Tally:
         self._is_serving = is_serving
         self.arrivals: dict[tuple[bytes, int], float] = {}
         """Client id and request number → `time.perf_counter()` at arrival, for requests that await their outcome."""
+        self.uncounted: set[tuple[bytes, int]] = set()
+        """The same for a gateway's messages. On a quiet site, its polls would hide the clients' errors and delays."""
         self.outcomes = [0] * len(Outcome)
         self._latency = DurationHistogram()
         self.slowest_ms = 0.0
@@ -49,6 +51,9 @@ class Tally:
         """Count the outcomes of requests, and the latency of the answered ones."""
         now_s = time.perf_counter()
         for reply in replies:
+            if self.uncounted and (reply.client, reply.number) in self.uncounted:
+                self.uncounted.remove((reply.client, reply.number))
+                continue
             self.outcomes[reply.outcome] += 1
             arrived_s = self.arrivals.pop((reply.client, reply.number), None)
             if arrived_s is not None and reply.outcome is Outcome.ANSWERED:

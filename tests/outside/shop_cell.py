@@ -115,7 +115,9 @@ class ShopCell(ProbeCell):
 
 
 @contextmanager
-def shop_cell(shim: str, mode: str = "spare", deadline_s: int = DEADLINE_S, **rule_keys: Any) -> Iterator[ShopCell]:
+def shop_cell(
+    shim: str, mode: str = "spare", deadline_s: int = DEADLINE_S, network: str = "loopback", **rule_keys: Any
+) -> Iterator[ShopCell]:
     """Run a cell with f = 1, on disks whose power can be cut. `deadline_s` is that of an unanswered call."""
     with tempfile.TemporaryDirectory(prefix="spare-shop-", dir="/var/tmp") as name:
         place = Path(name)
@@ -123,7 +125,7 @@ def shop_cell(shim: str, mode: str = "spare", deadline_s: int = DEADLINE_S, **ru
             rules = payments.rules(**{"timeout_s": CALL_TIMEOUT_S, "per_minute": 100_000} | rule_keys)
             site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
             _describe_domain(site, shim)
-            (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s))
+            (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network))
             cell = ShopCell(place / "cell.toml", site, payments, relay)
             try:
                 cell.up()
@@ -157,7 +159,7 @@ def _describe_domain(site: Site, shim: str) -> None:
     (site.directory / "hosts").write_text(f"127.0.0.1 localhost\n{outside.ADDRESS} {PaymentServer.host}\n")
 
 
-def _cell_text(site: Site, mode: str, deadline_s: int) -> str:
+def _cell_text(site: Site, mode: str, deadline_s: int, network: str) -> str:
     enter = ["unshare", "--net", "--mount", "--propagation=slave", "sh", "-ec", DOMAIN, "sh", "{disk}", site.directory]
     program = ADAPTER.format(change_s=deadline_s - DEADLINE_S)
     adapter = [sys.executable, "-P", "-c", program, "--description", "service.json"]
@@ -167,7 +169,7 @@ def _cell_text(site: Site, mode: str, deadline_s: int) -> str:
         "cell": {
             "name": name,
             "mode": mode,
-            "network": "loopback",
+            "network": network,
             "restart": "never",
             "state_dir": "state",
             "runtime_dir": f"/dev/shm/spare-{name}",
@@ -179,13 +181,17 @@ def _cell_text(site: Site, mode: str, deadline_s: int) -> str:
             "command": [*enter, *adapter, "serve", "--link", "unix:{channel}"],
         },
         "hypervisor": {"driver": "subprocess", "isolation": "none", "cpu_weight_background": 1.0},
-        "gateway": {"address": f"127.0.0.1:{free_port()}", "service": site.directory},
+        "gateway": {
+            "address": f"127.0.0.1:{free_port()}",
+            "admin_address": f"127.0.0.1:{free_port()}",
+            "service": site.directory,
+        },
         "recovery": {"dissent_interval_s": 1},
         "timeouts": {"boot_ms": 120_000, "stall_start_ms": 5000, "crash_ms": 2000 if mode == "spare" else None},
         "limits": {"request_bytes_max": 12_000_000 if mode == "spare" else None},
     }
     members = loopback_members(is_http=True) if mode == "spare" else byzantine_members(is_http=True)
-    return config_text(document) + members
+    return config_text(document) + (members if network == "loopback" else "")
 
 
 def require_secrets_only_in_the_gateway(cell: LocalCell, site: Site, stored: str, *more: Path) -> None:

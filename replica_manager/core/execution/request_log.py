@@ -12,7 +12,7 @@ from typing import Never
 
 import msgspec
 
-from exec_wrapper.protocol.wire import GATEWAY_PREFIX
+from exec_wrapper.protocol.wire import GATEWAY_PREFIX, GATEWAY_PREFIX_BYTES
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome
 
@@ -22,7 +22,6 @@ RECORD_BYTES = 1_000
 """Estimated memory of a request's record and votes, excluding its payload and value."""
 NEVER = 1 << 63
 """Higher than any sequence number."""
-_GATEWAY_PREFIX_BYTES = len(GATEWAY_PREFIX)
 _EMPTY: frozenset[Never] = frozenset()
 """Shared by all records: each call of `frozenset` would allocate 216 bytes that the garbage collector tracks."""
 
@@ -70,7 +69,7 @@ class RequestRecord:
         self.seed = seed
         self.payload = payload
         self.payload_bytes = len(payload)
-        self.is_from_gateway = payload[:_GATEWAY_PREFIX_BYTES] == GATEWAY_PREFIX
+        self.is_from_gateway = payload[:GATEWAY_PREFIX_BYTES] == GATEWAY_PREFIX
         self.votes: dict[DomainId, bytes] = {}
         self.values: dict[bytes, tuple[bytes, bytes]] = {}
         """Digest → (reply, update), from local domains or fetched from peers."""

@@ -74,3 +74,16 @@ def test_a_line_that_a_full_disk_refuses_stops_nothing(full_log: TextIO, monkeyp
     tell = progress()
     tell("server 1: lost")
     tell("server 1: connected")
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        (["--listen", "127.0.0.1:1", "--user", "nobody"], "need --outside"),
+        (["--outside", "dokuwiki", "--metrics-listen", "9100"], "--metrics-listen"),
+        (["--outside", "dokuwiki", "--user", "no-such-user"], "--user"),
+    ],
+)
+def test_a_wrong_option_of_the_gateway_is_named(tmp_path: Path, options: list[str], cause: str) -> None:
+    words, code = refusal(tmp_path, SMALLEST, *options)
+    assert (code, cause in words) == (ExitCode.USAGE, True)

@@ -58,3 +58,10 @@ def test_an_incomplete_recovery_has_a_duration_but_is_no_success() -> None:
     ended = tally.report()["recoveries_ended"]
     assert (ended["complete"], ended["incomplete"], ended["last_complete_s"]) == (0, 1, None)
     assert ended["last_duration_s"] is not None
+
+
+def test_the_messages_of_a_gateway_are_not_counted() -> None:
+    tally = Tally(lambda: True)
+    tally.uncounted = {(CLIENT, 1)}
+    tally.on_replies([ClientReply(cast(Any, None), CLIENT, number, Outcome.ANSWERED, b"") for number in (1, 2)])
+    assert (tally.report()["requests"]["answered"], tally.uncounted) == (1, set())

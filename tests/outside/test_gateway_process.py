@@ -1,0 +1,55 @@
+"""The gateway's process in a real cell: its privileges, its network, its shutdown, and the effect of its polls."""
+
+import re
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from replica_manager.lab.cell import LocalCell
+from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from tests.outside.servers import MailServer, PaymentServer
+from tests.outside.shop_cell import ShopCell, shop_cell
+from tests.vm.probe_cell import NO_REPLY
+from tests.vm.waiting import until
+
+pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
+
+
+def require_harmless_polls(cell: ShopCell) -> None:
+    def figures() -> list[object]:
+        kept = [[status.get(key) for key in ("clients", "requests", "buffer")] for status in cell.statuses()]
+        return [kept, {name: row["role"] for name, row in LocalCell.rows(cell).items()}]
+
+    until(lambda: "accepts this gateway's messages" in cell.paths.log("proxy", 0).read_text(), "the first poll")
+    events, before, start = cell.newest_events(), figures(), cell.status(0)["stable"]
+    until(lambda: cell.status(0)["stable"] >= start + 12, "several polls")
+    assert (figures(), cell.events_since(events), cell.serves()) == (before, [], True)
+
+
+@pytest.mark.parametrize(("mode", "network"), [("spare", "namespaces"), ("rebft", "loopback")])
+def test_a_gateway_from_start_to_shutdown(shim_library: str, mode: str, network: str) -> None:  # noqa: F811
+    with shop_cell(shim_library, mode, network=network, timeout_s=20) as cell, ThreadPoolExecutor() as pool:
+        log = cell.paths.log("proxy", 0)
+        threads = Path(f"/proc/{cell.record('proxy 0').identity.pid}/task").glob("*/status")
+        privileges = {tuple(re.findall(r"(?:Uid|CapPrm|NoNewPrivs):\t(\w+)", one.read_text())) for one in threads}
+        assert privileges == {("65534", "0" * 16, "1")}
+        require_harmless_polls(cell)
+
+        assert cell.send("POST /orders", item="first", email="customer@example.test")[0] == 200
+        assert cell.send("POST /.spare/outside")[0] == 403
+        sent = 'spare_gateway_sends_total{kind="mail",result="sent",rule="mail"} 1.0'
+        port = int(cell.config.gateway.admin_address.rpartition(":")[2])
+        until(lambda: {sent, "spare_gateway_up 1.0"} <= set(cell.fetch("/metrics", port=port)[1].split("\n")), "mail")
+
+        cell.payments.answering.clear()
+        order = pool.submit(cell.send, "POST /orders", item="last")
+        until(lambda: len(cell.payments.charges) == 2, "the order is charged")
+        cell.kill("proxy 0", number=signal.SIGTERM)
+        until(lambda: "stopping" in log.read_text(), "the gateway begins to stop")
+        cell.payments.answering.set()
+        assert order.result()[0] == 200
+        until(lambda: "stopped: 2 requests answered" in log.read_text(), "the gateway stops")
+        assert cell.send("GET /orders")[0] == NO_REPLY
+        assert not re.search(f"{PaymentServer.api_key}|{MailServer.password}|Traceback", log.read_text())
