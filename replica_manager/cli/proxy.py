@@ -135,6 +135,8 @@ def proxy(
     In the modes pbft and rebft, the proxy is the only way in. It signs the requests, and passes on a reply only if f+1
     servers agree on it. Its users must trust it.
 
+    With --outside, it is also the service's gateway, and holds its API keys; see docs/outside.md.
+
     Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
     states whether the request was executed. 504 means that the outcome is unknown.
     """
