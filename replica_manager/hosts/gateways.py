@@ -116,8 +116,9 @@ class Gateways:
         return is_changed
 
     def _run(self, host: Host, layout: dict[str, Any]) -> bool:
-        files = layout.pop("files", {})
-        return run_gateway_tasks(host, layout, json.dumps(files), self._request, self._options, self._report)
+        # Not JSON, which Ansible would decode on the way.
+        files = " ".join(f"{name}:{content}" for name, content in layout.pop("files", {}).items())
+        return run_gateway_tasks(host, layout, files, self._request, self._options, self._report)
 
     def _layout(self, settings: GatewaySettings, number: int) -> dict[str, Any]:
         if self._request.dry_run and not self._has_keys(number):

@@ -1,7 +1,6 @@
 """Where `spare deploy` puts the gateways, and what it does when one of their hosts fails."""
 
 import base64
-import json
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -35,7 +34,8 @@ class Desk:
         monkeypatch.setattr(gateways, "run_gateway_tasks", self._run)
 
     def _run(self, host: Host, layout: dict[str, Any], files: str, *_: object) -> bool:
-        self.runs.append((host.name, layout, {key: base64.b64decode(one) for key, one in json.loads(files).items()}))
+        pairs = (word.split(":") for word in files.split())
+        self.runs.append((host.name, layout, {name: base64.b64decode(content) for name, content in pairs}))
         if host.name in self.failures:
             raise self.failures[host.name]
         return True

@@ -398,7 +398,7 @@ def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
 
 
 def change_gateway(layout: Any, text: str) -> dict[str, Any]:
-    """Start, stop or remove the gateway. `text` is a JSON object with the content of its files in Base64, by name."""
+    """Start, stop or remove the gateway. `text` has a word `NAME:CONTENT` for each of its files, in Base64."""
     if layout["action"] != "start":
         command = ("stop",) if layout["action"] == "stop" else ("disable", "--now")
         require("the gateway did not stop", "see the host's journal", "systemctl", *command, GATEWAY_UNIT)
@@ -407,7 +407,8 @@ def change_gateway(layout: Any, text: str) -> dict[str, Any]:
         GATEWAY_DEFAULTS.unlink(missing_ok=True)
         shutil.rmtree(GATEWAY_FILES, ignore_errors=not GATEWAY_FILES.exists())
         return done("removed the gateway and its secrets")
-    files = {GATEWAY_FILES / name: base64.b64decode(content) for name, content in json.loads(text).items()}
+    pairs = (word.split(":") for word in text.split())
+    files = {GATEWAY_FILES / name: base64.b64decode(content) for name, content in pairs}
     files[GATEWAY_DEFAULTS] = f"ARGUMENTS={layout['arguments']}\nDEPLOYED={layout['digest']}\n".encode()
     os.umask(0o077)
     GATEWAY_FILES.mkdir(exist_ok=True)
