@@ -55,6 +55,7 @@ nav:
           - wrap-your-service.md
           - rehearsal.md
           - moving-a-service.md
+          - tasks/send-mail.md
           - workers.md
           - write-an-adapter.md
 

@@ -12,6 +12,7 @@ from replica_manager.system.release import release
 FILES = {
     "/etc/spare/cell.toml": "The cell file that the systemd units use.",
     "/etc/default/spare-proxy, spare-dashboard, spare-renew, spare-backup": "ARGUMENTS=... sets the unit's options.",
+    "/etc/spare/gateway": "The gateway's rules and secrets. spare deploy writes them.",
     "/etc/spare/proxy-keys": "With pbft and rebft: membership.json, authority.crt and the files in signing/CLIENT.",
     "/run/spare/server-N.once, witness-N.once": "ARGUMENTS=... adds options to the member's next start only.",
     "/var/lib/spare": "State, keys, images and backups. Removing or purging the package keeps them.",

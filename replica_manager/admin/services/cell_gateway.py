@@ -34,9 +34,9 @@ def configured_gateway(
     catalog = open_catalog(config)
     if section.service:
         return open_gateway(config.path.parent / section.service, catalog)
-    names = _images(config) if is_running else []
-    images = [catalog.resolve(name, is_fault_injection_allowed=True) for name in names]
-    images = images or [boot_image(config, server.id, server.image)]
+    configured = boot_image(config, server.id, server.image)
+    names = _images(config) if is_running and configured.manifest.has_generic_adapter else []
+    images = [catalog.resolve(name, is_fault_injection_allowed=True) for name in names] or [configured]
     found = [gateway_of_cell(config.path, image, catalog, warn) for image in images]
     return found[0] if all(found) else None
 
