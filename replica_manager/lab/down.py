@@ -82,9 +82,10 @@ def take_down(
     # Reread the records: the supervisor may have started a member after the plan was made.
     records = {record.identity: record for record in (*plan.members, *ProcessRecords(paths.processes).read())}
     identities = list(records)
-    end_all(
-        identities, patience_s, lambda pid: report(f"process {pid} did not exit in {patience_s:g} s and was killed")
-    )
+    # A gateway needs the servers to finish its calls. Without them, a payment in flight would be abandoned.
+    gateway = [one for one, record in records.items() if record.kind == "proxy" and paths.gateway_settings.exists()]
+    for group in (gateway, identities):
+        end_all(group, patience_s, lambda pid: report(f"process {pid} did not exit in {patience_s:g} s and was killed"))
     end_leftovers(paths, network, report)
     network.down(report)
     wait_until_ended(identities, patience_s=5.0)
