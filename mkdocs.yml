@@ -56,6 +56,7 @@ nav:
           - rehearsal.md
           - moving-a-service.md
           - tasks/send-mail.md
+          - tasks/call-an-api.md
           - workers.md
           - write-an-adapter.md
 
