@@ -1,5 +1,6 @@
 """Management commands and periodic jobs in a real cell of child processes with the generic adapter."""
 
+import asyncio
 import json
 import sys
 from collections.abc import Callable
@@ -7,9 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import Description, Periodic
-from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
+from exec_wrapper.adapters.operator_requests import COMMAND, JOB, OperatorRequest
+from exec_wrapper.adapters.outside import ledger
+from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
+from replica_manager.server.control import service_requests
 from replica_manager.server.control.service_requests import due_jobs
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.exec_wrapper.adapters.test_adapter import Sites
@@ -33,6 +38,23 @@ def test_a_job_is_due_once_when_the_clock_passes_a_multiple_of_its_interval() ->
     assert due_jobs(schedule, 3599, 3600) == ["minute", "hour"]
     assert due_jobs(schedule, 3600, 4000) == ["minute"]
     assert due_jobs(schedule, 4000, 3000) == []
+
+
+def test_a_job_waits_for_the_end_of_a_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    def order(kind: str, busy_count: int) -> int:
+        replies = iter([*[ledger.BUSY] * busy_count, http.HttpReply(200, b"OK", [], [])])
+
+        async def submit(*_: object) -> tuple[Outcome, bytes]:
+            return Outcome.ANSWERED, http.canonical_reply(next(replies), b"POST", 0, 999)
+
+        monkeypatch.setattr(service_requests, "submit", submit)
+        return asyncio.run(service_requests.order(None, OperatorRequest(kind, "name"))).status  # type: ignore[arg-type]
+
+    monkeypatch.setattr(service_requests, "BUSY_PAUSE_S", 0)
+    assert order(JOB, service_requests.BUSY_ATTEMPTS_MAX - 1) == 200
+    for kind, busy_count in ((JOB, service_requests.BUSY_ATTEMPTS_MAX), (COMMAND, 1)):
+        with pytest.raises(RequestRefused, match="Nothing was changed"):
+            order(kind, busy_count)
 
 
 @pytest.mark.slow

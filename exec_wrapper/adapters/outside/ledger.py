@@ -8,11 +8,11 @@ The records are `parked.ID` (a `_Parked`) and `history.ID` (a `_History`) for ea
 a request that has ended, `hold`, `no-gateway`, and those of `outbox`. The rules G1 to G11 are in docs/protocol.md.
 """
 
-from typing import Any, Callable, List, Mapping, MutableMapping, NamedTuple, Optional, Sequence, Tuple, Union
+from typing import Any, Callable, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import OutsideRule
-from exec_wrapper.adapters.operator_requests import OUTBOX, PREFIX, SCHEDULE, decode_operator_request
+from exec_wrapper.adapters.operator_requests import JOB, OUTBOX, PREFIX, SCHEDULE, decode_operator_request
 from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.execution import Execution, Job, Recorded, Request, digest_of
 from exec_wrapper.adapters.outside.outbox import Outbox
@@ -42,6 +42,9 @@ WAITING = http.error_reply(
     "The request waits for an outside call, and may still be executed. Connect through the gateway.",
 )
 JOB_WAITING = http.HttpReply(202, b"Accepted", [], [b"The request waits for an outside call, and continues later.\n"])
+COMMAND_WAITING = http.error_reply(
+    504, "waiting", "It waits for an outside call, and continues later. Its output and exit status will not be shown."
+)
 NOT_EXECUTED = http.error_reply(503, "call-abandoned", "An outside call was not completed. Nothing was changed.")
 INTERRUPTED = http.error_reply(
     502, "interrupted", "The request was interrupted. Its outside call may have been made, and earlier changes remain."
@@ -72,14 +75,6 @@ class Verdict(NamedTuple):
     """Changes that the adapter has passed to `park`. The service's stores are as they were before those changes."""
     abandoned: str = ""
     """`METHOD URL` of an effect that may have been made, but whose request was abandoned. It needs an alarm."""
-
-    def write_to(self, stored: MutableMapping[str, bytes]) -> None:
-        """Make the changes in `writes`."""
-        for key, value in self.writes.items():
-            if value is None:
-                del stored[key]
-            else:
-                stored[key] = value
 
 
 class _Parked(NamedTuple):
@@ -159,7 +154,6 @@ class Ledger:
         assert execution.stopped_at is None, "an execution that has stopped at a call must be parked"
         if execution.is_tentative and (has_changes or execution.deferred):
             return self._turn(execution.ordered).busy()
-        reply = m.without_status(reply)
         if not (execution.deferred or execution.resume or execution.request.job):
             return Verdict(reply, {}, True)
         if execution.has_missed_effect:
@@ -195,7 +189,7 @@ class Ledger:
         if is_holding:
             assert turn.holder in ("", identity), "G3: only one request has the hold"
             turn.records[_HOLD] = identity.encode()
-        shown = None if earlier or worker else JOB_WAITING if request.payload.startswith(PREFIX) else WAITING
+        shown = None if earlier or worker else _waiting_reply(request.payload)
         return turn.verdict(m.Status(m.PARKED, identity, step).reply(shown))
 
     @staticmethod
@@ -271,6 +265,13 @@ class Ledger:
 
     def _turn(self, context: RequestContext, issued_us: int = 0) -> "_Turn":
         return _Turn(Records(self._stored), context, issued_us)
+
+
+def _waiting_reply(payload: bytes) -> http.HttpReply:
+    """A command gets an error, because a script would take any other reply for its success."""
+    if not payload.startswith(PREFIX):
+        return WAITING
+    return JOB_WAITING if payload.startswith(PREFIX + JOB.encode() + b" ") else COMMAND_WAITING
 
 
 class _Turn:

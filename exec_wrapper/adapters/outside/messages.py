@@ -16,6 +16,8 @@ from exec_wrapper.protocol.wire import GATEWAY_PREFIX
 
 DEFERRED, LOOKUP, EFFECT, MAIL = "deferred", "lookup", "effect", "mail"
 """The three kinds of rule, and the kind of a mail."""
+PROBE = "probe"
+"""The kind of the gateway's own request to a remote side that has been silent."""
 
 ANSWER_BYTES_MAX = 512 * 1024
 """The body of an answer."""
@@ -233,13 +235,6 @@ def read_status(reply: bytes) -> Optional[Status]:
     if found is None:
         return None
     return Status(found[1].decode(), found[2].decode(), int(found[3]), bytes(reply[start.index(b"\r\n\r\n") + 4 :]))
-
-
-def without_status(reply: http.HttpReply) -> http.HttpReply:
-    """Remove what would look like a status from a reply of the service. A forged `busy` would repeat a write (G11)."""
-    if STATUS_HEADER not in b"".join(reply.header_lines):
-        return reply
-    return reply._replace(header_lines=[line for line in reply.header_lines if not line.startswith(STATUS_HEADER)])
 
 
 class Claimed(NamedTuple):

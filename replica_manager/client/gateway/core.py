@@ -23,12 +23,14 @@ RESUMES_MAX, FAILURES_MAX = 3, 10
 """How often a `resume`, and any other message, may be ordered and fail."""
 DELIVERIES_MAX = 4
 """The mails, and separately the deferred calls, that are delivered at the same time."""
-SHUN_MS = 30_000
-"""For how long a remote side that has let a call time out during a hold gets no further call during a hold."""
+SHUN_MS, SHUN_MS_MAX = 30_000, 240_000
+"""The pause before the first probe of a silent remote side, and its limit while probes succeed but calls do not."""
+PROBE_MS = 5000
+"""The pause between two probes."""
 _FAILED_IN_CELL = (Outcome.ANSWERED, Outcome.VOID, Outcome.SKIPPED, Outcome.TOO_LARGE, Outcome.MALFORMED)
 """The outcomes of a message without a status that are not caused by overload or a lost connection."""
 
-UP, DOWN, ABANDONED, LATE_ANSWER, SHUNNED = "up", "down", "abandoned", "late_answer", "shunned"
+UP, DOWN, ABANDONED, LATE_ANSWER, SHUNNED, RESTORED = "up", "down", "abandoned", "late_answer", "shunned", "restored"
 """The kinds of `Noted`. `UP` and `DOWN` report changes in whether the cell accepts the polls."""
 
 
@@ -44,7 +46,7 @@ class Send(NamedTuple):
 
     ticket: int
     kind: str
-    """`messages.MAIL`, `DEFERRED`, `LOOKUP` or `EFFECT`."""
+    """`messages.MAIL`, `DEFERRED`, `LOOKUP` or `EFFECT`. With `PROBE`, the call only selects the remote side."""
     key: str
     """For `Message-ID` and `Idempotency-Key`: equal in all repetitions, and different for everything else."""
     item: m.Item
@@ -113,12 +115,21 @@ class GatewayCore:
     """The state machine of one gateway. All times are from a monotonic clock."""
 
     def __init__(
-        self, seal: Callable[[m.Message], bytes], new_nonce: Callable[[], str], has_relay: bool, now_ms: int
+        self,
+        seal: Callable[[m.Message], bytes],
+        new_nonce: Callable[[], str],
+        has_relay: bool,
+        may_park: bool,
+        now_ms: int,
     ) -> None:
-        """`seal` is `messages.encode_message` with the wall clock and the key. No nonce may ever be used twice."""
+        """`seal` is `messages.encode_message` with the wall clock and the key. No nonce may ever be used twice.
+
+        `may_park` says whether the service has rules for lookups or effects.
+        """
         self._seal = seal
         self._new_nonce = new_nonce
         self._has_relay = has_relay
+        self._may_park = may_park
         self._now_ms = now_ms
         self._output: list[Output] = []
         self._tasks: dict[int, _Task[object]] = {}
@@ -132,7 +143,10 @@ class GatewayCore:
         self._active: set[tuple[str, str]] = set()
         """The kind and the id of each call, item and worker that a task is working on."""
         self._due: dict[str, deque[tuple[str, int]]] = {m.MAIL: deque(), m.DEFERRED: deque()}
-        self._shunned_until_ms: dict[str, int] = {}
+        self._shunned: set[str] = set()
+        """The remote sides that get no call during a hold. Each has a task that probes it."""
+        self._shun_ms: dict[str, int] = {}
+        """The next pause for each remote side that was shunned, and has answered no call during a hold since."""
         self._is_stopped = False
         self._poller = self._start(self._poll())
         self._run(now_ms)
@@ -187,7 +201,7 @@ class GatewayCore:
     @property
     def open_count(self) -> int:
         """The client requests, calls, deliveries and jobs that are not finished."""
-        return len(self._tasks) - (self._poller in self._tasks)
+        return len(self._tasks) - (self._poller in self._tasks) - len(self._shunned)
 
     @property
     def waiting_count(self) -> int:
@@ -244,8 +258,6 @@ class GatewayCore:
             must_wait = decided.status is not None and decided.status.state == m.BUSY
             if not must_wait:
                 self._line.leave(self._ticket)
-                if decided.status is not None and decided.status.state == m.PARKED:
-                    self._line.close(self._now_ms)
                 return decided
 
     def _tell(self, message: m.Message, failures_max: int = FAILURES_MAX) -> _Task[m.Status | None]:
@@ -273,11 +285,12 @@ class GatewayCore:
 
         outcome, reply = Outcome.MALFORMED, b""
         if start != m.MESSAGE_START:  # Its status would be mistaken for that of the client's own request.
-            outcome, reply, status = yield from self._order(payload, start.startswith((b"GET ", b"HEAD ")), is_wanted)
+            is_read = start.startswith((b"GET ", b"HEAD "))
+            outcome, reply, status = yield from self._order(payload, is_read, is_wanted)
             if status is not None:
                 outcome, reply = _outcome_of((yield from self._complete(status, is_wanted)))
-            elif outcome == Outcome.REPLY_LOST:  # It means "executed", but the lost reply may have been `busy`.
-                outcome = Outcome.UNDECIDED
+            elif self._may_park and (outcome == Outcome.REPLY_LOST or (outcome == Outcome.DISPUTED and not is_read)):
+                outcome = Outcome.UNDECIDED  # Both mean "executed", but the reply may have been `busy` or `parked`.
         if is_wanted():
             del self._clients[token]
             self._output.append(Reply(token, outcome, reply))
@@ -301,16 +314,9 @@ class GatewayCore:
     def _make_call(self, claim: m.Message, claimed: m.Claimed) -> _Task[m.Status | None]:
         """The only place that makes a call. It runs once for a nonce, after the voted reply to that claim (G4)."""
         call = m.unpack(m.Call, claimed.packed_item)
-        origin, sent_ms = (m.split_url(call.url) or ("", ""))[0], self._now_ms
         key = f"{claim.id}-{claim.step}"
-        result: m.Answer | Failure
-        if claimed.is_holding and sent_ms < self._shunned_until_ms.get(origin, sent_ms):
-            result = Failure(f"{origin} has recently not answered in time")
-        else:
-            result = yield Send(self._ticket, claimed.kind, key, call)
-            if claimed.is_holding and isinstance(result, Failure) and self._now_ms - sent_ms >= claimed.timeout_ms / 2:
-                self._shunned_until_ms[origin] = self._now_ms + SHUN_MS
-                self._note(SHUNNED, f"{origin} did not answer, and gets no effects for {SHUN_MS // 1000} s")
+        send = Send(self._ticket, claimed.kind, key, call)
+        result = (yield from self._send_in_hold(send, call, claimed.timeout_ms)) if claimed.is_holding else (yield send)
         answer = _answer_of(result)
         status = yield from self._tell(claim._replace(kind=m.RESUME, answer=m.pack(answer)), RESUMES_MAX)
         if status is None:
@@ -323,6 +329,39 @@ class GatewayCore:
             else:
                 self._note(LATE_ANSWER, text + ", which the service may not have received")
         return status
+
+    # -- silent remote sides (G8) ------------------------------------------------------------------------------
+
+    def _send_in_hold(self, send: Send, call: m.Call, timeout_ms: int) -> _Task[m.Answer | Failure]:
+        origin, sent_ms = (m.split_url(call.url) or ("", ""))[0], self._now_ms
+        if origin in self._shunned:
+            return Failure(f"{origin} has recently not answered in time")
+        result: m.Answer | Failure = yield send
+        if isinstance(result, m.Answer):
+            self._shun_ms.pop(origin, None)
+        elif self._was_silent(result, sent_ms, timeout_ms) and origin not in self._shunned:
+            self._shunned.add(origin)
+            self._start(self._shun(origin, m.Call(call.method, call.url), timeout_ms))
+        return result
+
+    def _shun(self, origin: str, call: m.Call, timeout_ms: int) -> _Task[None]:
+        """Wait until a probe, for which no write waits, does not time out.
+
+        A load balancer may answer probes for a server that is still silent, so the first pause doubles each time.
+        """
+        pause_ms, is_silent = self._shun_ms.get(origin, SHUN_MS), True
+        self._shun_ms[origin] = min(2 * pause_ms, SHUN_MS_MAX)
+        self._note(SHUNNED, f"{origin} did not answer, and gets no effects for at least {pause_ms // 1000} s")
+        while is_silent:
+            yield _Sleep(pause_ms)
+            pause_ms, sent_ms = PROBE_MS, self._now_ms
+            is_silent = self._was_silent((yield Send(self._ticket, m.PROBE, "", call)), sent_ms, timeout_ms)
+        self._shunned.remove(origin)
+        self._note(RESTORED, f"{origin} gets effects again")
+
+    def _was_silent(self, result: m.Answer | Failure, sent_ms: int, timeout_ms: int) -> bool:
+        """A quick failure, such as a refused connection, delays no write."""
+        return isinstance(result, Failure) and self._now_ms - sent_ms >= timeout_ms / 2
 
     # -- polling, the outbox and jobs --------------------------------------------------------------------------
 

@@ -89,7 +89,7 @@ def find_rule(rules: Sequence[Outside], kind: str, call: m.Call) -> Outside:
     found = m.find_rule(known, call.method, call.url)
     if found is None:
         raise Refused("no rule of the gateway allows it; restart the gateway with the image's description")
-    if found.kind != kind:
+    if kind not in (found.kind, m.PROBE):
         raise Refused(f"it is of the kind {kind} in the image, but {found.kind} in the gateway's rule")
     decoded = [guest_rule(rule) for rule in rules if _same_route(rule, call)]
     if any(len(_plain_path(other.url)) > len(_plain_path(found.url)) for other in decoded):
@@ -137,6 +137,11 @@ def rebuild_call(call: m.Call, rule: Outside, secret: str | None, key: str) -> R
         headers.append(("Content-Length", str(len(body))))
     headers = [("Host", urlsplit(rule.url).netloc), *headers, ("Connection", "close")]
     return Request(call.method, (url.path or "/") + (f"?{query}" if query else ""), headers, body)
+
+
+def probe_request(rule: Outside) -> Request:
+    """Return a request that names no resource, and has nothing of the service. Source: RFC 9110, section 9.3.7."""
+    return Request("OPTIONS", "*", [("Host", urlsplit(rule.url).netloc), ("Connection", "close")], b"")
 
 
 def rebuild_answer(answer: m.Answer, secret: str | None) -> m.Answer:

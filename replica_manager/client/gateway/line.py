@@ -41,7 +41,8 @@ class Line:
     def join(self, ticket: int, size: int, now_ms: int) -> bool:
         """Add a request, or return a released one to its place after another `busy`. Return whether it fits."""
         if ticket in self._members or not self._members:
-            self.close(now_ms)
+            self._window, self._closed_until_ms = 1, now_ms + self._pause_ms
+            self._pause_ms = min(2 * self._pause_ms, PAUSE_MS_MAX)
         if ticket not in self._members:
             if len(self._members) >= REQUESTS_MAX or self._bytes + size > BYTES_MAX:
                 return False
@@ -55,11 +56,6 @@ class Line:
         if ticket in self._members:
             self._bytes -= self._members.pop(ticket)[0]
             self._window, self._pause_ms = min(2 * self._window, IN_FLIGHT_MAX), PAUSE_MS
-
-    def close(self, now_ms: int) -> None:
-        """A hold exists. Try again later, with one request."""
-        self._window, self._closed_until_ms = 1, now_ms + self._pause_ms
-        self._pause_ms = min(2 * self._pause_ms, PAUSE_MS_MAX)
 
     def reopen(self) -> None:
         """A hold has probably ended."""

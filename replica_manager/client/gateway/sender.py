@@ -77,7 +77,10 @@ class Sender:
             else:
                 rule = guards.find_rule(self._settings.outside, send.kind, send.item)
                 name = rule.url
-                result = await self._send_call(send.item, rule, send.key)
+                if send.kind == m.PROBE:
+                    result = await send_call(guards.probe_request(rule), rule, self._tls[rule.ca_file], rule.timeout_s)
+                else:
+                    result = await self._send_call(send.item, rule, send.key)
         except guards.Refused as refusal:
             result, result_name = Failure(str(refusal), is_permanent=True), "refused"
         except _RateLimited as limit:

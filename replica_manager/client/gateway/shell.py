@@ -107,6 +107,7 @@ class Gateway:
             lambda message: m.encode_message(message, time.time_ns() // 1000, sign),
             lambda: secrets.token_hex(16),
             settings.mail is not None and settings.mail.relay is not None,
+            any(rule.kind != m.DEFERRED for rule in settings.outside),
             _now_ms(),
         )
         self._connections: dict[ReplySink, _Client] = {}
@@ -219,7 +220,7 @@ class Gateway:
         def on_sent(sending: "asyncio.Future[Result]") -> None:
             if sending.cancelled():
                 return
-            if isinstance(result := sending.result(), Failure):
+            if isinstance(result := sending.result(), Failure) and send.kind != m.PROBE:
                 # Not the path or the query, which may contain a token.
                 origin = m.split_url(send.item.url) if isinstance(send.item, m.Call) else None
                 name = f"{send.kind} {send.key}" + (f" to {origin[0]}" if origin else "")

@@ -28,6 +28,8 @@ PERIODIC_TICK_S = 0.5
 OPEN_TIMEOUT_S = 30.0
 JOB_TIMEOUT_S = 3600.0
 """Keeps a request that the cell never decides from blocking later jobs forever."""
+BUSY_PAUSE_S, BUSY_ATTEMPTS_MAX = 1.0, 90
+"""A job is submitted again while a request that waits for an outside call holds all writes (docs/protocol.md, G3)."""
 _FAILURES: Mapping[Outcome, str] = {
     Outcome.UNAVAILABLE: "it was not executed: the cell cannot accept requests now",
     Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",
@@ -180,15 +182,20 @@ async def order(port: IntakePort, request: OperatorRequest) -> ServiceReply:
     Raises:
         RequestRefused: there is no reply, or the adapter returned an error instead of the service's reply.
     """
-    outcome, reply = await submit(port, request)
     what = f"{request.kind} {request.name!r} returned no result"
-    if outcome is not Outcome.ANSWERED:
-        raise RequestRefused(
-            "failed", f"{what}: {_FAILURES.get(outcome, 'it may have been executed')}", "see spare events"
-        )
-    head, _, body = bytes(reply).partition(b"\r\n\r\n")
-    status_line, *lines = head.split(b"\r\n")
-    if header_value(lines, ERROR_HEADER.lower()) is not None:
+    for attempts_left in reversed(range(BUSY_ATTEMPTS_MAX if request.kind == JOB else 1)):
+        outcome, reply = await submit(port, request)
+        if outcome is not Outcome.ANSWERED:
+            raise RequestRefused(
+                "failed", f"{what}: {_FAILURES.get(outcome, 'it may have been executed')}", "see spare events"
+            )
+        head, _, body = bytes(reply).partition(b"\r\n\r\n")
+        status_line, *lines = head.split(b"\r\n")
+        error = header_value(lines, ERROR_HEADER.lower())
+        if error != b"busy" or not attempts_left:
+            break
+        await asyncio.sleep(BUSY_PAUSE_S)
+    if error is not None:
         raise RequestRefused("failed", f"{what}: {body.decode(errors='replace').strip()}")
     return ServiceReply(int(status_line.split()[1]), int(header_value(lines, EXIT_STATUS_HEADER.lower()) or 0), body)
 

@@ -1,5 +1,6 @@
 """Rules that are removed one at a time, to show that random seeds and the checker notice."""
 
+from exec_wrapper.adapters.framings import rewrite_reply
 from exec_wrapper.adapters.outside import messages
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, _Parked, _Turn
@@ -24,7 +25,11 @@ REMOVALS: dict[str, tuple[Removal, str]] = {
         "executed twice",
     ),
     "G3-lost-busy-counts-as-executed": (
-        edit(GatewayCore._serve, "elif outcome ==", "elif None =="),
+        edit(GatewayCore._serve, "outcome == Outcome.REPLY_LOST", "False"),
+        "was not executed",
+    ),
+    "G3-disputed-busy-counts-as-executed": (
+        edit(GatewayCore._serve, "outcome == Outcome.DISPUTED", "False"),
         "was not executed",
     ),
     "G4-every-claim-wins": (edit(_Parked.is_open, "self.kind == m.LOOKUP", "True"), "made twice"),
@@ -39,9 +44,10 @@ REMOVALS: dict[str, tuple[Removal, str]] = {
     "G8-prefix-not-applied": (edit(_Turn.abandon, "= history.prefix,", '= b"",'), "has no order"),
     "G8-no-deadline": (edit(_Turn.busy, "if holder.has_expired(self.now_us)", "if False"), "outlasted its deadline"),
     "G8-calls-keep-parking": (edit(Execution.call, "if self.resume is None and", "if False and"), "a second time"),
-    "G8-silent-side-is-called": (edit(GatewayCore._make_call, "self._now_ms + SHUN_MS", "0"), "stops writes again"),
+    "G8-silent-side-is-called": (edit(GatewayCore._send_in_hold, "if origin in", "if None in"), "stops writes again"),
+    "G8-no-probe": (edit(GatewayCore._shun, "while is_silent", "while False"), "stops writes again"),
     "G9-no-signature": (edit(messages.decode_message, "content and is_signed", "content or is_signed"), "false answer"),
     "G10-workers-are-kept": (edit(Execution.call, "self.has_called = True", "pass"), "replicas differ"),
-    "G11-forged-status": (edit(Ledger.finish, "m.without_status(reply)", "reply"), "executed twice|does not end"),
+    "G11-forged-status": (edit(rewrite_reply, "not _OWN_HEADER.search(line)", "True"), "executed twice|does not end"),
 }
 """Each removal, and a pattern for the violation that it must cause."""

@@ -22,6 +22,7 @@ class Told(NamedTuple):
     outcome: Outcome
     reply: bytes
     is_from_gateway: bool
+    is_read: bool
 
     @property
     def is_success(self) -> bool:
@@ -119,7 +120,8 @@ class Checker:
             )
             if told.is_success:
                 require(told.reply.endswith(b"\r\n" + tag.encode()), f"{tag} got the reply to another request")
-            if told.is_success or (told.outcome == Outcome.REPLY_LOST and told.is_from_gateway):
+            is_executed = told.outcome == Outcome.REPLY_LOST or (told.outcome == Outcome.DISPUTED and not told.is_read)
+            if told.is_success or (is_executed and told.is_from_gateway):
                 require(
                     tag in traces or "w" not in told.action,
                     f"{tag} was not executed, but its client was told that it was",

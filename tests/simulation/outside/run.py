@@ -29,7 +29,7 @@ EVENTS = (
     *RATES,
     *(f"reply: {state}" for state in (m.PARKED, m.BUSY, m.TAKEN, m.ENDED, m.ABANDONED, m.GONE, m.REFUSED)),
     *("effect abandoned", "effect sent after its request was abandoned", "hold ended without a gateway"),
-    *("repeated delivery", "job", "dead job", "note: shunned", "no faults"),
+    *("repeated delivery", "job", "dead job", "note: shunned", "note: restored", "no faults"),
 )
 """What a campaign must reach."""
 ORDERS = ("wp", "wmpm", "lwph", "wpp", "wpl")
@@ -65,8 +65,10 @@ class _Gateway:
         self.clients: set[str] = set()
         self._world = world
         self._timer_ms: int | None = None
-        self._silent_until_ms = 0
-        self.core = core.GatewayCore(self._seal, lambda: world.random.randbytes(8).hex(), True, world.clock.now_ms)
+        self._suspects_silence = False
+        self.core = core.GatewayCore(
+            self._seal, lambda: world.random.randbytes(8).hex(), True, True, world.clock.now_ms
+        )
         self.input(lambda now_ms: None)
 
     def _seal(self, message: m.Message) -> bytes:
@@ -98,8 +100,7 @@ class _Gateway:
         if isinstance(output, core.Order):
             world.cell.submit(output.payload, partial(self._on_decided, output.ticket))
         elif isinstance(output, core.Send):
-            is_effect = output.kind == m.EFFECT
-            require(not is_effect or world.clock.now_ms >= self._silent_until_ms, "a silent side stops writes again")
+            require(not (output.kind == m.EFFECT and self._suspects_silence), "a silent side stops writes again")
             delay_ms, result = world.remote(output)
             world.clock.after(delay_ms, partial(self.input, partial(self._on_sent, output, result)))
             world.disturb(self)
@@ -116,8 +117,9 @@ class _Gateway:
         self.input(partial(self.core.on_decided, ticket, outcome, reply))
 
     def _on_sent(self, send: core.Send, result: m.Answer | core.Failure, now_ms: int) -> None:
-        if send.kind == m.EFFECT and isinstance(result, core.Failure) and result.may_be_sent:
-            self._silent_until_ms = now_ms + 30_000
+        is_silent = isinstance(result, core.Failure) and result.may_be_sent
+        if isinstance(send.item, m.Call) and send.item.url.startswith(shop.PAY):
+            self._suspects_silence = is_silent or (self._suspects_silence and send.kind != m.PROBE)
         self.core.on_sent(send.ticket, result, now_ms)
 
 
@@ -131,7 +133,7 @@ class World:
         self.cell = Cell(self.clock, self.random, self.happens, self._leak, self._on_stable, options.has_cold_replica)
         self._trace = trace
         self._rates = dict(options.rates)
-        self._actions: dict[str, str] = {}
+        self._actions: dict[str, tuple[str, str]] = {}
         self._gateways = [_Gateway(self) for _ in range(options.gateways)]
 
     def run(self) -> None:
@@ -183,8 +185,8 @@ class World:
 
     def _request(self, action: str) -> None:
         tag = f"t{len(self._actions)}"
-        self._actions[tag] = action
-        payload = shop.request("GET" if action == "r" or self.random.random() < 0.15 else "POST", action, tag)
+        method = "GET" if action == "r" or self.random.random() < 0.15 else "POST"
+        self._actions[tag], payload = (method, action), shop.request(method, action, tag)
         gateway = self.random.choice(self._gateways)
         if not gateway.is_alive or self.happens("direct client"):
             self.cell.submit(payload, partial(self.tell, tag))
@@ -205,7 +207,8 @@ class World:
     def tell(self, tag: str, outcome: Outcome, reply: bytes, is_from_gateway: bool = False) -> None:
         self._log(f"{tag} is told {outcome.name} {reply[:40]!r}")
         require(tag not in self.checker.told, f"{tag} got two replies")
-        self.checker.told[tag] = Told(self._actions[tag], outcome, reply, is_from_gateway)
+        method, action = self._actions[tag]
+        self.checker.told[tag] = Told(action, outcome, reply, is_from_gateway, method == "GET")
 
     # -- remote sides ------------------------------------------------------------------------------------------
 
@@ -215,10 +218,11 @@ class World:
         item, delay_ms = send.item, self.random.randrange(10, 400)
         if self.happens("unreachable remote side"):
             return delay_ms, core.Failure("the connection was refused")
-        self.checker.on_sent(send, self.cell.stable)
+        if send.kind != m.PROBE:
+            self.checker.on_sent(send, self.cell.stable)
         if self.happens("silent remote side"):
             return shop.CALL_TIMEOUT_MS, core.Failure("no answer", may_be_sent=True)
-        if send.kind == m.LOOKUP:
+        if send.kind in (m.LOOKUP, m.PROBE):
             return delay_ms, m.Answer(200, [], b"%d" % self.clock.wall_us)
         if isinstance(item, m.Call) and send.kind == m.EFFECT:
             self.checker.accepted.add(item.body.decode())

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import OutsideRule
+from exec_wrapper.adapters.framings import rewrite_reply
 from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.execution import Execution, Job
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
@@ -78,7 +79,7 @@ def execute(state: State, payload: bytes, context: RequestContext, cache: dict[s
     if not isinstance(verdict, Verdict):
         execution, shop = verdict, _Shop(verdict, dict(rows), cache, quirk if verdict.resume else "")
         try:
-            verdict = ledger.finish(execution, shop.run(), shop.rows != rows)
+            verdict = ledger.finish(execution, rewrite_reply(shop.run(), (), ()), shop.rows != rows)
         except _Stopped:
             changes = [(key, shop.rows.get(key)) for key in sorted({*rows, *shop.rows})]
             verdict = ledger.park(execution, m.pack([one for one in changes if one[1] != rows.get(one[0])]))
@@ -91,9 +92,17 @@ def execute(state: State, payload: bytes, context: RequestContext, cache: dict[s
     if verdict.prefix:
         rows = {key: value for key, value in (rows | dict(json.loads(verdict.prefix))).items() if value is not None}
     records = dict(state.records) if verdict.writes else state.records
-    verdict.write_to(records)
+    write(records, verdict)
     reply = http.canonical_reply(verdict.reply, b"POST", context.timestamp_us, 2**24)
     return Result(State(rows, records), reply, verdict.abandoned)
+
+
+def write(records: dict[str, bytes], verdict: Verdict) -> None:
+    for key, value in verdict.writes.items():
+        if value is None:
+            del records[key]
+        else:
+            records[key] = value
 
 
 def _next_job(rows: dict[str, str]) -> str:

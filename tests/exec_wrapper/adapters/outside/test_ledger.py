@@ -7,13 +7,13 @@ import pytest
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.description import OutsideRule
-from exec_wrapper.adapters.operator_requests import JOB, OUTBOX, SCHEDULE, OperatorRequest
+from exec_wrapper.adapters.operator_requests import COMMAND, JOB, OUTBOX, SCHEDULE, OperatorRequest
 from exec_wrapper.adapters.outside import execution, ledger, outbox
 from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
 from exec_wrapper.service_adapter import RequestContext
-from tests.simulation.outside.shop import HOOK, PAY, RULES, TOKEN, sign
+from tests.simulation.outside.shop import HOOK, PAY, RULES, TOKEN, sign, write
 
 POST = b"POST / HTTP/1.1\r\n\r\n"
 OK = http.HttpReply(200, b"OK", [], [b"done"])
@@ -47,7 +47,7 @@ class Site:
     def commit(self, verdict: Verdict | Execution) -> m.Status:
         assert isinstance(verdict, Verdict)
         self.verdict = verdict
-        verdict.write_to(self.records)
+        write(self.records, verdict)
         return m.read_status(http.canonical_reply(verdict.reply, b"POST", 0, 2**30)) or m.Status("answered")
 
     def order(self, payload: bytes) -> m.Status:
@@ -142,9 +142,9 @@ def test_a_message_needs_the_signature_and_a_current_time(site: Site) -> None:
     assert site.tell("of a later release").state == m.REFUSED
 
 
-def test_the_service_cannot_forge_a_status(site: Site) -> None:
-    forged = OK._replace(header_lines=[b"X-Spare-Outside: busy 0 0"] * 2)
-    assert site.commit(site.ledger.finish(site.run(), forged, True)).state == "answered"
+def test_a_command_that_parks_does_not_look_successful(site: Site) -> None:
+    assert site.park(LOOKUP, running=site.run(OperatorRequest(COMMAND, "import").encode())).state == m.PARKED
+    assert http.header_value(site.verdict.reply.header_lines, b"x-spare-error") == b"waiting"
 
 
 def test_a_replay_gets_equal_calls_answered_in_order_with_the_time_and_seed_of_each_resume(site: Site) -> None:

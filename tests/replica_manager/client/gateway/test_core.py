@@ -20,10 +20,10 @@ CLAIMED = m.Status(m.CLAIMED, "id", 0, m.pack(m.Claimed(m.EFFECT, m.pack(CALL), 
 class Gateway:
     """A core whose first poll stays open until a test answers it."""
 
-    def __init__(self, has_relay: bool = True) -> None:
+    def __init__(self, has_relay: bool = True, may_park: bool = True) -> None:
         numbers = count()
         self.now_ms = 0
-        self.core = GatewayCore(m.pack, lambda: f"n{next(numbers)}", has_relay, 0)
+        self.core = GatewayCore(m.pack, lambda: f"n{next(numbers)}", has_relay, may_park, 0)
         (self.poll,) = self.take()
 
     def take(self) -> list[Any]:
@@ -71,9 +71,15 @@ def gateway() -> Gateway:
 @pytest.mark.parametrize("outcome", [outcome for outcome in Outcome if outcome != Outcome.ANSWERED])
 def test_no_outcome_but_busy_repeats_a_request(gateway: Gateway, outcome: Outcome) -> None:
     (order,) = gateway.submit(b"POST /")
-    told = Outcome.UNDECIDED if outcome == Outcome.REPLY_LOST else outcome
+    told = Outcome.UNDECIDED if outcome in (Outcome.REPLY_LOST, Outcome.DISPUTED) else outcome
     assert gateway.decide(order, outcome) == [Reply(b"POST /", told, b"")]
     assert gateway.core.open_count == 0
+
+
+@pytest.mark.parametrize(("may_park", "payload"), [(True, b"GET /"), (False, b"POST /")])
+def test_a_dispute_is_reported_for_a_read_and_if_nothing_can_park(may_park: bool, payload: bytes) -> None:
+    gateway = Gateway(may_park=may_park)
+    assert gateway.decide(gateway.submit(payload)[0], Outcome.DISPUTED) == [Reply(payload, Outcome.DISPUTED, b"")]
 
 
 def test_waiting_requests_are_submitted_in_order_and_only_reads_overtake_them(gateway: Gateway) -> None:
@@ -88,6 +94,16 @@ def test_waiting_requests_are_submitted_in_order_and_only_reads_overtake_them(ga
     reply, *released = gateway.decide(orders[0], OK)
     assert reply == Reply(b"POST /0", Outcome.ANSWERED, OK)
     assert [order.payload for order in released] == [b"POST /1", b"POST /3", b"POST /late"]
+
+
+def test_requests_that_park_at_lookups_do_not_slow_the_line_down(gateway: Gateway) -> None:
+    gateway.decide(gateway.submit(b"POST /")[0], BUSY)
+    for number in range(20):
+        gateway.submit(b"POST /%d" % number)
+    orders = gateway.wait()
+    while orders:
+        orders += [one for one in gateway.decide(orders.pop(0), PARKED) if one.payload.startswith(b"POST")]
+    assert gateway.core.waiting_count == 0
 
 
 def test_the_line_refuses_requests_beyond_its_length_and_its_time(gateway: Gateway) -> None:
@@ -140,15 +156,35 @@ def test_the_service_learns_whether_a_call_was_made(gateway: Gateway, result: An
     assert m.unpack(m.Answer, message(resume).answer).status == status
 
 
-def test_a_silent_remote_side_gets_no_effect_for_a_while(gateway: Gateway) -> None:
-    (send,) = gateway.decide(gateway.claim(), CLAIMED)
+def time_out(gateway: Gateway, send: Send) -> list[Any]:
     gateway.now_ms += 10_000
-    assert gateway.sent(send, Failure("timeout", may_be_sent=True))[0].kind == core.SHUNNED
-    gateway.now_ms += core.SHUN_MS - 1
-    (resume,) = gateway.decide(gateway.claim(), CLAIMED)
-    assert m.unpack(m.Answer, message(resume).answer).status == 503
-    gateway.now_ms += 1
+    return gateway.sent(send, Failure("timeout", may_be_sent=True))
+
+
+@pytest.mark.parametrize("result", [m.Answer(501), Failure("closed", may_be_sent=True)])
+def test_a_silent_remote_side_gets_no_effect_until_a_probe_ends_in_time(gateway: Gateway, result: Any) -> None:
+    resume, note = time_out(gateway, gateway.decide(gateway.claim(), CLAIMED)[0])
+    gateway.decide(resume, m.Status(m.ENDED, "id", body=OK))
+    assert (note.kind, gateway.core.open_count) == (core.SHUNNED, 0)
+    for _ in range(50):
+        (probe,) = gateway.wait()
+        (resume,) = gateway.decide(gateway.claim(), CLAIMED)
+        assert (probe.kind, m.unpack(m.Answer, message(resume).answer).status) == (m.PROBE, 503)
+        assert time_out(gateway, probe) == []
+    assert gateway.sent(gateway.wait()[0], result) == [Noted(core.RESTORED, "https://pay.test:443 gets effects again")]
     assert isinstance(gateway.decide(gateway.claim(), CLAIMED)[0], Send)
+
+
+def test_the_pause_doubles_while_only_probes_are_answered(gateway: Gateway) -> None:
+    def pause_s() -> int:
+        time_out(gateway, gateway.decide(gateway.claim(), CLAIMED)[0])
+        began_ms = gateway.now_ms
+        gateway.sent(gateway.wait()[0], m.Answer(200))
+        return (gateway.now_ms - began_ms) // 1000
+
+    assert [pause_s() for _ in range(5)] == [30, 60, 120, 240, 240]
+    gateway.sent(gateway.decide(gateway.claim(), CLAIMED)[0], m.Answer(200))
+    assert pause_s() == 30
 
 
 def test_a_client_gets_its_reply_when_another_gateway_makes_the_call(gateway: Gateway) -> None:

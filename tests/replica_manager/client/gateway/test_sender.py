@@ -36,8 +36,8 @@ class Outlet:
         self.metrics = GatewayMetrics()
         self._sender = Sender(self.settings, self.metrics, is_durable=is_durable)
 
-    def send(self, item: m.Item) -> Result:
-        kind = m.MAIL if isinstance(item, m.Mail) else self.settings.outside[0].kind
+    def send(self, item: m.Item, kind: str = "") -> Result:
+        kind = kind or (m.MAIL if isinstance(item, m.Mail) else self.settings.outside[0].kind)
         with self._sender.running():
             return self._sender.send(Send(1, kind, "key-1", item)).result(20)
 
@@ -102,6 +102,15 @@ def test_a_call_has_its_secret_and_no_proxy(server: Endpoint, tmp_path: Path, mo
     assert (call.method, call.target, call.body, call.headers["X-Name"]) == ("POST", "/v1/a?b", b"body", "\xe4")
     assert (call.headers["Host"], call.headers["Authorization"]) == ("api.test", f"Bearer {KEY}")
     assert (answer.status, answer.body, dict(answer.headers)["X-Name"]) == (401, b"Bearer " + b"*" * len(KEY), "\xf6")
+
+
+def test_a_probe_has_no_secret_and_nothing_of_the_call(server: Endpoint, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server.RequestHandlerClass, "do_OPTIONS", lambda handler: handler.do_GET(), raising=False)
+    outlet = outlet_to(server, secret="key", header="Authorization")
+    answer = outlet.send(m.Call("POST", server.url + "/v1/a?b", [("X-Name", "a")], b"body"), m.PROBE)
+    (call,) = server.calls
+    assert (answer.status, call.method, call.target, call.body) == (200, "OPTIONS", "*", b"")
+    assert dict(call.headers) == {"Host": "api.test", "Connection": "close"}
 
 
 def test_redirects_and_compressed_bodies_are_passed_on(server: Endpoint) -> None:
