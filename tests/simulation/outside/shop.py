@@ -174,6 +174,7 @@ class _Shop:
         elif letter == "l" and name not in self._cache:  # Fetch a token, and keep it in memory.
             answer = self._call(TOKEN, name)
             if answer.status == 200:
+                require(answer.body.isdigit(), f"the lookup {name} has a false answer")
                 require(int(answer.body) <= self._context.timestamp_us, "a token is not yet valid")
                 self._cache[name] = answer.body.decode()
         elif letter == "f":  # Forge a status.
