@@ -85,7 +85,7 @@ SENTENCES: Mapping[str, str] = {
     "unlisted_call": "no rule allows the service's call to {call}[; this one would: {rule}]",
     "effect_abandoned": "a request was interrupted, and its call {call} may have been made",
     "mail_failed": "a mail or webhook has failed[: {reason}] (spare outbox)",
-    "outbox_full": "the outbox is full: {reason} (spare outbox)",
+    "outbox_full": "the outbox is full, and has refused {reason} (spare outbox)",
     "job_dead": "a job was moved to the dead list: {reason}",
     "domain_suspected": "{domain} is suspected: {reason}",
     "domain_misbehaved": "{domain} misbehaved: {reason}",

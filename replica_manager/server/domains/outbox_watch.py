@@ -76,7 +76,7 @@ class OutboxWatch:
         elif kind == JOB_DEAD and self._admits(kind):
             self._record("job_dead", domain=domain, reason=printable(text))
         elif kind == OUTBOX_FULL and self._admits(kind, kind):
-            self._record("outbox_full", domain=domain, reason=printable(text))
+            self._record("outbox_full", domain=domain, reason="a webhook" if _CALL.match(text) else "a mail")
 
     def _on_report(self, domain: str, claim: OutboxClaim, text: str) -> None:
         try:
