@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from replica_manager.client.gateway.metrics import GatewayMetrics
 from replica_manager.intake.forwarding import _KEPT_OF_PROXY
 from replica_manager.lab.cell import kill_and_wait, wait_until
 from replica_manager.lab.loopback_ports import free_port
@@ -94,7 +95,8 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(cell: Web
     assert last['spare_request_duration_seconds_count{cell="shop",instance="s0"}'] == answered
     assert last['spare_recoveries_ended_total{cell="shop",instance="s1",outcome="complete"}'] == 1
     used = re.findall(r"\bspare_\w+", " ".join([*panel_queries(), *(rule["expr"] for rule in alert_rules())]))
-    assert set(used) - {name.partition("{")[0] for name in last} <= {"spare_last_alarm_age_seconds"}
+    of_gateways = {sample.name for family in GatewayMetrics().registry.collect() for sample in family.samples}
+    assert set(used) - {name.partition("{")[0] for name in last} - of_gateways <= {"spare_last_alarm_age_seconds"}
 
     replayed = [*rounds[:: len(rounds) // ROUNDS_MAX + 1], rounds[-1], last]
     # Two panels show only what is wrong, hence `> 0`. Without it they must have data too.
