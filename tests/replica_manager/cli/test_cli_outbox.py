@@ -14,9 +14,12 @@ from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.outbox import Outbox
 from exec_wrapper.adapters.outside.records import Records
 from replica_manager.admin import trusted
+from replica_manager.admin.byzantine.verdict import Verdict
+from replica_manager.admin.cell_view import ConfirmedView
 from replica_manager.cli import outbox as commands
 from replica_manager.cli import output
 from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_roles import ADMIN, VIEWER, is_allowed
 from replica_manager.protocol.outbox_replies import outbox_result
@@ -116,3 +119,16 @@ def test_an_image_without_an_outbox_and_a_lost_reply_are_explained() -> None:
 def test_a_viewer_cannot_read_or_change_the_outbox() -> None:
     for method in ("outbox", "submit", "result"):
         assert (is_allowed(VIEWER, method), is_allowed(ADMIN, method)) == (False, True)
+
+
+@pytest.mark.parametrize("lie", [0, 10**9])
+def test_a_server_that_may_lie_cannot_change_the_size_in_the_status(site: Site, lie: int) -> None:
+    def answer(count: int) -> dict[str, Any]:
+        return {"outbox": dict.fromkeys(("waiting", "failed", "used_bytes", "bytes_max"), count)}
+
+    def shown(*answers: dict[str, Any]) -> Any:
+        verdict = Verdict("serving", {}, needed=2)
+        return ConfirmedView(load(site.file), dict(enumerate(answers)), {}, verdict=verdict).outbox
+
+    assert shown(answer(lie), answer(3), answer(3), {"outbox": None}) == answer(3)["outbox"]
+    assert shown(answer(lie)) is None
