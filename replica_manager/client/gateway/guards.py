@@ -124,7 +124,7 @@ def rebuild_call(call: m.Call, rule: Outside, secret: str | None, key: str) -> R
         if _OVERRIDES.fullmatch(_folded(name)):
             raise Refused(f"its header {name} could override the method, host or path that the rule allows")
     query = url.query
-    if rule.kind == m.DEFERRED and not _values(headers, "idempotency-key"):
+    if rule.kind != m.LOOKUP and not _values(headers, "idempotency-key"):  # A restored backup can repeat an effect.
         headers.append(("Idempotency-Key", key))
     if secret is not None:
         headers = _with_header(headers, "Accept-Encoding", "identity")  # `mask` must be able to read the answer.

@@ -91,9 +91,10 @@ def test_headers_that_are_refused(header: tuple[str, str]) -> None:
         rebuilt(m.Call("GET", "https://api.test/v1", [header]))
 
 
-def test_only_a_deferred_call_gets_a_key_and_keeps_its_own() -> None:
+def test_a_call_gets_a_key_unless_it_has_one_or_is_a_lookup() -> None:
     call, own = m.Call("POST", "https://api.test/v1"), [("idempotency-key", "own")]
     assert ("Idempotency-Key", "key-1") in rebuilt(call, kind="deferred").headers
+    assert ("Idempotency-Key", "key-1") in rebuilt(call, kind="effect").headers
     assert "key-1" not in str([rebuilt(call), rebuilt(call._replace(headers=own), kind="deferred")])
 
 
