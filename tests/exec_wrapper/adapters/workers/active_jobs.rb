@@ -1,10 +1,18 @@
-# An Active Job on Sidekiq, which appends a line to a file. As a program, this file queues one: TEXT [SECONDS]
+# A Rails application whose Active Job appends a line to a file. As a program, it queues one: TEXT [SECONDS]
 require "logger"
-require "active_job"
+require "rails"
+require "active_job/railtie"
 require "sidekiq"
 
-ActiveJob::Base.queue_adapter = :sidekiq
-ActiveJob::Base.logger = Logger.new(File::NULL)
+class Application < Rails::Application
+  config.eager_load = false
+  config.logger = Logger.new(File::NULL)
+  config.cache_store = :null_store
+  config.secret_key_base = "unused"
+  config.active_job.queue_adapter = :sidekiq
+end
+Rails.env = "production"
+Application.initialize!
 
 class NoteJob < ActiveJob::Base
   retry_on IOError, wait: 30
