@@ -29,7 +29,7 @@ TEXT_WIDTH = 70
 @output_option
 @click.pass_context
 def outbox(context: click.Context, output: str) -> int | None:
-    """List, retry and delete undelivered mail and webhooks.
+    """List, retry and delete undelivered mail and webhooks, and dead jobs.
 
     Without a command, it lists them. The commands need the role admin, but no gateway. See docs/tasks/send-mail.md.
     """
@@ -79,7 +79,8 @@ def list_command(settings: Settings, output: str) -> int:
 def retry(settings: Settings, ids: Sequence[str], failed: bool, is_all: bool, output: str) -> int:
     """Have items delivered now, even if they have failed.
 
-    IDS come from `spare outbox list`. An item that a gateway is sending at the moment is left alone.
+    IDS come from `spare outbox list`. An item that a gateway is sending at the moment is left alone. A dead job
+    returns to its queue; one that has died after an effect does so only if you give its id.
     """
     config, selected = settings.load(), _selected(ids, failed=failed, is_all=is_all)
     if ids:

@@ -6,6 +6,7 @@ from typing import Dict, Sequence
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
 from exec_wrapper.adapters.workers.queues import DeadJob, DeadList
+from exec_wrapper.adapters.workers.workers import INTERRUPTED
 
 HELD = http.error_reply(503, "busy", "A request is waiting for an outside call. Nothing was changed; try again.")
 
@@ -28,6 +29,8 @@ def operate(
     elif jobs and not may_change:
         return HELD
     else:
+        # An operator who retries all failed mail must not repeat a payment along the way.
+        jobs = [job for job in jobs if action == "delete" or job.error != INTERRUPTED or job.id in wanted]
         result["changed"] += [job.id for job in jobs]
         for job in jobs:
             (dead_list.retry if action == "retry" else dead_list.delete)(job)

@@ -112,7 +112,7 @@ def jobs(shared: Jobs) -> Jobs:
     return shared
 
 
-@pytest.mark.parametrize("kind", ["rq", "celery", "sidekiq", "custom"])
+@pytest.mark.parametrize("kind", ["rq", "celery", pytest.param("sidekiq", marks=pytest.mark.long), "custom"])
 def test_a_job_commits_once(jobs: Jobs, kind: str) -> None:
     job_id = jobs.enqueue(kind, "hello")
     token = jobs.waiting()[kind]
@@ -159,6 +159,7 @@ def test_a_key_of_another_type_stops_only_its_worker(jobs: Jobs) -> None:
     assert jobs.work("nobody", "due").body.startswith(b"HTTP/1.1 404 ")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", [f"GET {LOOKUP}", f"POST {PAY}"])
 def test_a_job_gets_the_answer_to_its_call(jobs: Jobs, call: str) -> None:
     jobs.enqueue("custom", call)
@@ -168,9 +169,10 @@ def test_a_job_gets_the_answer_to_its_call(jobs: Jobs, call: str) -> None:
     assert (jobs.drain(), jobs.outbox("list")["items"]) == ([call.split()[0], "answer"], [])
 
 
+@pytest.mark.long
 def test_a_job_that_fails_after_an_effect_is_not_repeated(jobs: Jobs) -> None:
     jobs.enqueue("custom", "ignored")
-    jobs.drain(), jobs.drain(after_s=100)
+    assert (jobs.drain(), jobs.drain(after_s=100)) == ([], [])
     jobs.enqueue("custom", f"POST {PAY}")
     token = jobs.waiting()["custom"]
     parked = jobs.work("custom", token)
@@ -179,7 +181,10 @@ def test_a_job_that_fails_after_an_effect_is_not_repeated(jobs: Jobs) -> None:
     assert jobs.cell.resume(parked, m.Answer(500)).state == m.ABANDONED
     jobs.work("custom", token, "interrupted")
     assert (jobs.drain(), jobs.drain(after_s=1000)) == (["POST"], [])
-    assert jobs.outbox("list")["items"][1]["error"] == INTERRUPTED
+    ignored, interrupted = jobs.outbox("list")["items"]
+    assert interrupted["error"] == INTERRUPTED
+    assert jobs.outbox("retry", "all")["changed"] == [ignored["id"]]
+    assert jobs.outbox("retry", interrupted["id"])["changed"] == [interrupted["id"]]
     assert INTERRUPTED in jobs.cell.notices(JOB_DEAD)[-1]
 
 
