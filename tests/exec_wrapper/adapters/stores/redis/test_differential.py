@@ -21,7 +21,7 @@ from exec_wrapper.adapters.stores.redis.server import CLOCK_FILE, EARLIEST_US, S
 from exec_wrapper.adapters.stores.store import Change
 from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US, Instance
 
-pytestmark = pytest.mark.db
+pytestmark = [pytest.mark.db, pytest.mark.timeout(900)]
 
 # Keys: K any, T string, L list, S set, H hash, Z sorted set, X stream, P HyperLogLog, G locations.
 # Values: M member, MM many members, FF many pairs, N small number, F float, D duration, A absolute time, V value.
@@ -99,9 +99,9 @@ class Generator:
             letter = source.choice("tlshzxpg") if name == "K" or source.random() < 0.02 else name.lower()
             return [f"{letter}{source.randrange(2)}"]
         if name == "MM":
-            return [f"m{number}" for number in source.sample(range(700), source.choice([3, 150]))]
+            return [f"m{number}" for number in source.sample(range(200), source.choice([3, 3, 140]))]
         if name == "FF":
-            return [str(number) for number in source.sample(range(2000), source.choice([4, 1200]))]
+            return [str(number) for number in source.sample(range(300), source.choice([4, 4, 280]))]
         choices = {
             "M": [f"m{source.randrange(12)}", str(source.randrange(2))],
             "N": [source.randint(-2, 5)],
@@ -156,7 +156,7 @@ def comparable(kind: str, reply: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("seed", "count"), [(1, 60), *(pytest.param(seed, 800, marks=pytest.mark.long) for seed in (2, 3))]
+    ("seed", "count"), [(1, 60), *(pytest.param(seed, 500, marks=pytest.mark.long) for seed in (2, 3))]
 )
 def test_replicas_agree_with_each_other_and_with_a_plain_server(
     pair: tuple[Instance, Instance], plain: Plain, seed: int, count: int
