@@ -72,7 +72,7 @@ def guest_rule(rule: Outside) -> OutsideRule:
 
 def secret_names(service: ServiceDescription) -> list[str]:
     """Return the names of the gateway's secrets that the operator provides."""
-    names = (service.mail and service.mail.password, *(rule.secret for rule in service.outside))
+    names = (service.mail.password if service.mail else None, *(rule.secret for rule in service.outside))
     return list(dict.fromkeys(filter(None, names)))
 
 
@@ -115,7 +115,7 @@ def gateway_settings(service: ServiceDescription, directory: Path, secrets_direc
         RecipeInvalid: a secret or a `ca_file` is missing or unusable.
     """
     own = secrets_directory / GATEWAY_DIRECTORY_NAME
-    ca_files = filter(None, (service.mail and service.mail.ca_file, *(rule.ca_file for rule in service.outside)))
+    ca_files = [section.ca_file for section in (service.mail, *service.outside) if section and section.ca_file]
     try:
         return GatewaySettings(
             name=service.name,

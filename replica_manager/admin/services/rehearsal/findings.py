@@ -187,7 +187,7 @@ class Contact:
     rule: str
     """The item of `senders`, or the `url` of the rule, that allows it. Empty if none does."""
     number: int
-    """The first request that caused it."""
+    """The first request that caused it; 0 for the start and the warm-up."""
     count: int = 0
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import takewhile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapters.operator_requests import OUTBOX, OperatorRequest
 from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
 from images.services.gateway import default_kind, guest_rule, read_signing_key, single_kind_rules
 from images.services.schema import Method, OutsideUrl, Sender, ServiceDescription
 from replica_manager.admin.services.errors import ServiceError
@@ -63,14 +64,18 @@ class CannedGateway:
 
     def empty_outbox(self, number: int, order: Order) -> None:
         """Delete the mail and the deferred calls, and record them as those of request `number`, unless that is 0."""
-        items = json.loads(split_reply(order(lambda _: OperatorRequest(OUTBOX, "list").encode())).body)["items"]
-        for item in items if number else ():
-            if item["kind"] == m.MAIL:
-                self._note(m.MAIL, item["sender"], self._sender_rule(item["sender"]), number)
-            else:
-                self.note_call(f"{item['method']} {item['url']}", number)
-        if items:
-            order(lambda _: OperatorRequest(OUTBOX, "delete", ["all"]).encode())
+        for _ in range(m.OUTBOX_ITEMS_MAX // SHOWN_MAX):
+            listed = _operate(order, "list")["items"]
+            items = [item for item in listed if item["kind"] != "job"]  # Dead jobs are the service's state.
+            for item in items if number else ():
+                if item["kind"] == m.MAIL:
+                    self._note(m.MAIL, item["sender"], self._sender_rule(item["sender"]), number)
+                else:
+                    self.note_call(f"{item['method']} {item['url']}", number)
+            if items:
+                _operate(order, "delete", *(item["id"] for item in items))
+            if len(listed) < SHOWN_MAX:
+                return
 
     def poll(self, order: Order) -> list[tuple[str, str]]:
         """Let the adapter abandon expired calls. Return each worker that has a job, with that job's token."""
@@ -78,9 +83,9 @@ class CannedGateway:
         jobs = m.unpack(m.Listing, status.body).jobs if status is not None and status.state == m.LISTED else ()
         return [(worker, token) for worker, token in jobs]
 
-    def job(self, worker: str, token: str) -> Callable[[int], bytes]:
-        """Return what makes the request that runs a job of `poll`."""
-        return lambda now_us: self._encode(m.Message(m.WORK, worker, nonce=token), now_us)
+    def job(self, worker: str, token: str, failure: str = "") -> Callable[[int], bytes]:
+        """Return what makes the request that runs a job of `poll`, or that reports its failure."""
+        return lambda now_us: self._encode(m.Message(m.WORK, worker, nonce=token, failure=failure), now_us)
 
     def note_call(self, call: str, number: int) -> None:
         """Record a call, given as `METHOD URL`."""
@@ -140,6 +145,10 @@ def read_answers(options: Iterable[str]) -> dict[str, m.Answer]:
             raise ServiceError(f"The answer {name} is too large.", f"The limit is {m.ANSWER_BYTES_MAX >> 10} KiB.")
         answers[url] = m.Answer(200, [("Content-Type", mimetypes.guess_type(name)[0] or "application/json")], body)
     return answers
+
+
+def _operate(order: Order, action: str, *ids: str) -> Any:
+    return json.loads(split_reply(order(lambda _: OperatorRequest(OUTBOX, action, ids).encode())).body)
 
 
 def _mail_section(service: ServiceDescription, senders: Iterable[str]) -> Iterator[str]:

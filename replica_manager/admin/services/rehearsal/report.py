@@ -109,7 +109,8 @@ def _contact_lines(result: Result) -> Iterator[str]:
     for contact in result.contacts:
         yield from _field(contact.kind, f"from {contact.target or '<>'}" if contact.kind == "mail" else contact.target)
         allowed = f"allowed by {contact.rule}" if contact.rule else "NOT ALLOWED"
-        yield from _field("", f"{contact.count} x, first at request {contact.number}; {allowed}")
+        first = f"at request {contact.number}" if contact.number else "in the warm-up"
+        yield from _field("", f"{contact.count} x, first {first}; {allowed}")
     if result.missing_rules:
         yield "\nThese lines of service.toml would allow the others:\n"
         yield result.missing_rules.rstrip("\n")

@@ -138,7 +138,7 @@ class Rehearsal:
         self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
         write_count = self._result.write_count
         reply = self._serve(request_line(payload), payload, seed)
-        if self._result.write_count > write_count:
+        if self.description.workers and self._result.write_count > write_count:
             self._run_jobs()
         return reply
 
@@ -191,7 +191,9 @@ class Rehearsal:
             tried.update(jobs)
             for worker, token in jobs:
                 self._timestamp_us += 1
-                self._serve(f"worker {worker}", self._gateway.job(worker, token)(self._timestamp_us))
+                reply = self._serve(f"worker {worker}", self._gateway.job(worker, token)(self._timestamp_us))
+                if split_reply(reply).status != 200:  # The job was undone, and would block its queue.
+                    self._order_next(self._gateway.job(worker, token, "the job has failed in a rehearsal"))
 
     def _order_next(self, make_payload: Callable[[int], bytes]) -> bytes:
         self._timestamp_us += 1
@@ -245,6 +247,7 @@ class Rehearsal:
                 self._warm.wrapper.set_state(1, state.parts, state.state_format)
                 self._timestamp_us = state.timestamp_us
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
+            self._read_notices(self._warm, 1)  # Those of the warm-up belong to no request.
             if state is not None:
                 self._clear_outside()
             traffic(self)

@@ -45,6 +45,13 @@ url = "https://api.test/v1"
 url = "http://hooks.test:8081"
 kind = "deferred"
 
+[redis]
+
+[[worker]]
+name = "letters"
+queues = ["letters"]
+command = ["sh", "-ec", 'test "$(redis-cli lpop letters)" = good; echo Hello | sendmail -f job@shop.test ann@user.test']
+
 [[step]]
 name = "adding the lists of authorities that libraries bring"
 run = '''
@@ -75,6 +82,7 @@ echo trim(match ($_GET['page'] ?? '') {
     . $fetch('http://hooks.test:8081/paid', $post) . mail('ann@user.test', 'Paid', 'Thanks', 'From: a@shop.test'),
   'unlisted' => $fetch('https://api.test/v2/users', $post) . $fetch('https://feed.test/news')
     . mail('ann@user.test', 'News', 'Hello', 'From: news@other.test'),
+  'queue' => shell_exec('redis-cli rpush letters bad good'),
   default => '',
 });
 '''
@@ -106,8 +114,8 @@ def test_a_rehearsal_answers_every_runtime_and_lists_what_would_leave(site: Site
     image = site.build(CATALOG)
     result = Rehearsal(lambda: Instance(CATALOG, image), gateway=gateway).run(traffic)
     assert bodies == {**dict.fromkeys(CLIENTS, '{"EUR": 1}'), "pay": "2{}1", "unlisted": "1"}
-    assert (result.divergences, result.is_ready) == ([], True), render_text(result)
-    assert (result.request_count, result.write_count) == (len(bodies) + 1, 1)
+    assert (result.divergences, result.is_complete) == ([], True), render_text(result)
+    assert (result.methods["GET"], result.write_count) == (len(bodies) + 1, 1)
     assert {(one.kind, one.target, one.rule, one.count) for one in result.contacts} == {
         ("lookup", "GET https://api.test/v1/rates", "https://api.test/v1", len(CLIENTS)),
         ("effect", "POST https://api.test/v1/charges", "https://api.test/v1", 1),
@@ -118,6 +126,14 @@ def test_a_rehearsal_answers_every_runtime_and_lists_what_would_leave(site: Site
         ("mail", "news@other.test", "", 1),
     }
     assert f"senders = {json.dumps(['@shop.test', 'news@other.test'])}" in result.missing_rules
+
+
+def test_a_rehearsal_runs_the_jobs_behind_one_that_fails(site: Site) -> None:
+    image, request = site.build(CATALOG), b"GET /?page=queue HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    result = Rehearsal(lambda: Instance(CATALOG, image), gateway=CannedGateway(site)).run(lambda one: one.send(request))
+    assert (result.divergences, result.methods["worker"]) == ([], 2), render_text(result)
+    assert [(one.target, one.count) for one in result.contacts] == [("job@shop.test", 1)]
+    assert list(result.error_requests.values()) == [["worker letters"]]
 
 
 def test_the_state_does_not_trust_the_authority_and_the_service_cannot_read_the_key(site: Site) -> None:
@@ -139,7 +155,7 @@ def test_get_shows_a_page_that_makes_a_call(site: Site) -> None:
 COUNTER = """
 name = "counter-probe"
 state = ["/var/lib/probe"]
-packages = ["php-curl", "nodejs", "ruby", "ca-certificates", "python3-cryptography"]
+packages = ["php-curl", "nodejs", "ruby", "redis-server", "ca-certificates", "python3-cryptography"]
 
 [php]
 root = "/srv/probe"

@@ -80,9 +80,9 @@ def test_planted_divergences_and_limits_are_found_with_their_causes() -> None:
     assert random["place"] == "var-lib-dokuwiki-data: file token"
     assert "busybox ran during the request" in text
     assert "has several hard links" in document["warnings"][3]["evidence"]
-    assert document["outside"] == [
-        {"kind": "mail", "target": "planted@wiki.test", "rule": "", "number": 12, "count": 1}
-    ]
+    # The warm-up page embeds a news feed, whose host the instance cannot look up.
+    assert [(one["kind"], one["number"]) for one in document["outside"]] == [("call", 0), ("mail", 12)], text
+    assert document["outside"][1]["target"] == "planted@wiki.test"
     assert max(map(len, text.splitlines())) <= 80
 
 
