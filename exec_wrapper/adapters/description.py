@@ -134,7 +134,7 @@ class Worker:
     """Runs the jobs in some Redis queues."""
 
     command: Command
-    """Has the worker's name. With a preset, its command line is only the argument of the preset's runner."""
+    """Has the worker's name. With a preset, it gets the job on its standard input."""
     preset: str
     """One of "rq", "celery" and "sidekiq", or empty if the command takes a job from its queue itself."""
     queues: List[str]

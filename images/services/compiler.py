@@ -27,6 +27,7 @@ from images.services.schema import (
 )
 from images.services.secrets import SALT, ensure_secrets
 from images.services.web_presets import nginx_process, setting_text, socket_address, web_tier
+from images.services.worker_presets import guest_workers, runner_files
 
 READ_METHODS: Final = ("GET", "HEAD")
 _SCRATCH: Final = ("/tmp", "/var/tmp")  # noqa: S108 - in the guest
@@ -100,6 +101,7 @@ def compile_recipe(
     database_packages = [package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind]]
     database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
+    generated |= runner_files(service)
     return Recipe(
         name=service.name,
         summary=service.summary,
@@ -175,7 +177,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         framings=list(service.replies.framing),
         restart_after=service.restart_after,
         has_own_network=True,
-        workers=list(_workers(service)),
+        workers=list(guest_workers(service)),
         outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
         gateway_keys=list(gateway_keys),
         outside_address=outside.ADDRESS if service.outside else guest.Description.outside_address,
@@ -331,13 +333,3 @@ def _request(service: ServiceDescription, path: str) -> guest.Request:
 def _periodic(service: ServiceDescription, periodic: Periodic) -> guest.Periodic:
     request = None if periodic.path is None else _request(service, periodic.path)
     return guest.Periodic(periodic.path or shlex.join(periodic.command), periodic.every_s, request, periodic.command)
-
-
-def _workers(service: ServiceDescription) -> Iterator[guest.Worker]:
-    web = service.gunicorn or service.rack or service.node
-    for one in service.worker:
-        app = one.app or ("config/environment.rb" if one.preset == "sidekiq" else "")
-        directory = one.directory or (web.directory if web else "/")
-        line = [app] if one.preset else one.command
-        command = guest.Command(one.name, line, one.user, {}, directory, service.request_timeout_s * 1000)
-        yield guest.Worker(command, one.preset or "", one.queue_names, one.take_from, one.attempts_max, one.retry_s)

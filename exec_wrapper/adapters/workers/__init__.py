@@ -6,6 +6,5 @@ Owns:   the keys `spare:*` in Redis: the jobs that wait for their time, the coun
 Never:  keeps anything in memory between requests, or starts a command while no job is due.
 
 `layouts` knows where each library keeps its jobs, `queues` moves jobs between those keys and ours, `workers`
-executes them, and `dead_jobs` serves the operator. The programs in `runners` run as the service, with its libraries,
-and import nothing of the wrapper.
+executes them, and `dead_jobs` serves the operator. The commands of the presets are in `images/services/job_runners`.
 """

@@ -5,19 +5,11 @@ A service can put anything into a queue, so every function here accepts any byte
 
 import json
 from datetime import datetime, timezone
-from pathlib import Path
 from typing import Any, Dict, List, NamedTuple
 
 from exec_wrapper.adapters.description import Worker
 
-RQ, CELERY, SIDEKIQ, CUSTOM = "rq", "celery", "sidekiq", ""
-_RUNNERS = Path(__file__).with_name("runners")
-_PROGRAMS = {
-    RQ: ["python3", str(_RUNNERS / "run_rq.py")],
-    CELERY: ["python3", str(_RUNNERS / "run_celery.py")],
-    SIDEKIQ: ["ruby", str(_RUNNERS / "run_sidekiq.rb")],
-    CUSTOM: [],
-}
+RQ, CELERY, SIDEKIQ = "rq", "celery", "sidekiq"
 _CELERY_PRIORITIES = (b"", b"\x06\x163", b"\x06\x166", b"\x06\x169")
 """Celery has one list for each of four ranges of priorities. These end their keys."""
 
@@ -28,11 +20,6 @@ class Queue(NamedTuple):
     key: bytes
     is_reversed: bool
     """Whether the next job is the last element of the list, and not the first."""
-
-
-def command_line(worker: Worker) -> List[str]:
-    """Return the command that runs one job."""
-    return [*_PROGRAMS[worker.preset], *worker.command.command]
 
 
 def queues(worker: Worker) -> List[Queue]:

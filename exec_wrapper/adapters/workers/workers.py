@@ -9,7 +9,6 @@ import hashlib
 import json
 import logging
 import re
-from dataclasses import replace
 from functools import partial
 from typing import Callable, Dict, List, Sequence
 
@@ -145,7 +144,7 @@ class Workers:
             self._run(worker, [dead.error], self.dead_list(context.timestamp_us).content(dead), context)
 
     def _run(self, worker: Worker, arguments: List[str], job: bytes, context: RequestContext) -> None:
-        command = replace(worker.command, command=layouts.command_line(worker))
+        command = worker.command
         reply = self._run_command(command, arguments, job.decode(errors="replace"), context, _OUTPUT_BYTES_MAX)
         output = b"".join(reply.body or ())[-_LOGGED_BYTES_MAX:].decode(errors="replace").strip()
         status = int(http.header_value(reply.header_lines, EXIT_STATUS_HEADER.lower()) or 0)

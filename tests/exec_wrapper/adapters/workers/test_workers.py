@@ -13,6 +13,7 @@ from exec_wrapper.adapters.operator_requests import COMMAND, OUTBOX, OperatorReq
 from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.workers.workers import INTERRUPTED
 from exec_wrapper.protocol.wire import JOB_DEAD
+from images.services.worker_presets import RUNNERS, runner_command
 from tests.exec_wrapper.adapters.outside.replicas import LOOKUP, PAY, Cell, body, empty_cell
 from tests.exec_wrapper.adapters.stores.redis.servers import native_redis
 
@@ -30,15 +31,15 @@ esac
 """
 
 
-def worker(preset: str, argument: Sequence[str], queue: str, timeout_ms: int = 120_000) -> Worker:
-    command = Command(preset or "custom", list(argument), working_directory=HERE, timeout_ms=timeout_ms)
+def worker(preset: str, line: Sequence[str], queue: str, timeout_ms: int = 120_000) -> Worker:
+    command = Command(preset or "custom", list(line), working_directory=HERE, timeout_ms=timeout_ms)
     return Worker(command, preset, [queue], attempts_max=2, retry_s=100)
 
 
 WORKERS = [
-    worker("rq", [""], "default"),
-    worker("celery", ["job_site"], "celery"),
-    worker("sidekiq", ["active_jobs.rb"], "default"),
+    worker("rq", runner_command("rq", None, str(RUNNERS)), "default"),
+    worker("celery", runner_command("celery", "job_site", str(RUNNERS)), "celery"),
+    worker("sidekiq", runner_command("sidekiq", "active_jobs.rb", str(RUNNERS)), "default"),
     worker("", ["sh", "-ec", SCRIPT], "jobs", 5000),
 ]
 

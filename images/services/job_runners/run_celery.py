@@ -36,7 +36,7 @@ def main(name: str, error: str = "") -> None:
         backend.mark_as_failure(request.id, WorkerLostError(error), request=request, store_result=store_result)
         return
     if task is None:
-        sys.exit("the application has no task %r" % message.headers["task"])
+        sys.exit(f"the application has no task {message.headers['task']!r}")
     errors = []
     signals.task_failure.connect(lambda exception, **_: errors.append(exception), sender=task, weak=False)
     result = Request(message, app=app, task=task, hostname="spare").execute()
@@ -44,7 +44,7 @@ def main(name: str, error: str = "") -> None:
     if isinstance(rejection, Reject) and rejection.requeue:
         errors.append(rejection)
     if errors:
-        sys.exit(" ".join(("%s: %s" % (type(errors[-1]).__name__, errors[-1])).split()))
+        sys.exit(" ".join(f"{type(errors[-1]).__name__}: {errors[-1]}".split()))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ MODULE is imported first, unless it is empty. With ERROR, the job is not run, bu
 import importlib
 import os
 import sys
-from typing import List
 
 from redis import Redis
 from rq import Queue, SimpleWorker
@@ -30,9 +29,9 @@ def main(module: str, error: str = "") -> None:
     if job.is_canceled:
         return
     queue = Queue(job.origin, connection=connection)
-    errors: List[str] = []
+    errors: list[str] = []
     worker = SimpleWorker([queue], name="spare", connection=connection, prepare_for_work=False)
-    worker.push_exc_handler(lambda _job, kind, value, _traceback: errors.append("%s: %s" % (kind.__name__, value)))
+    worker.push_exc_handler(lambda _job, kind, value, _traceback: errors.append(f"{kind.__name__}: {value}"))
     if error:
         job.retries_left = 0
         worker.handle_job_failure(job, queue, exc_string=error)
