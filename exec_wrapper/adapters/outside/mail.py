@@ -5,12 +5,13 @@ Replies have no time, host name or queue id, because a service may store them.
 Source: RFC 5321; Linux Standard Base, "sendmail".
 """
 
+import email.utils
 import getopt
 import os
 import re
 from contextlib import suppress
 from email.utils import formataddr, getaddresses
-from typing import Callable, Dict, List, NamedTuple, Optional, Sequence, Tuple
+from typing import Any, Callable, Dict, List, NamedTuple, Optional, Sequence, Tuple
 
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 
@@ -21,6 +22,10 @@ _PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<([^<>]*)>|([^<> ]+))(?: .*)?"
 _FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:(.*\r\n(?:[ \t].*\r\n)*)")
 _OPTIONS = "A:B:b:C:F:f:Gh:iL:mN:nO:o:R:r:tUV:vX:"
 _DEFAULT_SENDER = "root@localhost"
+_LISTS_CHARACTERS_MAX = 256 * RECIPIENTS_MAX
+_OPENINGS_MAX = 200
+"""The comments and groups in one list of addresses. The parser recurses at each, and the stack left to it varies."""
+_LENIENT: Dict[str, Any] = {"strict": False} if getattr(email.utils, "supports_strict_parsing", False) else {}
 
 
 class Rejection(NamedTuple):
@@ -28,6 +33,10 @@ class Rejection(NamedTuple):
 
     text: str
     is_temporary: bool
+
+
+class _UnreadableAddresses(Exception):
+    """Raised instead of leaving out a recipient."""
 
 
 Submit = Callable[[str, Sequence[str], bytes], Optional[Rejection]]
@@ -61,7 +70,7 @@ def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
             stream.output += b"354 End with a line that has only a period\r\n"
             stream.input[:0] = b"\r\n"
             data = yield from stream.read_until(b"\r\n.\r\n", bytes_max)
-            message = b"" if data is None else _with_crlf(data.replace(b"\r\n.", b"\r\n") + b"\r\n")[2:]
+            message = b"" if data is None else _with_crlf((data.replace(b"\r\n.", b"\r\n") + b"\r\n")[2:])
             rejection = _too_large(bytes_max) if data is None else submit(sender, recipients, message)
             if rejection is not None:
                 reply = "%d %s" % (451 if rejection.is_temporary else 554, " ".join(rejection.text.split()))
@@ -94,7 +103,10 @@ def speak_sendmail(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
                 yield from speak_smtp(stream, submit, bytes_max)
         else:
             data = yield from stream.read_until(None, bytes_max)
-            rejection = _too_large(bytes_max) if data is None else submit(*_envelope(options, addresses, data))
+            try:
+                rejection = _too_large(bytes_max) if data is None else submit(*_envelope(options, addresses, data))
+            except _UnreadableAddresses:
+                rejection = Rejection("A list of addresses is malformed or too long", is_temporary=False)
             if rejection is not None:
                 status, text = os.EX_TEMPFAIL if rejection.is_temporary else os.EX_DATAERR, rejection.text
     stream.output += bytes([0, status]) + text.encode(errors="backslashreplace")
@@ -112,15 +124,13 @@ def _parse_arguments(data: Optional[bytes]) -> Tuple[Dict[str, str], List[str]]:
 
 def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tuple[str, List[str], bytes]:
     """Return the sender, the recipients and the message. The message gets a `From` field, and loses `Bcc`."""
-    message = _with_crlf(data)
-    if "-i" not in options:
-        message = re.split(rb"(?m)^\.\r\n", message, maxsplit=1)[0]
+    message = _with_crlf(data if "-i" in options else re.split(rb"(?m)^\.\r?$", data, maxsplit=1)[0])
     fields, end = [], 0
     while field := _FIELD.match(message, end):
         fields.append((field[1].lower(), field[2].replace(b"\r\n", b"").decode(errors="replace"), field[0]))
         end = field.end()
-    authors = _addresses([value for name, value, _ in fields if name == b"from"])
-    sender = (_addresses([options.get("-f", "")]) or authors or [_DEFAULT_SENDER])[0]
+    authors = [value for name, value, _ in fields if name == b"from"]
+    sender = (_addresses([options.get("-f", "")]) or _addresses(authors) or [_DEFAULT_SENDER])[0]
     listed = [value for name, value, _ in fields if name in (b"to", b"cc", b"bcc") and "-t" in options]
     head = [whole for name, _, whole in fields if name != b"bcc"]
     if not any(name == b"from" for name, _, _ in fields) and sender.isascii():
@@ -130,12 +140,33 @@ def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tup
 
 
 def _addresses(values: List[str]) -> List[str]:
-    return [address for value in values for _, address in getaddresses([value]) if address]
+    if sum(map(len, values)) > _LISTS_CHARACTERS_MAX:
+        raise _UnreadableAddresses
+    return [address for value in values for address in _parse_list(value)]
+
+
+def _parse_list(value: str) -> List[str]:
+    """The strict parser returns nothing for a list with any flaw. The lenient one may take a name for an address."""
+    if value.count("(") + value.count(":") > _OPENINGS_MAX:
+        raise _UnreadableAddresses
+    found = [address for _, address in getaddresses([value.strip(" \t,")]) if address]
+    if found or "@" not in value:
+        return found
+    guessed = {address for _, address in getaddresses([value], **_LENIENT) if "@" in address}
+    if len(guessed) != 1:
+        raise _UnreadableAddresses
+    return list(guessed)
 
 
 def _with_crlf(data: bytes) -> bytes:
-    """End every line with CRLF. Mail servers disagree on whether a bare CR or LF ends a line, or the message."""
-    return b"".join(line + b"\r\n" for line in data.splitlines())
+    """End every line with CRLF. Mail servers disagree on whether a bare CR or LF ends a line, or the message.
+
+    In the header, a bare CR becomes a space. A user may have written it, and it must not begin a field such as `Bcc`.
+    """
+    end = re.search(rb"(?m)^\r*\n", data)
+    head, body = (data[: end.start()], b"\n" + data[end.end() :]) if end else (data, b"")
+    fields = [line.rstrip(b"\r").replace(b"\r", b" ") for line in head.split(b"\n")]
+    return b"".join(line + b"\r\n" for line in [*filter(None, fields), *body.splitlines()])
 
 
 def _too_large(bytes_max: int) -> Rejection:

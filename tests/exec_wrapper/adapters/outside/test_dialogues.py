@@ -100,8 +100,27 @@ def test_sendmail_follows_its_options() -> None:
 
 
 @pytest.mark.parametrize(
+    "field", [b"b@home.test,", b"B (sales, north) <b@home.test>", b"b@home.test <b@home.test>", b"[B] <b@home.test>"]
+)
+def test_sendmail_loses_no_recipient_in_an_unusual_field(field: bytes) -> None:
+    _, mails = sendmail(["-t"], b"To: %s\nCc: c@home.test\nBcc: nobody:;\n\ntext\n" % field)
+    assert mails[0].recipients == ["b@home.test", "c@home.test"]
+
+
+def test_a_bare_carriage_return_begins_no_field_and_does_not_end_the_mail() -> None:
+    head = b"From: a@site.test\r\r\nSubject: Hi\rBcc: e@home.test\r\nTo: b@home.test\r\n\r\n"
+    kept = b"From: a@site.test\r\nSubject: Hi Bcc: e@home.test\r\nTo: b@home.test\r\n\r\n"
+    expected = [Mail("a@site.test", ["b@home.test"], kept + b"one\r\n.\r\ntwo\r\n")]
+    assert sendmail(["-t"], head + b"one\r.\rtwo\r\n.\r\n")[1] == expected
+    assert hand_over(speak_smtp, ENVELOPE + head + b"one\r.\rtwo\r\n.\r\n")[1] == expected
+
+
+@pytest.mark.parametrize(
     ("arguments", "message", "status", "text"),
     [
+        (["-t"], b"To: a@home.test; b@home.test\nCc: c@home.test\n", os.EX_DATAERR, b"malformed"),
+        (["(" * 600 + ")" * 600 + "b@home.test"], b"", os.EX_DATAERR, b"too long"),
+        (["b@home.test," * 22_000], b"", os.EX_DATAERR, b"too long"),
         (["-bp"], b"", os.EX_USAGE, b"spare outbox"),
         (["-z"], b"", os.EX_USAGE, b"-z"),
         (["b@home.test"], bytes(201), os.EX_DATAERR, b"at most 200 bytes"),
