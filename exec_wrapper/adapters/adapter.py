@@ -138,7 +138,8 @@ class GenericAdapter:
         """See `ServiceAdapter`."""
         step = self._keeper.begin(request, context)
         if isinstance(step, Verdict):
-            if request.startswith(PREFIX) and step.reply.status == 200 and REDIS in self._state.stores:
+            has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
+            if has_redis and request.startswith(PREFIX) and step.reply.status == 200:
                 reply, update = self._carry_out_with_dead_jobs(step, request, context)
             else:
                 reply, update = self._carry_out(step, context)

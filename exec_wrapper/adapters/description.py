@@ -230,7 +230,8 @@ class Description:
 def live_directories(description: Description) -> Dict[str, Path]:
     """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
     found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
-    found[OUTSIDE_STORE] = str(Path(description.state_directory, OUTSIDE_STORE))
+    # An image of release 0.2.0 may have a state directory with this name.
+    found.setdefault(OUTSIDE_STORE, str(Path(description.state_directory, OUTSIDE_STORE)))
     return {name: Path(path) for name, path in found.items() if path}
 
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence
+from urllib.parse import urlsplit
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.errors import Parked
@@ -57,9 +58,9 @@ class ServiceExits:
             require_own_network()
         greeting: Dict[Address, Speak] = {
             Path(description.run_directory, SOCKET_NAME): partial(self._take_mailer, speak_sendmail),
-            **{address: partial(self._take_mailer, speak_smtp) for address in tcp[:1]},
+            **{address: partial(self._take_mailer, speak_smtp) for address in tcp if address == addresses.SMTP},
         }
-        waiting: Dict[Address, Speak] = {address: partial(self._take_caller, address[1]) for address in tcp[1:]}
+        waiting: Dict[Address, Speak] = {one: partial(self._take_caller, one[1]) for one in tcp if one not in greeting}
         self._terminator = Terminator(greeting, waiting, description.outside_certificate)
         self._alarm, self._trigger = socket.socketpair()
         self.alarms: Sequence[int] = [self._alarm.fileno()] if waiting else []
@@ -135,7 +136,7 @@ class ServiceExits:
     def _take_call(self, call: m.Call) -> Optional[m.Answer]:
         execution = self._execution
         if execution is None:
-            self._refuse("call " + call.describe())
+            self._refuse("call " + urlsplit(call.url).netloc)  # The path of a webhook is often its secret.
             return m.error_answer(503, "no-request", _NO_REQUEST + ". The call was not made.")
         if execution.stopped_at is not None:
             return None

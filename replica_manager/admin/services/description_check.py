@@ -42,7 +42,7 @@ _PRESET_PROCESSES: Final = {
 _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
 """Directories that are empty whenever a domain starts."""
 _NOT_STATE: Final = (
-    *("/etc/spare", "/opt/spare", "/outside", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
+    *("/etc/spare", "/opt/spare", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql", "/var/lib/spare-redis"),
 )
 _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
@@ -157,6 +157,8 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
                 f"{directory} overlaps {other}, which cannot be state",
                 "list only directories with the service's own data",
             )
+        elif directory == "/outside":
+            report.error(path, "/outside cannot be state, because it maps to the store name of the outbox", "rename it")
         elif other := _overlap(directory, _DATABASE_FILES):
             report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
         elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):

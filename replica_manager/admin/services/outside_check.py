@@ -43,9 +43,9 @@ def check_outside(service: ServiceDescription, directory: Path, report: Report) 
         if name is not None:
             _check_secret(service, name, (*path, key), directory, report)
     for index, process in enumerate(service.process):
-        if process.ready == f"127.0.0.1:{_SMTP_PORT}":
+        if service.mail is not None and process.ready == f"127.0.0.1:{_SMTP_PORT}":
             message = f"the adapter accepts the service's mail on port {_SMTP_PORT}"
-            report.error(("process", index, "ready"), message, "remove the mail server, and add [mail]")
+            report.error(("process", index, "ready"), message, "remove the mail server, or remove [mail]")
     _check_leaks(service, directory, report)
 
 

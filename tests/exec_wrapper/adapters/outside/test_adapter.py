@@ -4,7 +4,9 @@ import json
 import logging
 import shutil
 import smtplib
+import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -16,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.adapter import GenericAdapter
-from exec_wrapper.adapters.description import Command, Request, Step
+from exec_wrapper.adapters.description import Command, Process, Request, Step
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.adapters.outside import messages as m
@@ -24,6 +26,7 @@ from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_
 from exec_wrapper.protocol.wire import EFFECT_ABANDONED, OUTBOX, STRAY_CHANGE, UNLISTED_CALL
 from exec_wrapper.service_adapter import LANES_VARIABLE
 from tests.exec_wrapper.adapters.outside.replicas import (
+    ADDRESS,
     HOOK,
     HOST,
     KEY,
@@ -110,6 +113,27 @@ def test_mail_between_requests_is_refused_and_reported(cell: Cell) -> None:
     with pytest.raises(smtplib.SMTPDataError, match=r"451.*Only a request"):
         cell.active[0].inside(send)
     assert "tried to send mail between requests" in cell.notices(STRAY_CHANGE)[0]
+
+
+def test_a_refused_call_is_logged_without_its_path(cell: Cell, caplog: pytest.LogCaptureFixture) -> None:
+    def send() -> bytes:
+        with socket.create_connection((ADDRESS, 80)) as connection:
+            connection.sendall(b"POST /hooks/token HTTP/1.1\r\nHost: %s\r\n\r\n" % HOST.encode())
+            return connection.recv(12)
+
+    assert cell.active[0].inside(send) == b"HTTP/1.1 503"
+    assert f"tried to call {HOST} between requests" in caplog.text
+    assert "token" not in caplog.text + "".join(cell.notices(STRAY_CHANGE))
+
+
+def test_a_service_keeps_its_own_mail_server_and_a_directory_named_redis(new_cell: Cell) -> None:
+    cell, usual = new_cell, new_cell.describe()
+    serve = "import socket; s = socket.create_server(('', 25))\nwhile True: s.accept()[0].sendall(b'own')"
+    server = Process("mail", [sys.executable, "-IS", "-c", serve], ready_address="tcp:127.0.0.1:25")
+    stores = [replace(usual.stores[0], name="redis")]
+    cell.active = [cell.start(replace(usual, processes=[server, *usual.processes], stores=stores))]
+    assert cell.run("socket.create_connection(('127.0.0.1', 25)).recv(3).decode()") == "own"
+    assert json.loads(body(cell.order(OperatorRequest("outbox", "list").encode()).reply))["items"] == []
 
 
 def test_a_lane_declines_mail_and_calls_and_an_idle_poll_leaves_it_alone(cell: Cell) -> None:

@@ -61,7 +61,7 @@ def directory(tmp_path: Path) -> Path:
         (SITE + rule("http://pay.test", KEY), 6, "without encryption"),
         (SITE + rule(more='ca_file = "missing.pem"'), 7, "cannot be read"),
         (SITE + rule(more='ca_file = "service.toml"'), 7, "not a certificate"),
-        (SITE + PROCESS + 'ready = "127.0.0.1:25"', 8, "add [mail]"),
+        (SITE + PROCESS + 'ready = "127.0.0.1:25"\n[mail]\nsenders = ["@site.test"]', 8, "remove the mail server"),
         ('name = "a"\nstate = ["/outside"]\n' + PHP, 2, "cannot be state"),
         (TOP + 'secrets = ["api_key"]\n' + PHP + rule(more=KEY), 8, "also in `secrets`"),
         (SITE + '[[file]]\npath = "/a"\nsource = "secrets/gateway"', 7, "must not enter the image"),
