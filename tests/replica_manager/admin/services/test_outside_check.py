@@ -93,6 +93,11 @@ def test_a_doubtful_setting_gets_a_warning(directory: Path, text: str, line: int
     assert words in finding.render("service.toml")
 
 
+def test_a_service_without_rules_keeps_its_mail_server_and_its_state_below_outside(directory: Path) -> None:
+    text = 'name = "a"\nstate = ["/outside/data"]\n' + PHP + PROCESS + 'ready = "127.0.0.1:25"'
+    assert [one for one in check_description(written(directory, text)) if one.severity == "error"] == []
+
+
 def test_rules_may_differ_only_in_their_methods_or_be_nested(directory: Path) -> None:
     text = MAIL + 'relay = "[::1]:25"\ntls = "none"\n' + rule(more='methods = ["GET"]\n' + KEY)
     text += rule(more='methods = ["POST"]\n') + rule("https://pay.test/v1/tokens", 'kind = "lookup"\n')
