@@ -2,15 +2,15 @@
 
 import os
 import time
-from typing import Callable, List, Mapping, Sequence, Union
+from typing import Callable, List, Mapping, Union
 
 from exec_wrapper.adapters.description import OUTSIDE_STORE, Description
-from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http_messages import UPDATE_TOO_LARGE
 from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
 from exec_wrapper.adapters.outside.messages import OUTBOX_BYTES_MAX
+from exec_wrapper.adapters.outside.signatures import signature_check
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.adapters.stores.service_encoding import split_update
 from exec_wrapper.adapters.stores.store import Store
@@ -79,33 +79,6 @@ class Keeper:
             return []
         earlier, self._reported, self._reported_version = self._reported, self.ledger.report(), self._store.version
         return [] if earlier == self._reported else [self._reported.notice()]
-
-
-def signature_check(public_keys: Sequence[str]) -> Callable[[bytes, bytes], bool]:
-    """Return a function that tells whether data has an Ed25519 signature by one of the keys.
-
-    Raises:
-        StartFailed: the image lacks the library.
-    """
-    if not public_keys:
-        return lambda _data, _signature: False
-    try:
-        from cryptography.exceptions import InvalidSignature  # noqa: PLC0415 - only an image with keys has it
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey  # noqa: PLC0415
-    except ImportError as error:
-        raise StartFailed("the image lacks python3-cryptography (%s); rebuild it" % error) from error
-    keys = [Ed25519PublicKey.from_public_bytes(bytes.fromhex(key)) for key in public_keys]
-
-    def is_signed(data: bytes, signature: bytes) -> bool:
-        for key in keys:
-            try:
-                key.verify(signature, data)
-            except InvalidSignature:
-                continue
-            return True
-        return False
-
-    return is_signed
 
 
 def abandon_parked(stores: Mapping[str, Store]) -> str:
