@@ -43,10 +43,10 @@ shift 2
 exec "$@"
 """
 ADAPTER = """\
-import runpy
+import runpy, sys
 from exec_wrapper.adapters.outside import ledger
 ledger.STALL_US += {change_s} * 1_000_000
-runpy.run_module("exec_wrapper.adapters", run_name="__main__")
+runpy.run_module(sys.argv.pop(1), run_name="__main__")
 """
 
 
@@ -162,7 +162,7 @@ def _describe_domain(site: Site, shim: str) -> None:
 def _cell_text(site: Site, mode: str, deadline_s: int, network: str) -> str:
     enter = ["unshare", "--net", "--mount", "--propagation=slave", "sh", "-ec", DOMAIN, "sh", "{disk}", site.directory]
     program = ADAPTER.format(change_s=deadline_s - DEADLINE_S)
-    adapter = [sys.executable, "-P", "-c", program, "--description", "service.json"]
+    adapter = [sys.executable, "-P", "-c", program, "exec_wrapper.adapters", "--description", "service.json"]
     name = f"t-shop-{os.getpid()}"
     document = {
         "fault_injection": True,

@@ -1,6 +1,7 @@
 """A dead gateway and a silent provider stop no read, and stop writes once. Beyond each limit comes a refusal."""
 
 import json
+import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -71,6 +72,22 @@ def test_a_dead_gateway_stops_writes_once(cell: ShopCell) -> None:
         until(lambda: cell.relay.mails, "the quote arrives")
         assert cell.send("POST /orders", item="later")[0] == 200
     assert (cell.rows()["interrupted"]["state"], len(cell.payments.charges)) == ("pending", 2)
+
+
+def test_a_client_is_told_that_its_payment_may_have_been_made(shim_library: str) -> None:  # noqa: F811
+    """The gateway pauses during a payment, and continues only after another write has ended the hold."""
+    with shop_cell(shim_library, deadline_s=8) as cell, ThreadPoolExecutor() as pool:
+        cell.payments.on_call = lambda call: cell.kill("proxy 0", number=signal.SIGSTOP)
+        order = pool.submit(cell.send, "POST /orders", item="interrupted")
+        try:
+            until(lambda: cell.payments.charges, "the order is charged")
+            until(lambda: cell.send("POST /carts", True, item="cart")[0] == 200, "writes go on")
+        finally:
+            cell.kill("proxy 0", number=signal.SIGCONT)
+        require_refusal(order.result(), 502, "may have been made")
+        assert [charge["order"] for charge in cell.payments.charges] == ["1"]
+        rows = {item: (row["id"], row["state"]) for item, row in cell.rows().items()}
+        assert rows == {"interrupted": (1, "pending"), "cart": (2, "cart")}
 
 
 def test_a_silent_provider_stops_writes_once(cell: ShopCell) -> None:
