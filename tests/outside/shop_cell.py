@@ -116,15 +116,23 @@ class ShopCell(ProbeCell):
 
 @contextmanager
 def shop_cell(
-    shim: str, mode: str = "spare", deadline_s: int = DEADLINE_S, network: str = "loopback", **rule_keys: Any
+    shim: str,
+    mode: str = "spare",
+    deadline_s: int = DEADLINE_S,
+    network: str = "loopback",
+    timeout_s: int = REQUEST_TIMEOUT_S,
+    **rule_keys: Any,
 ) -> Iterator[ShopCell]:
-    """Run a cell with f = 1, on disks whose power can be cut. `deadline_s` is that of an unanswered call."""
+    """Run a cell with f = 1, on disks whose power can be cut.
+
+    `deadline_s` is that of an unanswered call, if `timeout_s`, the timeout of a request, has its default.
+    """
     with tempfile.TemporaryDirectory(prefix="spare-shop-", dir="/var/tmp") as name:
         place = Path(name)
         with PaymentServer(place) as payments, MailServer(place) as relay:
             rules = payments.rules(**{"timeout_s": CALL_TIMEOUT_S, "per_minute": 100_000} | rule_keys)
             site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
-            _describe_domain(site, shim)
+            _describe_domain(site, shim, timeout_s)
             (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network))
             cell = ShopCell(place / "cell.toml", site, payments, relay)
             try:
@@ -134,7 +142,7 @@ def shop_cell(
                 cell.down(purge=True)
 
 
-def _describe_domain(site: Site, shim: str) -> None:
+def _describe_domain(site: Site, shim: str, timeout_s: int) -> None:
     """Write the description that an image would have, with this machine's gunicorn and a domain's own directory."""
     certificate = str(outside.certificate_for([PaymentServer.host], site.secrets_directory))
     address, paths = "unix:@DISK@/http", f"{SHOP}:{Path(__file__).parent}"
@@ -147,7 +155,7 @@ def _describe_domain(site: Site, shim: str) -> None:
         processes=[replace(gunicorn, ready_address=address, replace_workers=True, preloads_application=True)],
         environment={"SHOP_DATABASE": "@DISK@/shop/shop.db", "SSL_CERT_FILE": certificate, "PYTHONPATH": paths},
         stores=[StoreSpec("files", "shop", {"path": "@DISK@/shop"})],
-        request_timeout_ms=1000 * REQUEST_TIMEOUT_S,
+        request_timeout_ms=1000 * timeout_s,
         scratch_directories=[],
         disk_mib=0,
         state_directory="@DISK@/state",

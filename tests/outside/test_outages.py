@@ -116,26 +116,27 @@ def require_refusal(reply: tuple[int, str], status: int, words: str) -> None:
     assert (reply[0], words in reply[1]) == (status, True)
 
 
-def test_each_limit_has_a_refusal(cell: ShopCell) -> None:
-    assert cell.send("GET /prices", currency=",".join(["EUR"] * messages.CALLS_MAX))[0] == 200
-    currencies = ",".join(["EUR"] * (messages.CALLS_MAX + 1))
-    require_refusal(cell.send("GET /prices", currency=currencies), 508, "more than 16 outside calls")
-    require_refusal(cell.send("POST /orders", item="a", note="x" * messages.RECORD_BYTES_MAX), 507, "exceed 4 MiB")
-    cell.payments.answer = lambda call: Answer(body=bytes(messages.ANSWER_BYTES_MAX + 1))
-    require_refusal(cell.send("GET /prices", currency="EUR"), 424, "512 KiB")
-    line = "x" * 70 + "\n"
-    too_large = line * (messages.ITEM_BYTES_MAX // len(line))
-    require_refusal(cell.send("POST /quotes", email=CUSTOMER, text=too_large), 424, "at most 10485760 bytes")
-    assert (cell.payments.charges, cell.relay.mails) == ([], [])
+def test_each_limit_has_a_refusal(shim_library: str) -> None:  # noqa: F811
+    with shop_cell(shim_library, timeout_s=120) as cell:
+        assert cell.send("GET /prices", currency=",".join(["EUR"] * messages.CALLS_MAX))[0] == 200
+        currencies = ",".join(["EUR"] * (messages.CALLS_MAX + 1))
+        require_refusal(cell.send("GET /prices", currency=currencies), 508, "more than 16 outside calls")
+        require_refusal(cell.send("POST /orders", item="a", note="x" * messages.RECORD_BYTES_MAX), 507, "exceed 4 MiB")
+        cell.payments.answer = lambda call: Answer(body=bytes(messages.ANSWER_BYTES_MAX + 1))
+        require_refusal(cell.send("GET /prices", currency="EUR"), 424, "512 KiB")
+        line = "x" * 70 + "\n"
+        too_large = line * (messages.ITEM_BYTES_MAX // len(line))
+        require_refusal(cell.send("POST /quotes", email=CUSTOMER, text=too_large), 424, "at most 10485760 bytes")
+        assert (cell.payments.charges, cell.relay.mails) == ([], [])
 
-    cell.kill_gateway()
-    large = line * (messages.OUTBOX_BYTES_MAX // 15 // len(line))
-    assert {cell.send("POST /quotes", True, email=CUSTOMER, text=large)[0] for _ in range(14)} == {200}
-    require_refusal(cell.send("POST /quotes", True, email=CUSTOMER, text=large), 424, "outbox is full")
-    assert len(json.loads(cell.spare("outbox", "list", "-o", "json"))["items"]) == 14
+        cell.kill_gateway()
+        large = line * (messages.OUTBOX_BYTES_MAX // 15 // len(line))
+        assert {cell.send("POST /quotes", True, email=CUSTOMER, text=large)[0] for _ in range(14)} == {200}
+        require_refusal(cell.send("POST /quotes", True, email=CUSTOMER, text=large), 424, "outbox is full")
+        assert len(json.loads(cell.spare("outbox", "list", "-o", "json"))["items"]) == 14
 
-    assert {cell.send("GET /prices", True, currency="EUR")[0] for _ in range(messages.PARKED_MAX)} == {504}
-    require_refusal(cell.send("GET /prices", True, currency="EUR"), 503, "64 requests are waiting")
+        assert {cell.send("GET /prices", True, currency="EUR")[0] for _ in range(messages.PARKED_MAX)} == {504}
+        require_refusal(cell.send("GET /prices", True, currency="EUR"), 503, "64 requests are waiting")
 
 
 def test_calls_beyond_the_rate_limit_are_not_made(shim_library: str) -> None:  # noqa: F811

@@ -1,6 +1,7 @@
 """A site without rules gains mail and outside calls by an ordinary upgrade, and keeps its data."""
 
 import json
+import lzma
 import subprocess
 import sys
 import time
@@ -20,7 +21,7 @@ from replica_manager.lab.cell import LocalCell, loopback_members
 from replica_manager.lab.loopback_ports import free_port
 from tests.outside.servers import MailServer, PaymentServer
 from tests.outside.shop_cell import require_secrets_only_in_the_gateway
-from tests.upgrade.recordings import unpack_program
+from tests.upgrade.recordings import RECORDED, unpack_program
 from tests.vm.probe_cell import repeating
 from tests.vm.site_cell import spare
 from tests.vm.test_moving import CELL
@@ -29,22 +30,28 @@ from tests.vm.waiting import until
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 
 COMPILE = """\
-import dataclasses, sys, msgspec
+import sys, msgspec
 from images.services.compiler import compile_description
 from images.services.schema import ServiceDescription
 
 compiled = compile_description(msgspec.toml.decode(sys.stdin.read(), type=ServiceDescription))
-processes = [dataclasses.replace(process, preload=False) for process in compiled.processes]
-print(dataclasses.replace(compiled, processes=processes).to_json())
+print(compiled.to_json().replace(compiled.shim_path, "/opt/release/shim.so"))
 """
 QUOTE = {"item": "quote", "email": "customer@example.test"}
 
 
 def with_release_0_2_0(site: Site) -> Site:
-    """Let the image run that release's wrapper and adapter. Its shim is not recorded, and the shop needs none."""
+    """Let the image run that release's wrapper, adapter and shim, with the description that it would compile."""
     program, text = unpack_program(3, site.directory / "release"), (site.directory / "service.toml").read_text()
     compiled = subprocess.check_output([sys.executable, "-c", COMPILE], input=text, cwd=program, text=True)
+    (program / "shim.c").write_bytes(lzma.decompress((RECORDED / "version-3" / "shim.c.xz").read_bytes()))
+    subprocess.run(
+        ["gcc", "-O2", "-shared", "-fPIC", "-fno-delete-null-pointer-checks", "-o", "shim.so", "shim.c"],
+        cwd=program,
+        check=True,
+    )
     files = [
+        File("/opt/release/shim.so", source="release/shim.so"),
         File("/opt/release/exec_wrapper", source="release/exec_wrapper"),
         File("/opt/spare/lib/sitecustomize.py", content="import sys; sys.path.insert(0, '/opt/release')"),
         File("/etc/spare/service.json", content=compiled),
