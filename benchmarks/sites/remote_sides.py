@@ -9,6 +9,7 @@ import asyncio
 import email
 import email.policy
 import json
+import logging
 import secrets
 import socket
 import ssl
@@ -62,6 +63,7 @@ class MailServer:
     password = "relay-password-4f1c9a"  # noqa: S105 - of this server only
 
     def __init__(self, directory: Path, tls: str = "starttls", port: int = 0, interface: str = "127.0.0.1") -> None:
+        logging.getLogger("mail.log").setLevel(logging.ERROR)  # aiosmtpd warns about its own code at each login.
         self.tls = tls
         self.ca_file, self._context = _certificate(directory, self.host)
         self.mails: list[Mail] = []

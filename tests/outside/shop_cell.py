@@ -89,6 +89,10 @@ class ShopCell(ProbeCell):
         return domain
 
     def wait_until_replaced(self, domain: str) -> None:
+        """In the mode `spare`, the cell replaces a dissenter. With `pbft` and `rebft`, the operator must."""
+        if self.config.cell.is_byzantine:
+            self.spare("retire", domain, "--yes")
+
         def is_replaced() -> bool:
             self.send("GET /orders")  # Roles return to normal only while there are requests.
             return self.is_whole() and LocalCell.rows(self).get(domain, {"role": "retired"})["role"] == "retired"

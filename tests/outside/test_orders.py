@@ -84,7 +84,10 @@ def require_receipts(cell: ShopCell) -> None:
 
 
 def lie(cell: ShopCell, chance: random.Random) -> None:
-    cell.wait_until_replaced(cell.corrupt(chance.choice(["alters a call", "hides a call", "invents a call"])))
+    liar = cell.corrupt(chance.choice(["alters a call", "hides a call", "invents a call"]))
+    charges = len(cell.payments.charges)
+    until(lambda: len(cell.payments.charges) > charges + 1, "the liar has executed an order")
+    cell.wait_until_replaced(liar)
 
 
 def crash_server(cell: ShopCell, chance: random.Random) -> None:
