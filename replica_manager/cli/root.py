@@ -40,7 +40,6 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
         "events": _Lazy(".history", "events", "Show the event log, or follow it with -f."),
         "explain": _Lazy(".history", "explain", "Show the votes on one request."),
-        "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
         "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
@@ -64,6 +63,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
     "Manage members, keys and data": {
         "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
         "witness": _Lazy(".run", "witness", "Run or replace a witness."),
+        "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
         "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
         "keys": _Lazy(".keys", "keys", "Create and renew keys and certificates."),
         "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),

@@ -48,7 +48,7 @@ def test_help_lists_the_everyday_commands_first_and_fits_80_columns_on_a_wide_te
         shown = context.get_help()
     assert max(map(len, shown.splitlines())) <= 80
     after_options = shown.partition("Options:")[2].split("\n\n")[1].splitlines()
-    assert (after_options[0], len(after_options[1:])) == ("Everyday commands:", 13)
+    assert (after_options[0], len(after_options[1:])) == ("Everyday commands:", 12)
     assert "  demo " in shown.partition(PLUGIN_GROUP)[2]
 
 
