@@ -6,6 +6,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,15 @@ def test_a_change_without_undo_data_is_rewound_by_a_rebuild(adapter: GenericAdap
     assert run(adapter, "cli", "FLUSHALL").update
     adapter.rewind(sequence)
     assert state_parts(adapter) == before
+
+
+def test_a_state_from_before_the_service_had_redis_loads(adapter: GenericAdapter, tmp_path: Path) -> None:
+    old = replace(adapter._description, processes=[], stores=[], state_directory=f"{tmp_path}/state")
+    with closing(GenericAdapter(replace(old, run_directory=f"{tmp_path}/run"))) as without:
+        parts = state_parts(without)
+    assert run(adapter, "cli", "INCR", "n").update
+    adapter.set_state(adapter.cursor(), adapter.state_format, iter(parts))
+    assert (output(run(adapter, "cli", "DBSIZE")), state_parts(adapter)) == ("0", parts)
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["server", "relay"])
