@@ -282,6 +282,8 @@ class OutboxReport(NamedTuple):
     """Whether mail waits, and the gateway has said that it has no relay."""
     error: str = ""
     """Why the latest attempt to deliver an item that is still in the outbox has failed."""
+    items_max: int = 0
+    """The limit of `waiting` and `failed` together; 0 if there is none."""
 
     def notice(self) -> Notice:
         """Return the report as a JSON object. The error is reduced to what fits `TEXT_BYTES_MAX`."""

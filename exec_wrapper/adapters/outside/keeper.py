@@ -9,7 +9,7 @@ from exec_wrapper.adapters.http_messages import UPDATE_TOO_LARGE
 from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
-from exec_wrapper.adapters.outside.messages import OUTBOX_BYTES_MAX
+from exec_wrapper.adapters.outside.messages import OUTBOX_BYTES_MAX, OUTBOX_ITEMS_MAX
 from exec_wrapper.adapters.outside.signatures import signature_check
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.adapters.stores.service_encoding import split_update
@@ -43,7 +43,7 @@ class Keeper:
         self.ledger = Ledger(self._store, description.outside, description.request_timeout_ms, is_signed, waiting_jobs)
         self.result_bytes_max = 2**31
         self._notify = notify
-        self._reported = OutboxReport(bytes_max=OUTBOX_BYTES_MAX)
+        self._reported = OutboxReport(bytes_max=OUTBOX_BYTES_MAX, items_max=OUTBOX_ITEMS_MAX)
         self._reported_version = -1
 
     def begin(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:

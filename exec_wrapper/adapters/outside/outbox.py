@@ -137,7 +137,8 @@ class Outbox:
         totals = self._totals()
         waiting = [int(key.split(".")[2]) for key in self._records.select(*_QUEUES[:2])]
         failed, oldest_us = totals.items - len(waiting), min(waiting, default=0)
-        return OutboxReport(len(waiting), failed, totals.used_bytes, m.OUTBOX_BYTES_MAX, oldest_us, error=totals.error)
+        sizes = (len(waiting), failed, totals.used_bytes, m.OUTBOX_BYTES_MAX)
+        return OutboxReport(*sizes, oldest_us, error=totals.error, items_max=m.OUTBOX_ITEMS_MAX)
 
     def operate(self, action: str, ids: Sequence[str]) -> http.HttpReply:
         """List, retry or delete the items with these ids. `all` selects every item, and `failed` every failed one.

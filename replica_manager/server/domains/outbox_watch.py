@@ -119,7 +119,8 @@ class OutboxWatch:
             yield Kind.MAIL_DELAYED
         if report.failed:
             yield Kind.MAIL_FAILED
-        if report.used_bytes > FULL_SHARE * report.bytes_max:
+        has_many_items = 0 < FULL_SHARE * report.items_max < report.waiting + report.failed
+        if has_many_items or report.used_bytes > FULL_SHARE * report.bytes_max:
             yield Kind.OUTBOX_FULL
 
 

@@ -302,6 +302,7 @@ def test_mail_is_retried_with_growing_pauses_and_then_stays_as_failed(site: Site
         0,
         False,
         "452 mailbox full",
+        m.OUTBOX_ITEMS_MAX,
     )
     assert site.operate("retry", "failed", "other") == {"changed": [identity], "unknown": ["other"]}
     site.tell(m.CLAIM, *site.poll().mail[0], "last")

@@ -43,6 +43,7 @@ def test_waiting_mail_has_one_cause() -> None:
     assert watched.report(waiting=1, oldest_us=1, gateway_us=3) == []
     assert watched.report(waiting=1, oldest_us=1, gateway_us=2 + DELAY_S * 10**6) == ["mail_delayed"]
     assert watched.report(gateway_us=10**9, used_bytes=901) == ["outbox_full"]
+    assert watched.report(gateway_us=10**9, failed=91, items_max=100) == ["mail_failed", "outbox_full"]
     watched.now_s += GATEWAY_SILENCE_S + 1
     assert watched.report(gateway_us=10**9) == ["no_gateway"]
 
@@ -90,7 +91,7 @@ def test_a_malformed_report_is_ignored(text: str) -> None:
 
 
 def test_the_longest_report_fits_a_notice() -> None:
-    notice = OutboxReport(*[2**53] * 6, False, '"\\' * 1000).notice()
+    notice = OutboxReport(*[2**53] * 6, False, '"\\' * 1000, 2**53).notice()
     assert len(notice.text.encode()) <= wire.TEXT_BYTES_MAX
 
 
