@@ -70,6 +70,7 @@ class MailServer:
         self.refusals: dict[str, str] = {}
         """The reply to RCPT for a recipient, such as "550 No such user"."""
         self._socket = socket.create_server((interface, port))
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Otherwise each mail waits for 40 ms.
         self.port: int = self._socket.getsockname()[1]
         self.address = f"{interface}:{self.port}"
 
@@ -191,7 +192,10 @@ class Endpoint(ThreadingHTTPServer):
 
     def __init__(self, directory: Path, tls: bool = True, port: int = 0) -> None:
         super().__init__(("127.0.0.1", port), _Handler)
-        self.ca_file, self._context = _certificate(directory, self.host) if tls else (None, None)
+        self.ca_file: Path | None = None
+        self._context: ssl.SSLContext | None = None
+        if tls:
+            self.ca_file, self._context = _certificate(directory, self.host)
         self.port: int = self.server_address[1]
         self.address = f"127.0.0.1:{self.port}"
         self.url = f"{'https' if tls else 'http'}://{self.host}"
