@@ -29,7 +29,7 @@ async def send_call(request: Request, rule: Outside, tls: ssl.SSLContext, timeou
     place = parse_address(rule.address) if rule.address else Address(host, url.port or (443 if is_tls else 80))
     writer = None
     try:
-        headers = [(name, value.encode("latin-1")) for name, value in request.headers]
+        headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in request.headers]
         head = protocol.send(h11.Request(method=request.method, target=request.target, headers=headers))
         data = head + protocol.send(h11.Data(request.body)) + protocol.send(h11.EndOfMessage())
         async with asyncio.timeout(timeout_s):
