@@ -55,7 +55,7 @@ def hosts(service: ServiceDescription, scheme: str = "") -> list[str]:
 
 def packages(service: ServiceDescription) -> list[str]:
     """Return the Debian packages that the rules need."""
-    return ["python3-cryptography"] * service.has_rules + ["ca-certificates"] * bool(hosts(service, "https"))
+    return ["ca-certificates"] * bool(hosts(service, "https"))
 
 
 def files(certificate: str) -> list[RecipeFile]:

@@ -110,7 +110,7 @@ def test_help_costs_little() -> None:
     assert min(help_s for help_s, _ in pairs) < 1.7 * min(libraries_s for _, libraries_s in pairs), pairs
 
 
-@pytest.mark.parametrize("words", [("events", "-f"), ("status", "-w", "0.1", "-o", "json")])
+@pytest.mark.parametrize("words", [("events", "-f", "--server", "0"), ("status", "-w", "0.1", "-o", "json")])
 def test_ctrl_c_ends_watching_silently_with_code_0(fake_cell: FakeCell, words: tuple[str, ...]) -> None:
     fake_cell.servers[0].log.record("tick")
     process = start("-c", str(fake_cell.file), *words)

@@ -16,9 +16,9 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 STATIC_URL, STATIC_ROOT = "/static/", "/srv/static"
 MEDIA_URL, MEDIA_ROOT = "/media/", "/var/lib/django/media"
 
-# Memory is not replicated, and a domain has no network.
+# Memory is not replicated.
 CACHES = {"default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}}
-EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"
+DEFAULT_FROM_EMAIL = "site@example.org"
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,

@@ -155,7 +155,7 @@ def test_get_shows_a_page_that_makes_a_call(site: Site) -> None:
 COUNTER = """
 name = "counter-probe"
 state = ["/var/lib/probe"]
-packages = ["php-curl", "nodejs", "ruby", "redis-server", "ca-certificates", "python3-cryptography"]
+packages = ["php-curl", "nodejs", "ruby", "redis-server", "ca-certificates"]
 
 [php]
 root = "/srv/probe"
