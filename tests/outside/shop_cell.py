@@ -26,12 +26,15 @@ from images.services.gateway import SIGNING_KEY, public_keys
 from replica_manager.admin.services.site import Site
 from replica_manager.lab.cell import LocalCell, byzantine_members, config_text, kill_and_wait, loopback_members
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.lab.network.cell_network import CELL_MARK
 from tests.outside.servers import MailServer, PaymentServer
 from tests.vm.probe_cell import NO_REPLY, ProbeCell
 from tests.vm.waiting import until
 
 REQUEST_TIMEOUT_S, CALL_TIMEOUT_S = 4, 3
 DEADLINE_S = REQUEST_TIMEOUT_S + CALL_TIMEOUT_S + STALL_US // 1_000_000
+NAME = f"t-shop-{os.getpid()}"
+RUNTIME = f"/dev/shm/spare-{NAME}"
 DOMAIN = """\
 cd "$1"
 mkdir -p shop
@@ -152,12 +155,13 @@ def _describe_domain(site: Site, shim: str, timeout_s: int) -> None:
     address, paths = "unix:@DISK@/http", f"{SHOP}:{Path(__file__).parent}"
     command = [sys.executable, "-m", "gunicorn", "--no-control-socket", "--timeout=0", "--preload", "--bind", address]
     gunicorn = Process("app", [*command, "lying_shop:application"], "root", working_directory="@DISK@")
+    mark = {CELL_MARK: RUNTIME}  # Otherwise the service of a suspended domain would outlive its killed server.
     description = replace(
         compile_description(site.description, public_keys(site.secrets_directory)),
         http_address=address,
         barrier=Barrier(address, accepts_when_idle=True),
         processes=[replace(gunicorn, ready_address=address, replace_workers=True, preloads_application=True)],
-        environment={"SHOP_DATABASE": "@DISK@/shop/shop.db", "SSL_CERT_FILE": certificate, "PYTHONPATH": paths},
+        environment={"SHOP_DATABASE": "@DISK@/shop/shop.db", "SSL_CERT_FILE": certificate, "PYTHONPATH": paths} | mark,
         stores=[StoreSpec("files", "shop", {"path": "@DISK@/shop"})],
         request_timeout_ms=1000 * timeout_s,
         scratch_directories=[],
@@ -175,16 +179,15 @@ def _cell_text(site: Site, mode: str, deadline_s: int, network: str) -> str:
     enter = ["unshare", "--net", "--mount", "--propagation=slave", "sh", "-ec", DOMAIN, "sh", "{disk}", site.directory]
     program = ADAPTER.format(change_s=deadline_s - DEADLINE_S)
     adapter = [sys.executable, "-P", "-c", program, "exec_wrapper.adapters", "--description", "service.json"]
-    name = f"t-shop-{os.getpid()}"
     document = {
         "fault_injection": True,
         "cell": {
-            "name": name,
+            "name": NAME,
             "mode": mode,
             "network": network,
             "restart": "never",
             "state_dir": "state",
-            "runtime_dir": f"/dev/shm/spare-{name}",
+            "runtime_dir": RUNTIME,
             "state_disk_mib": 2048,
         },
         "service": {
