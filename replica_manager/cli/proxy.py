@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -153,6 +154,16 @@ def proxy(
     if listen is not None and addresses[0] == addresses[1]:
         raise click.UsageError("--listen and --framed-listen need different ports")
     tell = progress()
+    if (
+        outside is None
+        and not (framed_listen or inside or any(http_options.values()))
+        and _is_gateway_at(config, listen)
+    ):
+        # Scripts that were written before the cell had a gateway start a proxy at this address, and expect it to stay.
+        tell(f"listening for HTTP on {listen} through the cell's gateway; this command is not needed")
+        with contextlib.suppress(KeyboardInterrupt):
+            threading.Event().wait()
+        return
     gateway: contextlib.AbstractContextManager[GatewayHooks | None] = contextlib.nullcontext()
     if outside is not None:
         from replica_manager.cli.proxy_gateway import gateway_hooks
@@ -181,6 +192,19 @@ def proxy(
 
     with gateway as hooks, _bound(config, addresses, inside=inside) as (http, _):
         event_loop.run(run_proxy(dataclasses.replace(proxied, gateway=hooks), http, tell))
+
+
+def _is_gateway_at(config: "Config", listen: str | None) -> bool:
+    """Whether the gateway that `spare cell up` has started is running, and has this address."""
+    if config.cell.kind != "one-machine" or listen != config.gateway.address:
+        return False
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.records.processes import ProcessRecords
+    from replica_manager.system.processes import is_alive
+
+    paths = CellPaths.of(config)
+    records = ProcessRecords(paths.processes).read() if paths.gateway_settings.exists() else ()
+    return any(one.kind == "proxy" and is_alive(one.identity) for one in records)
 
 
 def _client_name(config: "Config", given: str | None) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -69,7 +70,13 @@ def test_mail_waits_for_a_relay_and_failed_mail_for_the_operator(
     cell = shop.cell
     assert f"clients connect to the gateway at http://{shop.address}/" in cell.ok("cell", "up")
     assert "Uid:\t0\t" not in Path(f"/proc/{cell.record('proxy 0').identity.pid}/status").read_text()
-    shop.mail("alice@example.test")
+    proxy = [sys.executable, "-P", "-m", "replica_manager", "proxy", "-c", str(cell.file), "--listen", shop.address]
+    with subprocess.Popen(proxy, stderr=subprocess.PIPE, text=True) as redundant:  # as a script for 0.2.0 does
+        said = redundant.stderr.readline()
+        shop.mail("alice@example.test")
+        was_running = redundant.poll() is None
+        redundant.terminate()
+    assert ("through the cell's gateway" in said, was_running, redundant.returncode) == (True, True, 0)
     shop.mail("nobody@example.test")
     shop.wait_for(2, 0, "no_relay")
 
