@@ -12,7 +12,7 @@ one server, an operation passes through these states:
 A server that is passive or behind goes from the first state straight to the last.
 
 Since every correct server reads the same results from the log, clients always get `f + 1` equal ones. A domain whose
-results differ only rewinds. It is never replaced for that, because any client may be able to cause it.
+results differ is reported, and rewinds. It is never replaced for that, because any client may be able to cause it.
 """
 
 import itertools
@@ -207,6 +207,13 @@ class Answer(NamedTuple):
         return cls(Verdict(sha256(update).digest(), sha256(reply).digest()), update, reply)
 
 
+def _dissent(verdict: Verdict, decision: Decision) -> str:
+    """Return the case of a result that is not the settled one, or an empty string."""
+    if verdict.update != decision.update:
+        return "update_dissent"
+    return "reply_dissent" if verdict.reply != decision.reply else ""
+
+
 class Settler:
     """Decides when this server votes, abstains, and submits a settlement.
 
@@ -372,6 +379,9 @@ class TentativeFeed(Feed):
     def __init__(self, context: Context, domain: DomainId, *, is_filled: bool) -> None:
         super().__init__(context, domain, is_filled=is_filled)
         self.answered: deque[tuple[int, Answer]] = deque()
+        self.concluded: deque[tuple[int, Verdict]] = deque()
+        """The results that have left `answered` because their operations are settled, until `BestEffort` takes them.
+        Each was computed on the settled history, so a difference is the domain's own."""
         self._running: deque[tuple[int, int]] = deque()
         """The tentative operations after the answered ones, each with its size."""
         self._is_rewinding = False
@@ -394,6 +404,10 @@ class TentativeFeed(Feed):
     def is_owing(self) -> bool:
         """See `Feed`."""
         return super().is_owing or bool(self._running) or self._is_rewinding
+
+    def may_have_tried(self, sequence: int) -> bool:
+        """Return whether the domain was sent this operation, or a later one, to execute since it last booted."""
+        return sequence <= self._last_executed
 
     def is_deadly(self, sequence: int) -> bool:
         """Return whether this operation keeps stopping the domain, which is then not sent it again."""
@@ -467,6 +481,7 @@ class TentativeFeed(Feed):
     def _send_through(self, limit: int) -> None:
         while self.answered and self.answered[0][0] <= limit:
             sequence, answer = self.answered[0]
+            self.concluded.append((sequence, answer.verdict))
             if answer.update != dict(self._journal.entry_of(sequence).updates or ()).get(sequence, b""):
                 self._depth = 1
                 self.drop_tentative()
@@ -500,6 +515,8 @@ class BestEffort(Execution):
         self._answers: deque[Answer] = deque()
         """This server's results for the oldest unsettled operations. They outlast the domain's tentative state, because
         a vote may still win, and its update and reply are then needed."""
+        self._unchecked: dict[int, tuple[Decision, Input | None]] = {}
+        """By sequence number: the operations that were settled before this server had its domain's result."""
         self._alert_slot = 0
         """A passive server executes up to this slot, because the active ones have disagreed."""
 
@@ -522,8 +539,10 @@ class BestEffort(Execution):
 
     def advance(self, feed: Feed) -> None:
         """See `Execution`. Replies need no domain."""
+        assert isinstance(feed, TentativeFeed)
         while self._journal.effects:
             self._on_effects(*self._journal.effects.popleft(), feed)
+        self._check_late_results(feed)
         if self._journal.backlog is None:
             self._answers.clear()
         elif self.sequence > self._journal.end.sequence:
@@ -537,7 +556,7 @@ class BestEffort(Execution):
         self.update_count += len(entry.updates or ())
         return b""
 
-    def _on_effects(self, entry: Entry, effects: Effects, feed: Feed) -> None:
+    def _on_effects(self, entry: Entry, effects: Effects, feed: TentativeFeed) -> None:
         context, runs = self._context, list[tuple[bytes, int, list[Result]]]()
         is_new = entry.slot > context.restart_slot
         self._settler.last_submitter = effects.submitter or self._settler.last_submitter
@@ -555,7 +574,9 @@ class BestEffort(Execution):
         if decided is not None and is_body_sender(context, entry):
             context.send([server for server in passive if server != context.own], decided)
 
-    def _on_settled(self, operation: Operation, decision: Decision, feed: Feed, *, is_new: bool) -> bytes | None:
+    def _on_settled(
+        self, operation: Operation, decision: Decision, feed: TentativeFeed, *, is_new: bool
+    ) -> bytes | None:
         """Compare the local result with the settled one, and return the reply if this server has it."""
         given, answer = self._journal.inputs.pop(operation.sequence, None), None
         case = _CASES.get(decision.outcome, "")
@@ -563,18 +584,32 @@ class BestEffort(Execution):
             answer = self._answers.popleft()
             if answer.verdict.update != decision.update:
                 self._answers.clear()
-                case = case or "update_dissent"
-            elif answer.verdict.reply != decision.reply:
-                case = case or "reply_dissent"
+            case = case or _dissent(answer.verdict, decision)
+        elif not case and is_new and feed.may_have_tried(operation.sequence):
+            self._unchecked[operation.sequence] = (decision, given)
         if case and is_new:
-            is_dissent = decision.outcome is Outcome.ANSWERED
-            self._outcomes.contradictions += is_dissent
-            data = {"request": request_line(given.payload) if given else "", "dissenters": [feed.domain] * is_dissent}
-            limit = update_bytes_max(self._context.agreement.membership)
-            if answer is not None and len(answer.update) > limit:
-                data["cause"] = _TOO_LARGE.format(size=len(answer.update), limit=limit)
-            self._context.report("request_disputed", sequence=operation.sequence, case=case, **data)
+            self._report(operation.sequence, case, given, feed, len(answer.update) if answer else 0)
         return answer.reply if answer is not None and answer.verdict.reply == decision.reply else None
+
+    def _check_late_results(self, feed: TentativeFeed) -> None:
+        """Compare the results that came after their settlement. Otherwise a slow domain could differ unnoticed."""
+        while feed.concluded:
+            sequence, verdict = feed.concluded.popleft()
+            if sequence in self._unchecked:
+                decision, given = self._unchecked.pop(sequence)
+                if case := _dissent(verdict, decision):
+                    self._report(sequence, case, given, feed)
+        if self._unchecked:
+            self._unchecked = {sequence: one for sequence, one in self._unchecked.items() if sequence > feed.sent}
+
+    def _report(self, sequence: int, case: str, given: Input | None, feed: Feed, update_bytes: int = 0) -> None:
+        is_dissent = case not in _CASES.values()
+        self._outcomes.contradictions += is_dissent
+        data = {"request": request_line(given.payload) if given else "", "dissenters": [feed.domain] * is_dissent}
+        limit = update_bytes_max(self._context.agreement.membership)
+        if update_bytes > limit:
+            data["cause"] = _TOO_LARGE.format(size=update_bytes, limit=limit)
+        self._context.report("request_disputed", sequence=sequence, case=case, **data)
 
     # -- what is not settled yet -----------------------------------------------------------------------------------
 

@@ -30,7 +30,10 @@ def _lie(drill: str, domain: str, sequence: int) -> list[tuple[str, dict[str, An
 def test_only_the_planned_lie_is_excepted_unless_a_visitor_may_start_drills() -> None:
     real = _lie("", "s0.g1", 30)[1:]
     cell = cast(LocalCell, RecordedCell(*_lie("planned", "s1.g1", 10), *_lie("visitor", "s1.g2", 20), *real))
-    texts = [f"results differ for request {n}: a replica's reply was outvoted (spare explain {n})" for n in (20, 30)]
+    texts = [
+        f"results differ for request {n}: a replica's reply was outvoted; {domain} dissented (spare explain {n})"
+        for n, domain in ((20, "s1.g2"), (30, "s0.g1"))
+    ]
     assert unplanned_faults(cell, "planned") == {
         "convictions": ["s0.g1", "s1.g2"],
         "disputed_requests": texts,

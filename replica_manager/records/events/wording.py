@@ -107,7 +107,8 @@ SENTENCES: Mapping[str, str] = {
     "request_released": "a late vote released request {sequence} from quarantine",
     "request_resolved": "the command to {action} request {sequence} was ordered[, but refused: {objection}]",
     "request_skipped": "request {sequence} was skipped",
-    "request_disputed": "results differ for request {sequence}[, {request}]: {case}" + _EXPLAIN,
+    "request_disputed": "results differ for request {sequence}[, {request}]: {case}[; {dissenters} dissented]"
+    + _EXPLAIN,
     "read_skipped": "an unordered read was outstanding when the domains of all servers stopped, and was skipped",
     "read_disputed": "the replies of {domains} to a read differed, but not to its repetition as request {sequence}",
     "domain_rewound": "{domain} undid the requests after {cursor}",

@@ -228,6 +228,50 @@ def test_a_result_that_differs_from_the_settled_one_is_reported(server, settled,
     assert server.recorded[0][2][0].reply == (b"r" if settled == "yr" else None)
 
 
+def dissent(sequence, case):
+    return {"sequence": sequence, "case": case, "request": "2 bytes", "dissenters": [DOMAIN]}
+
+
+@pytest.mark.parametrize("order", ["settlement first", "together", "feed first"])
+@pytest.mark.parametrize(("result", "case"), [("xr", ""), ("xs", "reply_dissent"), ("yr", "update_dissent")])
+def test_a_result_that_comes_too_late_for_a_vote_is_compared_too(server, order, result, case):
+    server.admit(b"op")
+    server.step()
+    server.settle(1, "xr")
+    if order == "settlement first":
+        server.step()
+    server.answer(1, result)
+    if order == "feed first":
+        server.feed.pump(1, is_lazy=False)
+    assert server.step() + server.step() == [Rewind(1)] * (case == "update_dissent")
+    assert server.seen("request_disputed") == [dissent(1, case)] * bool(case)
+    assert server.outcomes.contradictions == bool(case)
+    assert not server.feed.suspicion
+
+
+def test_late_results_that_build_on_an_outvoted_update_are_not_reported(server):
+    server.admit(b"op", b"op", b"op")
+    server.step()
+    server.settle(1, "xr", "xr", "xr")
+    server.step()
+    server.answer(1, "xs", "yr", "zr")
+    assert server.step() == [Rewind(2)]
+    server.feed.take(Rewound(2))
+    server.step()
+    assert server.seen("request_disputed") == [dissent(1, "reply_dissent"), dissent(2, "update_dissent")]
+
+
+@pytest.mark.parametrize(("settled", "case"), [("-", "void"), ("x?", "reply_disputed")])
+def test_a_late_result_is_not_blamed_if_the_others_have_not_agreed(server, settled, case):
+    server.admit(b"op")
+    server.step()
+    server.settle(1, settled)
+    server.step()
+    server.answer(1, "yr")
+    assert server.step() == [Rewind(1)]
+    assert server.seen("request_disputed") == [dissent(1, case) | {"dissenters": []}]
+
+
 @pytest.mark.parametrize("excess", [0, 1])
 def test_the_report_says_if_the_update_was_too_large(server, excess):
     server.admit(b"a")

@@ -96,6 +96,13 @@ def test_every_case_of_a_dispute_is_explained(case: str) -> None:
     assert case not in event_text("request_disputed", {"sequence": 8, "case": case}, RECORDED)
 
 
+def test_a_dispute_names_the_outvoted_domain() -> None:
+    data = {"sequence": 8, "case": "update_dissent", "request": "POST /orders", "dissenters": ["s1.g1"]}
+    assert event_text("request_disputed", data, RECORDED) == (
+        "results differ for request 8, POST /orders: a replica's update was outvoted; s1.g1 dissented (spare explain 8)"
+    )
+
+
 def test_a_recovery_names_each_domain_once() -> None:
     servers = [
         {"server": 0, "next": "s0.g4", "step": "s0.g3 takes over from s0.g2"},
