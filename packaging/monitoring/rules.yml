@@ -110,11 +110,11 @@ groups:
             spare_last_alarm_age_seconds{
               alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned|mail_failed"
+              alarm!~"update_not_applied|effect_abandoned"
             } < 900 or increase(spare_alarms_total{
               alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned|mail_failed"
+              alarm!~"update_not_applied|effect_abandoned"
             }[15m]) > 0
           )
         labels: {severity: warning}
@@ -148,12 +148,19 @@ groups:
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
 
       # These two last until an operator has acted, unlike the alarms of the same names.
-      - alert: SpareOutboxNeedsAttention
-        expr: max by (cell, kind) (spare_conditions{kind=~"mail_failed|outbox_full"}) > 0
+      - alert: SpareMailFailed
+        expr: max by (cell) (spare_conditions{kind="mail_failed"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'The outbox of cell {{ $labels.cell }} has the condition {{ $labels.kind }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.kind }}'
+          summary: 'The outbox of cell {{ $labels.cell }} has items that could not be delivered.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_failed'
+
+      - alert: SpareOutboxFull
+        expr: max by (cell) (spare_conditions{kind="outbox_full"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The outbox of cell {{ $labels.cell }} is full or nearly full.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#outbox_full'
 
       # Only servers of mode spare count requests and stalls.
       - alert: SpareRequestsRejected

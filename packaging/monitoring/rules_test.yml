@@ -319,7 +319,7 @@ tests:
     input_series:
       - {series: 'up{cell="shop", instance="g", job="spare-gateway"}', values: '0x30'}
       - {series: 'spare_conditions{cell="shop", instance="a", kind="mail_failed"}', values: '0x9 1x9 0x10'}
-      - {series: 'spare_last_alarm_age_seconds{cell="shop", instance="a", alarm="mail_failed"}', values: '_x10 0+60x20'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="outbox_full"}', values: '0x9 1x9 0x10'}
       - {series: 'spare_conditions{cell="shop", instance="a", kind="mail_delayed"}', values: '1x19 0x10'}
       - {series: 'spare_conditions{cell="shop", instance="a", kind="no_gateway"}', values: '0x19 1x10'}
     promql_expr_test:
@@ -329,7 +329,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareGatewayDown"}', value: 1}
           - {labels: '{alertname="SpareMailWaits"}', value: 1}
-          - {labels: '{alertname="SpareOutboxNeedsAttention"}', value: 1}
+          - {labels: '{alertname="SpareMailFailed"}', value: 1}
+          - {labels: '{alertname="SpareOutboxFull"}', value: 1}
       - expr: *firing
         eval_time: 24m
         exp_samples:

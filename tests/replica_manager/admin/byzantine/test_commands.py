@@ -30,7 +30,7 @@ from tests.replica_manager.admin.byzantine.fake_servers import (
 WORKS = """
     backup, cell check, cell down, cell keep, cell reconfigure, cell supervise, cell up, checkpoint, clock accept,
     dashboard, deploy, disks list, disks prune, events, explain, history, image add, image approve, image history,
-    image list, image prune,
+    image list, image prune, outbox delete, outbox list, outbox retry,
     image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,
     keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
     server join, server replace, server run, service dump, service import, state export, state import, status, topology
