@@ -47,6 +47,7 @@ def test_a_silent_command_keeps_reporting_and_its_json_stays_intact() -> None:
     assert len(err.splitlines()) == err.count(BEAT) >= 2
 
 
+@pytest.mark.slow
 def test_a_command_that_reports_by_itself_gets_no_further_line() -> None:
     script = "for _ in range(40): click.echo('step', err=True); time.sleep(0.1)"
     assert BEAT not in _start(script, limit_s=3).communicate(timeout=60)[1].partition("step")[2]

@@ -38,8 +38,9 @@ def require_work(reports: list[dict[str, object]]) -> None:
     assert all(report["requests"] >= 100 for report in finished)  # type: ignore[operator]
 
 
-def test_some_seeds_keep_every_rule() -> None:
-    require_work(run_chunk(0, SEEDS_FAST))
+@pytest.mark.parametrize(("first", "count"), [(0, 4), pytest.param(4, SEEDS_FAST - 4, marks=pytest.mark.slow)])
+def test_some_seeds_keep_every_rule(first: int, count: int) -> None:
+    require_work(run_chunk(first, count))
 
 
 @pytest.mark.slow
