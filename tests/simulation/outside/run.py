@@ -52,7 +52,7 @@ def draw_options(seed: int) -> Options:
     random = Random(f"options {seed}")
     share = random.choice([0, 0.15, 0.15, 0.3, 0.3, 0.3, 0.6, 0.6])
     rates = {fault: rate for fault, rate in RATES.items() if random.random() < share}
-    duration_ms = random.choice([200, 1500, 4000])
+    duration_ms = random.choice([200, 1500, 4000] * 4 + [45_000])  # The longest outlasts the pause before a probe.
     return Options(random.randint(1, 3), random.randint(2, 5), duration_ms, random.randint(1, 2), rates, seed % 5 == 0)
 
 
