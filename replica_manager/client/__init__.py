@@ -11,4 +11,6 @@ connections), `failover_client` (sockets and timers), and `failover_core` (decis
 
 The modes `pbft` and `rebft` have their own path, which imports none of the failover code: `proxy.voting_server`,
 `proxy.voting_ports`, `voting_client` and `voting_core`. Both proxies are built on `proxy.front`.
+
+With `--outside`, `gateway` wraps the client of either proxy. It delivers the service's mail and makes its calls.
 """

@@ -21,6 +21,7 @@ LIES = [f"{verb} a {noun}" for noun in ("mail", "call") for verb in ("invents", 
 
 @pytest.mark.parametrize("mode", ["spare", "rebft"])
 def test_a_lying_replica_gets_nothing_out_and_is_replaced(shim_library: str, mode: str) -> None:  # noqa: F811
+    """Mode `spare` replaces the replica by itself. With `rebft`, the test retires it, as an operator must."""
     with shop_cell(shim_library, mode) as cell:
         for number, lie in enumerate(LIES, 1):
             liar = cell.corrupt(lie)
