@@ -12,7 +12,7 @@ one server, an operation passes through these states:
 A server that is passive or behind goes from the first state straight to the last.
 
 Since every correct server reads the same results from the log, clients always get `f + 1` equal ones. A domain whose
-results differ is reported, and rewinds. It is never replaced for that, because any client may be able to cause it.
+results differ is reported, and rewinds. If it was outvoted, `recovery` replaces it in this server's next turn (`X9`).
 """
 
 import itertools
@@ -515,6 +515,8 @@ class BestEffort(Execution):
         self._answers: deque[Answer] = deque()
         """This server's results for the oldest unsettled operations. They outlast the domain's tentative state, because
         a vote may still win, and its update and reply are then needed."""
+        self._author: Feed | None = None
+        """The domain that has computed `_answers`. It may have been replaced since."""
         self._unchecked: dict[int, tuple[Decision, Input | None]] = {}
         """By sequence number: the operations that were settled before this server had its domain's result."""
         self._alert_slot = 0
@@ -579,16 +581,16 @@ class BestEffort(Execution):
     ) -> bytes | None:
         """Compare the local result with the settled one, and return the reply if this server has it."""
         given, answer = self._journal.inputs.pop(operation.sequence, None), None
-        case = _CASES.get(decision.outcome, "")
+        case, author = _CASES.get(decision.outcome, ""), None
         if self._answers:
-            answer = self._answers.popleft()
+            answer, author = self._answers.popleft(), self._author
             if answer.verdict.update != decision.update:
                 self._answers.clear()
             case = case or _dissent(answer.verdict, decision)
         elif not case and is_new and feed.may_have_tried(operation.sequence):
             self._unchecked[operation.sequence] = (decision, given)
         if case and is_new:
-            self._report(operation.sequence, case, given, feed, len(answer.update) if answer else 0)
+            self._report(operation.sequence, case, given, author or feed, len(answer.update) if answer else 0)
         return answer.reply if answer is not None and answer.verdict.reply == decision.reply else None
 
     def _check_late_results(self, feed: TentativeFeed) -> None:
@@ -605,6 +607,7 @@ class BestEffort(Execution):
     def _report(self, sequence: int, case: str, given: Input | None, feed: Feed, update_bytes: int = 0) -> None:
         is_dissent = case not in _CASES.values()
         self._outcomes.contradictions += is_dissent
+        feed.is_outvoted |= is_dissent
         data = {"request": request_line(given.payload) if given else "", "dissenters": [feed.domain] * is_dissent}
         limit = update_bytes_max(self._context.agreement.membership)
         if update_bytes > limit:
@@ -624,6 +627,8 @@ class BestEffort(Execution):
             return True
         unsettled = backlog.unsettled
         if feed.is_current:
+            if not answers:
+                self._author = feed
             answers.extend([answer for _, answer in itertools.islice(feed.answered, len(answers), None)])
             # A domain that has lost answers on which this server has voted waits until these are settled.
             if not is_paused and feed.power is Power.RUNNING and len(feed.answered) == len(answers):

@@ -58,6 +58,8 @@ class Feed:
         """For how long it has owed an answer and sent none."""
         self.suspicion = ""
         """Why its state may be wrong."""
+        self.is_outvoted = False
+        """Whether one of its results was not the settled one. That is no suspicion, as correct domains differ too."""
         self.deadly = self.deaths = 0
         """The oldest unanswered sequence number when it last stopped, and how often it has stopped there."""
         self.is_held = False

@@ -1,4 +1,4 @@
-"""Replaces the serving domain with a fresh one: when it lacks the state, when it is suspected, and proactively.
+"""Replaces the serving domain with a fresh one: when it lacks the state, is suspected or outvoted, and proactively.
 
 `Recovery` runs one replacement at a time, and `Transfer` is the part of an attempt that obtains the state.
 
@@ -59,6 +59,9 @@ PAUSE_FACTOR_MAX = 16
 """The pause between two requests for the state doubles up to this multiple of `state_ms`. It must be able to outgrow
 the donors' rest, or they might never accept the same request."""
 OUTRUN = "writes outran the snapshot of slot {}; raise log_bytes_max and log_entries_max on all servers"
+OUTVOTED = "other servers have outvoted it"
+TURN_DIVISOR = 10
+"""A server begins to replace an outvoted domain only in the first tenth of its turn. The rest is time to finish."""
 ATTEMPTS_MAX = 3
 """A replacement is abandoned after this many failures, unless the server cannot execute without it."""
 RETRY_DOUBLINGS_MAX = 5
@@ -375,15 +378,29 @@ class Recovery:
                 return f"operation {feed.deadly} stops it, but not the domains of other servers"
         return ""
 
+    def _place(self) -> tuple[int, int]:
+        """Return this server's place in the order of turns, and the number of servers."""
+        servers = sorted({*self._context.agreement.membership.weights, self._context.own})
+        return servers.index(self._context.own), len(servers)
+
+    def _is_dissent_turn(self) -> bool:
+        """Return whether this server may begin to replace an outvoted domain (rule `X9`).
+
+        This holds for a span of time and not for an instant, or the rate limit would cost every second turn.
+        """
+        context, interval_ms = self._context, self._context.settings.dissent_interval_ms
+        place, count = self._place()
+        elapsed_ms = (context.agreement.wall_us() // 1000 - place * interval_ms // count) % interval_ms
+        return elapsed_ms < max(interval_ms // count // TURN_DIVISOR, 2 * context.heartbeat_ms)
+
     def _due_turns(self) -> tuple[int, ...]:
         """Count this server's turns for each trigger. The servers' turns divide each period evenly."""
         context, settings = self._context, self._context.settings
-        servers = sorted({*context.agreement.membership.weights, context.own})
         triggers = (
             (context.agreement.wall_us() // 1000, settings.recovery_interval_ms),
             (self._execution.update_count, settings.recovery_updates),
         )
-        place, count = servers.index(context.own), len(servers)
+        place, count = self._place()
         return tuple((value * count // period - place) // count if period else 0 for value, period in triggers)
 
     def on_heartbeat(self) -> None:
@@ -420,13 +437,14 @@ class Recovery:
             feed.suspicion = "it claims a position that the cell has not reached"
 
     def _maybe_begin(self, need: str, earlier_turns: tuple[int, ...]) -> None:
-        """Begin for the most urgent reason. A client may be able to cause a suspicion, so that has a rate limit."""
-        context, suspicion = self._context, self._domains.serving.suspicion
+        """Begin for the most urgent reason. Those that a client may be able to cause have a rate limit."""
+        context, serving = self._context, self._domains.serving
+        dissent = serving.suspicion or (OUTVOTED if serving.is_outvoted and self._is_dissent_turn() else "")
         if need:
             self.begin(need)
-        elif suspicion and context.now_ms >= self._dissent_ms:
+        elif dissent and context.now_ms >= self._dissent_ms:
             self._dissent_ms = context.now_ms + context.settings.dissent_interval_ms
-            self.begin(suspicion)
+            self.begin(dissent)
         elif any(now > before for now, before in zip(self._turns, earlier_turns, strict=True)):
             self.begin("its proactive recovery is due")
 

@@ -78,7 +78,7 @@ class Settings:
     update_delay_ms: int = 50
     """For how long updates are collected, so that a passive server wakes and writes once for many slots."""
     dissent_interval_ms: int = 600_000
-    """The least time between two replacements of a domain that is suspected. A client may be able to cause them."""
+    """The least time between two replacements of a suspected or outvoted domain. A client may cause them."""
     trust: Trust = field(default_factory=Trust)
     """What the key directory says about the epochs after the first."""
     accepts_loss: bool = False

@@ -92,9 +92,7 @@ class ShopCell(ProbeCell):
         return domain
 
     def wait_until_replaced(self, domain: str) -> None:
-        """In the mode `spare`, the cell replaces a dissenter. With `pbft` and `rebft`, the operator must."""
-        if self.config.cell.is_byzantine:
-            self.spare("retire", domain, "--yes")
+        """Wait until the cell has replaced a dissenter by itself."""
 
         def is_replaced() -> bool:
             self.send("GET /orders")  # Roles return to normal only while there are requests.

@@ -3,6 +3,7 @@
 import json
 import re
 import time
+from functools import partial
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -10,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from benchmarks.sites.client import send_to
 from exec_wrapper.adapters.outside import messages
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
-from tests.outside.shop_cell import shop_cell
+from tests.outside.shop_cell import ShopCell, shop_cell
 from tests.vm.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -19,14 +20,18 @@ CUSTOMER = "customer@example.test"
 LIES = [f"{verb} a {noun}" for noun in ("mail", "call") for verb in ("invents", "alters", "hides")]
 
 
+def is_reported(cell: ShopCell, domain: str) -> bool:
+    return any(domain in event["data"]["dissenters"] for event in cell.events("request_disputed"))
+
+
 @pytest.mark.parametrize("mode", ["spare", "rebft"])
 def test_a_lying_replica_gets_nothing_out_and_is_replaced(shim_library: str, mode: str) -> None:  # noqa: F811
-    """Mode `spare` replaces the replica by itself. With `rebft`, the test retires it, as an operator must."""
     with shop_cell(shim_library, mode) as cell:
         for number, lie in enumerate(LIES, 1):
             liar = cell.corrupt(lie)
             status, body = cell.send("POST /orders", item=lie, email=CUSTOMER)
             assert (status, json.loads(body)) == (200, {"id": number, "charge": cell.payments.charges[-1]["id"]})
+            until(partial(is_reported, cell, liar), f"an alarm names {liar}")
             cell.wait_until_replaced(liar)
             print(f"{liar} {lie}: replaced")
         until(lambda: len(cell.relay.mails) >= len(LIES), "the receipts arrive")

@@ -1,4 +1,4 @@
-"""Best-effort determinism in a whole cell: no request stops it, makes states differ, or gets a domain replaced."""
+"""Best-effort determinism in a whole cell: no request stops it or makes states differ."""
 
 import random
 from dataclasses import replace
@@ -155,6 +155,26 @@ def test_disputes_are_reported_and_explained():
         "case": "update_dissent",
         "dissenters": ["s3.g1"],
     }
+
+
+@both_modes
+def test_an_outvoted_domain_is_replaced_and_its_disk_is_not_kept(mode):
+    cell = make_cell(mode, dissent_interval_ms=2000)
+    cell.call(b"vary a xyxx")
+    cell.run(4000)
+    assert [len(server.seen("domain_replaced")) for server in cell.servers] == [0, 1, 0, 0]
+    assert cell[1].core._domains.disks.others == ()
+    assert read(cell, b"a") == b"x"
+
+
+def test_a_client_that_has_every_domain_outvoted_gets_them_replaced_one_at_a_time():
+    cell = make_cell(dissent_interval_ms=2000)
+    cell.call(b"vary a yxxx", b"vary a xyxx", b"vary a xxyx", b"vary a xxxy")
+    for _ in range(0, 3000, lockstep.TICK_MS):
+        assert sum(bool(server.core.status().recovery.reason) for server in cell.servers) <= 1
+        cell.run(lockstep.TICK_MS)
+    assert [len(server.seen("domain_replaced")) for server in cell.servers] == [1] * 4
+    assert read(cell, b"a") == b"x"
 
 
 def test_the_report_of_an_oversized_update_names_the_limit():

@@ -10,7 +10,7 @@ from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import StateFetched, StateOffer, StateWanted, StateWantedFrom
 from replica_manager.byzantine.output import RecoveryStatus
-from replica_manager.byzantine.recovery import OFFER_TIMEOUT_FACTOR, Recovery
+from replica_manager.byzantine.recovery import OFFER_TIMEOUT_FACTOR, OUTVOTED, Recovery
 from replica_manager.core.execution.power import Power, PowerAction
 from tests.agreement.pbft.fake_signer import membership_of
 from tests.replica_manager.byzantine.lockstep import SETTINGS
@@ -182,6 +182,28 @@ def test_a_suspicion_causes_one_replacement_per_interval(server):
     assert server.reason == ""
     server.beat(1)
     assert server.reason == "it lies"
+
+
+@pytest.mark.parametrize("own", range(4))
+@pytest.mark.parametrize(("after_ms", "begins"), [(-1, False), (0, True), (999, True), (1000, False), (10_000, False)])
+def test_an_outvoted_domain_is_replaced_only_at_the_start_of_its_servers_turn(own, after_ms, begins):
+    server = Server(own, dissent_interval_ms=40_000)
+    server.old.is_outvoted = True
+    server.beat(40_000 - server.now_ms % 40_000 + 10_000 * own + after_ms)
+    assert server.reason == OUTVOTED * begins
+
+
+def test_an_outvoted_domain_is_kept_if_its_replacement_fails_and_gets_one_attempt_per_interval():
+    server = Server(0, dissent_interval_ms=10**9)
+    assert not server.beat(10**9 - server.now_ms % 10**9)
+    server.old.is_outvoted = True
+    server.link_fresh()
+    server.beat(OFFER_TIMEOUT_MS + 1)
+    assert (server.recovery.status.abandoned, server.is_replaced) == (1, False)
+    assert not server.beat()  # It is still this server's turn.
+    assert not server.beat(10**9 - OFFER_TIMEOUT_MS - 2)
+    server.beat(1)
+    assert server.reason == OUTVOTED
 
 
 @pytest.mark.parametrize(("own", "turn_ms"), [(0, 4000), (1, 1000), (3, 3000)])

@@ -224,7 +224,7 @@ def test_a_result_that_differs_from_the_settled_one_is_reported(server, settled,
     assert server.seen("request_disputed") == [
         {"sequence": 1, "case": case, "request": "2 bytes", "dissenters": dissenters}
     ]
-    assert server.outcomes.contradictions == is_dissent
+    assert server.outcomes.contradictions == server.feed.is_outvoted == is_dissent
     assert server.recorded[0][2][0].reply == (b"r" if settled == "yr" else None)
 
 
@@ -245,8 +245,19 @@ def test_a_result_that_comes_too_late_for_a_vote_is_compared_too(server, order, 
         server.feed.pump(1, is_lazy=False)
     assert server.step() + server.step() == [Rewind(1)] * (case == "update_dissent")
     assert server.seen("request_disputed") == [dissent(1, case)] * bool(case)
-    assert server.outcomes.contradictions == bool(case)
+    assert server.outcomes.contradictions == server.feed.is_outvoted == bool(case)
     assert not server.feed.suspicion
+
+
+def test_a_new_domain_is_not_blamed_for_a_result_of_the_old_one(server):
+    server.execute("xr")
+    server.feed = TentativeFeed(server.context, "s1.g2", is_filled=True)
+    server.boot()
+    server.step()
+    server.settle(1, "yr")
+    server.step()
+    assert server.seen("request_disputed") == [dissent(1, "update_dissent")]
+    assert not server.feed.is_outvoted
 
 
 def test_late_results_that_build_on_an_outvoted_update_are_not_reported(server):

@@ -51,6 +51,8 @@ REMOVALS: dict[str, Removal] = {
     "no_turns_of_sources": edit(Transfer.on_heartbeat, " or self._is_turn_over", ""),
     "named_donors_kept": edit(Transfer._request_snapshot, "if donors and", "if False and"),
     "old_domain_counts_for_new": edit(Recovery._reached_slot, "return min(", "return max("),
+    "outvoted_domain_kept": edit(Recovery._maybe_begin, "if serving.is_outvoted and", "if False and"),
+    "no_turns_of_dissenters": edit(Recovery._maybe_begin, " and self._is_dissent_turn()", ""),
     "unsigned_handover": edit(Epochs.is_next, "self._accepts_unsigned or", "True or"),
     "order_of_another_handover": edit(Epochs.restore, "not self._is_ordered(handover)", "False"),
     "operator_believes_one_server": edit(verdict.believed, "if count < needed and", "if False and"),
@@ -86,6 +88,7 @@ _VIEW_STORM = {"faults": ("views",) * 4, "view_losses": ("Prepare", "Commit"), "
 _FRAGILE = {"faults": ("fragile operation",) * 2, "faults_ms": 2000}
 _TIMED = {"has_small_buffers": False, "bytes_per_ms": 0}
 _LONG = {"faults_ms": 4000, "think_ms": 50, "loss": 0}
+_DISSENT = _FOUR | {"is_best_effort": True, "adversary": "", "faults": ()}
 _STATE = "the state is the fold"
 
 CANARIES = {
@@ -130,6 +133,8 @@ CANARIES = {
         "liveness",
         _LIAR | {"attacks": ("checkpoints",), "faults": ("isolation",), "checkpoint_slots": 2, "history_slots": 1},
     ),
+    "outvoted_domain_kept": Canary("it keeps an outvoted domain", _DISSENT),
+    "no_turns_of_dissenters": Canary("are replaced in turns", _DISSENT),
     "unsigned_handover": Canary("no handover is forged", RARE["stolen quorum"]),
     "order_of_another_handover": Canary("no handover is forged", RARE["stolen quorum"]),
     "operator_believes_one_server": Canary("no handover is forged", RARE["stolen quorum"]),

@@ -13,6 +13,7 @@ from tests.agreement.pbft.fake_signer import key_of
 from tests.simulation.byzantine import checkers, situations
 from tests.simulation.byzantine.bandwidth import Bandwidth
 from tests.simulation.byzantine.clients import SimulatedClient
+from tests.simulation.byzantine.conduct import Conduct
 from tests.simulation.byzantine.fragile import Fragile
 from tests.simulation.byzantine.options import CLIENTS, Options
 from tests.simulation.byzantine.order import Order
@@ -40,6 +41,8 @@ class Cell:
         self.options, self.world, self.first = options, World(seed), options.membership()
         faults = NetworkFaults(options.loss, options.duplication, options.latency_ms * 1000, options.spike)
         self.network: Any = Network(self.world, faults)
+        self.dissent_turns: list[tuple[Conduct, int, int, int]] = []
+        """Who has begun to replace an outvoted domain, with the epoch, its wall clock and its timer."""
         self.order = (SettledOrder if options.is_best_effort else Order)(self.first)
         self.votes, self.fragile, self.bandwidth = checkers.Votes(self), Fragile(self), Bandwidth(self)
         self.situations: Counter[str] = Counter()

@@ -163,6 +163,8 @@ def lag_of(cell: "Cell", server: SimulatedServer) -> str:
         return f"it has executed {status.executed_sequence} of {len(order.operations)} operations: {status}"
     if status.recovery.reason or len(server.domains.running) != 1:
         return f"it has not replaced its domain: {status}"
+    if cell.options.has_short_turns and status.domains[0].domain in server.conduct.outvoted:
+        return f"it keeps an outvoted domain: {status}"
     return ""
 
 

@@ -7,6 +7,7 @@ from agreement.pbft.messages import Fetch, Forward, SessionId
 from agreement.pbft.pacing import BURST_FACTOR
 from replica_manager.byzantine.messages import FetchState
 from replica_manager.byzantine.output import Output
+from replica_manager.byzantine.recovery import OUTVOTED
 from tests.simulation.byzantine.options import ELECTION_MS, HEARTBEAT_MS, STATE_MS
 from tests.simulation.cell.rules import require
 
@@ -33,6 +34,8 @@ class Conduct:
         """The snapshot and the server that it is fetched from, and since when."""
         self._is_replaying = False
         """Whether a new domain serves that has not caught up yet."""
+        self.outvoted: set[str] = set()
+        """The domains that it has reported as dissenters."""
 
     def _turn_of(self, session: SessionId) -> tuple[object, ...]:
         """Return a value that changes when the session is served, or when another leader is responsible."""
@@ -48,7 +51,11 @@ class Conduct:
                 self._on_forward(receiver, (message.request.client, message.request.session))
             elif isinstance(message, FetchState):
                 self._on_fetch_state(receiver, message.digest)
-        for kind, _ in output.events:
+        for kind, data in output.events:
+            if kind == "request_disputed":
+                self.outvoted.update(data["dissenters"])
+            elif kind == "replacement_began" and data["reason"] == OUTVOTED:
+                self._on_dissenter_replaced(data["domain"])
             self._is_replaying = kind == "domain_replaced" or (self._is_replaying and kind not in _ENDS_REPLAY)
         if self._is_replaying:
             context, confirmed = self._core.context, self._core.status().domains[0].cursor - 1
@@ -57,6 +64,21 @@ class Conduct:
             )
             reached = min(context.journal.slot_through(confirmed), self._core._execution.slot)
             self._is_replaying = context.backlog(reached) > 0.5
+
+    def _on_dissenter_replaced(self, domain: str) -> None:
+        """Turns are compared on each server's own clock, and within an epoch. The rate limit is one of a process."""
+        cell, context = self._server.cell, self._context
+        require(domain in self.outvoted, "only an outvoted domain is replaced for dissent", domain)
+        interval_ms, wall_ms = cell.options.dissent_interval_ms, context.wall_us() // 1000
+        for other, epoch, other_wall_ms, began_ms in cell.dissent_turns:
+            if other is self:
+                is_rare = self._core.context.now_ms - began_ms >= interval_ms - HEARTBEAT_MS  # An output may be late.
+                require(is_rare, "one outvoted domain per interval", domain)
+            elif other._server.id != self._server.id and epoch == context.epoch:
+                is_apart = 2 * len(context.membership.servers) * abs(wall_ms - other_wall_ms) >= interval_ms
+                require(is_apart, "outvoted domains are replaced in turns", f"{domain} and {other._server.address}")
+        cell.dissent_turns.append((self, context.epoch, wall_ms, self._core.context.now_ms))
+        cell.note("replaced dissenter")
 
     def _on_forward(self, receiver: int, session: SessionId) -> None:
         turn, now_ms = self._turn_of(session), self._world.now_ms

@@ -119,11 +119,18 @@ class Options:
     faults: tuple[str, ...]
     view_losses: tuple[str, ...]
     """The choices for each view, with Twins or the fault `views`."""
+    has_short_turns: bool = True
+    """Whether every server's turn to replace an outvoted domain comes within the run."""
 
     @property
     def timely_bytes(self) -> int:
         """What the servers expect a leader to order per election timeout. A link carries at least twice as much."""
         return 1024 if self.has_small_buffers else self.bytes_per_ms * ELECTION_MS // 2 or 2**22
+
+    @property
+    def dissent_interval_ms(self) -> int:
+        """The default, or a little more than a second for each server's turn."""
+        return 1000 * (len(self.weights) + 1) if self.is_best_effort and self.has_short_turns else 600_000
 
     @property
     def has_large_requests(self) -> bool:
@@ -159,6 +166,7 @@ class Options:
             execution_limit_ms=2000,
             state_ms=STATE_MS,
             recovery_interval_ms=self.recovery_interval_ms,
+            dissent_interval_ms=self.dissent_interval_ms,
         )
 
 

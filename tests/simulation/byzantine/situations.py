@@ -42,6 +42,7 @@ SITUATIONS = (
     "power cut of all",
     "lost reply",
     "outvoted reply",
+    "replaced dissenter",
     "flood",
     "death of some domains",
     "slow supply",
