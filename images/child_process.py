@@ -24,7 +24,7 @@ OUTPUT_LINES_KEPT: Final = 40
 DETAIL_CHARACTERS_MAX: Final = 100
 POLL_S: Final = 0.5
 _NO_SPACE: Final = "No space left on device"
-_SET_UP_STEP: Final = re.compile(r"exec_wrapper\.adapters\.service: (set-up step: .*)")
+_ANNOUNCED: Final = re.compile(r"exec_wrapper\.adapters\.\w+: ((?:set-up step:|(discarded a mail)) .*)")
 """Matches the line that the generic adapter logs before each setup step."""
 _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
 """Matches the user and password in a URL (RFC 3986, section 3.2.1), as in apt's mirrors and proxies."""
@@ -106,8 +106,8 @@ def _follow(
             log_file.writelines(f"{line}\n" for line in complete)
             log_file.flush()
             lines.extend(line for line in complete if line.strip())
-            for step in filter(None, map(_SET_UP_STEP.search, complete)):
-                progress.announce(_readable(step[1]))
+            for found in filter(None, map(_ANNOUNCED.search, complete)):
+                progress.announce(_readable(found[1]), is_warning=bool(found[2]))
             progress.tick(_readable(lines[-1]) if lines else None)
     if rest.strip():
         lines.append(_redacted(rest, secrets))

@@ -28,6 +28,8 @@ class BuildProgress:
     """Time since the build started."""
     is_announcement: bool = False
     """Whether `detail` names a substep that has just started. A display should not skip such a report."""
+    is_warning: bool = False
+    """Whether the announcement is a warning instead, which a display should not overwrite."""
 
 
 Report = Callable[[BuildProgress], None]
@@ -77,16 +79,18 @@ class ProgressLog:
         if self._now_s() - self._reported_s >= REPORT_INTERVAL_S:
             self._emit("running")
 
-    def announce(self, detail: str) -> None:
-        """Report immediately that a substep has started."""
+    def announce(self, detail: str, is_warning: bool = False) -> None:
+        """Report immediately that a substep has started, or a warning."""
         self._detail = detail
-        self._emit("running", is_announcement=True)
+        self._emit("running", is_announcement=True, is_warning=is_warning)
 
     def note(self, detail: str) -> None:
         """Set the detail for the next report."""
         self._detail = detail
 
-    def _emit(self, phase: Literal["started", "running", "finished"], is_announcement: bool = False) -> None:
+    def _emit(
+        self, phase: Literal["started", "running", "finished"], is_announcement: bool = False, is_warning: bool = False
+    ) -> None:
         now_s = self._now_s()
         self._reported_s = now_s
         self._report(
@@ -100,6 +104,7 @@ class ProgressLog:
                 step_elapsed_ms=round((now_s - self._step_started_s) * 1000),
                 elapsed_ms=round((now_s - self._started_s) * 1000),
                 is_announcement=is_announcement,
+                is_warning=is_warning,
             )
         )
 

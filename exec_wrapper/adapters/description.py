@@ -16,8 +16,11 @@ from exec_wrapper.errors import UsageError
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
-OUTSIDE_STORE = "outside"
-"""The store with the outbox and the parked requests. Every service has it, so no description lists it."""
+OUTSIDE_STORE = "(outside)"
+"""The store with the outbox and the parked requests. Every service has it, so no description lists it.
+
+A state directory's store is named after its path, which cannot have parentheses.
+"""
 
 
 @dataclass(frozen=True)
@@ -213,6 +216,8 @@ class Description:
     """Keys of `framings.FRAMINGS`, which are applied to the service's replies."""
     has_own_network: bool = False
     """Whether the adapter has a network namespace to itself, as in every image. If not, it listens on no TCP port."""
+    leaves_smtp_port: bool = False
+    """The adapter does not listen on port 25, because a process of the service may do so."""
     outside: List[OutsideRule] = field(default_factory=list)
     gateway_keys: List[str] = field(default_factory=list)
     """The Ed25519 public keys whose messages the adapter accepts, in hexadecimal."""
@@ -230,8 +235,7 @@ class Description:
 def live_directories(description: Description) -> Dict[str, Path]:
     """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
     found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
-    # An image of release 0.2.0 may have a state directory with this name.
-    found.setdefault(OUTSIDE_STORE, str(Path(description.state_directory, OUTSIDE_STORE)))
+    found[OUTSIDE_STORE] = str(Path(description.state_directory, "outside"))
     return {name: Path(path) for name, path in found.items() if path}
 
 

@@ -5,7 +5,7 @@ from typing import Callable, Dict, Iterator, List, NamedTuple, Sequence, Tuple
 
 from exec_wrapper.adapters.http_messages import HttpReply, header_name, header_value
 
-_OWN_HEADER = re.compile(rb"(?:^|[\r\n])[ \t]*x-spare-", re.IGNORECASE)
+_OWN_HEADER = re.compile(rb"(?:^|[\r\n])[ \t]*x-spare-(?:error|exit-status|outside)(?![\w-])", re.IGNORECASE)
 _GIT_LENGTH = re.compile(rb"[0-9a-f]{4}")
 _GIT_DATA, _GIT_PROGRESS, _GIT_ERROR = b"\1", b"\2", b"\3"
 _GIT_PAYLOAD_BYTES = 995
@@ -60,7 +60,7 @@ FRAMINGS = {
 def rewrite_reply(reply: HttpReply, dropped_headers: Sequence[str], framings: Sequence[str]) -> HttpReply:
     """Remove headers from a reply, and apply the framing for its content type.
 
-    Only the adapter may send `X-Spare-*`. A gateway acts on these headers, for example by submitting a request again.
+    Only the adapter may send its own headers. A gateway acts on them, for example by submitting a request again.
     """
     if b"x-spare-" in b"".join(reply.header_lines).lower():
         reply = reply._replace(header_lines=[line for line in reply.header_lines if not _OWN_HEADER.search(line)])

@@ -1,7 +1,7 @@
 """Operations on a service outside a cell: its initial setup, and state changes in a temporary instance.
 
-Each operation starts the databases, works on the durable state, and stops them again. Nothing listens for mail or
-outside calls meanwhile, so the service learns that they have failed, and none becomes part of the state.
+Each operation starts the databases, works on the durable state, and stops them again. No mail or outside call becomes
+part of the state. Nothing listens for SMTP or HTTP, so the service learns that these have failed.
 """
 
 import hashlib
@@ -16,6 +16,10 @@ from exec_wrapper.adapters.adapter import make_state
 from exec_wrapper.adapters.description import OUTSIDE_STORE, Description, live_directories
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.outside.keeper import abandon_parked
+from exec_wrapper.adapters.outside.mail import speak_sendmail
+from exec_wrapper.adapters.outside.messages import ITEM_BYTES_MAX
+from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
+from exec_wrapper.adapters.outside.terminator import Terminator
 from exec_wrapper.adapters.processes import spawn
 from exec_wrapper.adapters.service import Service
 from exec_wrapper.adapters.stores.fields import pack_fields
@@ -34,7 +38,11 @@ _notes = logging.getLogger(__package__ + ".dumps")
 
 def set_up(description: Description) -> None:
     """Run the setup steps, and save the resulting content of the stores as the initial state."""
-    with closing(Service(description)) as service, closing(make_state(description)) as state:
+    with (
+        _discarding_mail(description),
+        closing(Service(description)) as service,
+        closing(make_state(description)) as state,
+    ):
         service.require_supported_server(is_running=False)
         for step in description.steps_before_start:
             service.run_step(step)
@@ -141,7 +149,7 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
     command = next((command for command in description.commands if command.name == name), None)
     if command is None:
         raise UsageError("the service has no command %r" % name)
-    with _opened(description) as (service, state):
+    with _discarding_mail(description), _opened(description) as (service, state):
         _abandon_parked(state)
         for store in state.stores.values():
             store.close()
@@ -163,6 +171,17 @@ def _abandon_parked(state: ServiceState) -> bool:
     if effect:
         _notes.warning("abandoned a request whose call %s may have been made; its earlier changes are kept", effect)
     return bool(effect)
+
+
+def _discarding_mail(description: Description) -> "closing[Terminator]":
+    """Let `sendmail` succeed, because installers and migrations may stop if it fails. Report each mail."""
+
+    def discard(_sender: str, recipients: Sequence[str], _message: bytes) -> None:
+        shown = "".join(filter(str.isprintable, ", ".join(recipients)))[:200] or "no recipient"
+        _notes.warning("discarded a mail to %s: only a cell can send mail", shown)  # The image builder matches this.
+
+    path = Path(description.run_directory, SOCKET_NAME)
+    return closing(Terminator({path: lambda stream, _: speak_sendmail(stream, discard, ITEM_BYTES_MAX)}, {}, ""))
 
 
 @contextmanager

@@ -58,7 +58,7 @@ class Exits(Protocol):
 
 
 class _NoExits:
-    """Nothing listens during a build or an offline command, and the shim refuses the connections of a further lane."""
+    """A build or an offline command has no request, and the shim refuses the connections of a further lane."""
 
     alarms: Sequence[int] = ()
 

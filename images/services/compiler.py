@@ -121,7 +121,7 @@ def compile_recipe(
         requirements=service.requirements,
         files=(
             *(RecipeFile(path, content) for path, content in generated.items()),
-            *outside.files(certificate),
+            *outside.files(service, certificate),
             *(
                 compiled
                 for file in filter(None, (*service.file, _npm_lock(service)))
@@ -132,6 +132,7 @@ def compile_recipe(
             RecipeStep("preparing the root file system", _CLEAN_UP),
             *outside.steps_before_set_up(service),
             RecipeStep("setting the service up", _SET_UP),
+            *outside.sendmail_steps(service),
             *outside.steps_after_set_up(service, state_directories(service)),
         ),
         not_reproducible=("/* # set-up steps use the real time, random values and the site's secrets",),
@@ -177,6 +178,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         framings=list(service.replies.framing),
         restart_after=service.restart_after,
         has_own_network=True,
+        leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),
         outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
         gateway_keys=list(gateway_keys),

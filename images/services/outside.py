@@ -22,7 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from images.errors import RecipeInvalid
 from images.overlay import PROJECT_ROOT
 from images.recipe import RecipeFile, RecipeStep
-from images.services.schema import ServiceDescription
+from images.services.schema import SENDMAIL_PROGRAM, ServiceDescription
 from images.services.secrets import create_once
 
 ADDRESS: Final = "192.175.48.250"
@@ -58,9 +58,13 @@ def packages(service: ServiceDescription) -> list[str]:
     return ["ca-certificates"] * bool(hosts(service, "https"))
 
 
-def files(certificate: str) -> list[RecipeFile]:
-    """Return `sendmail`, and the files for the text of a `certificate_for`, which is empty without HTTPS."""
-    found = [RecipeFile(path, _SENDMAIL.read_text(encoding="utf-8"), mode="0755") for path in SENDMAIL_PATHS]
+def files(service: ServiceDescription, certificate: str) -> list[RecipeFile]:
+    """Return `sendmail`, and the files for the text of a `certificate_for`, which is empty without HTTPS.
+
+    With `[mail]`, `sendmail` replaces that of a mail server, which a package may have as a dependency.
+    """
+    paths = (SENDMAIL_PROGRAM, *(() if service.mail is None else SENDMAIL_PATHS))
+    found = [RecipeFile(path, _SENDMAIL.read_text(encoding="utf-8"), mode="0755") for path in paths]
     if certificate:
         found += [
             RecipeFile(CERTIFICATE_PATH, certificate, mode="0600"),
@@ -73,6 +77,16 @@ def steps_before_set_up(service: ServiceDescription) -> list[RecipeStep]:
     """Return the step that adds the hosts to `/etc/hosts`, which may have come from a `[[file]]`."""
     lines = shlex.quote("".join(f"\n{ADDRESS} {host}" for host in hosts(service)))
     return [RecipeStep("naming the outside hosts", f"echo {lines} >> /etc/hosts")] if service.outside else []
+
+
+def sendmail_steps(service: ServiceDescription) -> list[RecipeStep]:
+    """Without `[mail]`, return the step that adds `sendmail` unless a package, a file or a setup step has done so."""
+    paths = " ".join(SENDMAIL_PATHS)
+    script = (
+        f'for path in {paths} /usr/bin/sendmail; do if [ -e "$path" ] || [ -L "$path" ]; then exit 0; fi; done\n'
+        f'for path in {paths}; do cp {SENDMAIL_PROGRAM} "$path"; done'
+    )
+    return [RecipeStep("adding sendmail", script)] if service.mail is None else []
 
 
 def steps_after_set_up(service: ServiceDescription, state_directories: Iterable[str]) -> list[RecipeStep]:

@@ -10,6 +10,8 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct, field
 
 DESCRIPTION_FILE: Final = "service.toml"
+SENDMAIL_PROGRAM: Final = "/usr/local/lib/spare-sendmail"
+"""Puts a mail into the outbox, even in an image that has another `sendmail`."""
 SERVICE_USER: Final = "www-data"
 """Runs the service's code and owns its state directories."""
 SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
@@ -248,7 +250,7 @@ class Worker(Struct, frozen=True):
 
 
 class Mail(Struct, frozen=True):
-    """How the gateway delivers the service's mail. None of this enters the image."""
+    """How the gateway delivers the service's mail. None of these keys enters the image."""
 
     senders: list[Sender]
     """Mail leaves only from these addresses. `@DOMAIN` stands for every address of that domain."""

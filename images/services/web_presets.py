@@ -10,7 +10,17 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from exec_wrapper.adapters.description import Barrier, Directory, Process
-from images.services.schema import SERVICE_USER, Apache, Gunicorn, Node, Php, Rack, ServiceDescription, Setting
+from images.services.schema import (
+    SENDMAIL_PROGRAM,
+    SERVICE_USER,
+    Apache,
+    Gunicorn,
+    Node,
+    Php,
+    Rack,
+    ServiceDescription,
+    Setting,
+)
 
 WEB_SECTIONS: Final = ("php", "gunicorn", "rack", "node", "apache", "http")
 
@@ -239,7 +249,7 @@ _PHP_INI: Final[Mapping[str, Setting]] = {
     # These two limits measure real time, which differs between replicas.
     "max_execution_time": 0,
     "max_input_time": -1,
-    "sendmail_path": '"/usr/sbin/sendmail -t -i"',
+    "sendmail_path": f'"{SENDMAIL_PROGRAM} -t -i"',
     "session.save_path": PHP_SESSIONS,
     # Always collect: a probability below 1 would use a generator that is seeded at process start.
     "session.gc_probability": 1,

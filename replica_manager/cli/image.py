@@ -174,6 +174,9 @@ class ProgressLine:
             click.echo(line, err=True)
             return
         width = shutil.get_terminal_size().columns - 1
+        if progress.is_warning:
+            click.echo(f"\r{'warning: ' + progress.detail:<{width}}", err=True)
+            return
         is_last = progress.phase == "finished" and progress.step_index == progress.step_count
         click.echo(f"\r{line[:width]:<{width}}", err=True, nl=is_last)
 

@@ -10,15 +10,11 @@ DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def tcp_addresses(description: Description) -> List[Tuple[str, int]]:
-    """Return `SMTP` and the addresses for HTTP; none if the adapter shares its network with other programs.
-
-    A service that has a server of its own at `SMTP` keeps that address.
-    """
+    """Return `SMTP` and the addresses for HTTP; none if the adapter shares its network with other programs."""
     if not description.has_own_network:
         return []
     ports = {urlsplit(rule.url).port or 0 for rule in description.outside}
     if ports:
         ports.update(DEFAULT_PORTS.values())  # A call with the wrong scheme is reported only if something listens.
-    own = [description.http_address, *(process.ready_address for process in description.processes)]
-    mail = [] if "tcp:%s:%d" % SMTP in own else [SMTP]
+    mail = [] if description.leaves_smtp_port else [SMTP]
     return [*mail, *((description.outside_address, port) for port in sorted(ports) if port)]

@@ -1,4 +1,4 @@
-"""The store `outside`: the outbox and the parked requests, as one file for each record.
+"""The store `(outside)`: the outbox and the parked requests, as one file for each record.
 
 It is a file store, so it is replicated, dumped and rescued like any other. Only the adapter writes to it.
 """

@@ -9,6 +9,7 @@ from exec_wrapper.adapters.stores.fields import unpack_fields
 from exec_wrapper.adapters.stores.file_edits import decode_edit, describe_edits
 from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, Rows
 from exec_wrapper.adapters.stores.sql_records import number_repeats, text
+from exec_wrapper.adapters.stores.store import StoreError
 
 _FIRST_LITERAL = re.compile(rb"NULL|\d+|'(?:[^'\\]|\\.){0,60}'?", re.DOTALL)
 _FIRST_VALUE = re.compile(rb'\("?([^,")]{0,60})')
@@ -22,9 +23,18 @@ def describe_update(update: bytes) -> Iterator[Tuple[str, bytes]]:
     fields = iter(unpack_fields(update))
     for name, content in zip(map(text, fields), fields):  # noqa: B905 - a guest may have Python 3.9
         databases = {"mariadb": describe_mariadb, "postgresql": describe_postgresql, "redis": describe_redis}
-        describe = databases.get(name, _describe_files)
-        for label, value in describe(unpack_fields(content)):
+        records = unpack_fields(content)
+        describe = databases[name] if name in databases and not _are_file_edits(records) else _describe_files
+        for label, value in describe(records):
             yield "%s: %s" % (name, label), value
+
+
+def _are_file_edits(records: List[bytes]) -> bool:
+    """The store of a state directory such as `/redis` has the name of a database."""
+    try:
+        return bool(records and decode_edit(records[0]))
+    except StoreError:
+        return False
 
 
 def describe_mariadb(records: Iterable[bytes]) -> Iterator[Tuple[str, bytes]]:

@@ -43,7 +43,7 @@ _VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/t
 """Directories that are empty whenever a domain starts."""
 _NOT_STATE: Final = (
     *("/etc/spare", "/opt/spare", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
-    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql", "/var/lib/spare-redis"),
+    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
 )
 _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
 _SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
@@ -147,18 +147,17 @@ def _check_redis(service: ServiceDescription, report: Report) -> None:
 
 
 def _check_state(service: ServiceDescription, report: Report) -> None:
+    reserved = _VOLATILE + _NOT_STATE + (() if service.redis is None else ("/var/lib/spare-redis",))
     for index, directory in enumerate(service.state):
         path: KeyPath = ("state", index)
         if other := _overlap(directory, service.state[:index]):
             report.error(path, f"{directory} overlaps {other}", "keep the outer directory only")
-        elif other := _overlap(directory, _VOLATILE + _NOT_STATE):
+        elif other := _overlap(directory, reserved):
             report.error(
                 path,
                 f"{directory} overlaps {other}, which cannot be state",
                 "list only directories with the service's own data",
             )
-        elif directory == "/outside":
-            report.error(path, "/outside cannot be state, because it maps to the store name of the outbox", "rename it")
         elif other := _overlap(directory, _DATABASE_FILES):
             report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
         elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):

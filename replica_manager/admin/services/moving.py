@@ -33,6 +33,7 @@ _ADAPTER: Final = ("python3", "-m", "exec_wrapper.adapters")
 _DUMP_READER: Final = "/opt/spare/exec_wrapper/adapters/dumps"
 _LIVE_COPIES: Final = "/opt/spare/exec_wrapper/adapters/stores/live_copies.py"
 _NOTE_PREFIX: Final = "exec_wrapper.adapters.dumps: "
+_OUTBOX_DIRECTORY: Final = "outside"
 _START_TIMEOUT_S: Final = 24 * 3600.0
 """Generous, because starting the service restores the whole state, which may be large."""
 _OUTPUT_LINES: Final = 12
@@ -110,7 +111,7 @@ class Mover:
     def dumped_paths(self, directory: Path) -> list[Path]:
         """Return the path of each store in a dump."""
         paths = [directory / ordinary_path(store) for store in self.description.stores]
-        return [*paths, *directory.glob(OUTSIDE_STORE)]
+        return [*paths, *directory.glob(_OUTBOX_DIRECTORY)]
 
     def dump_found(self, found: Path, directory: Path) -> str:
         """Dump files from a domain's disk, laid out as `offline.rescue` expects. Return their digest, if known."""
@@ -129,7 +130,7 @@ class Mover:
             path.parent.mkdir(parents=True, exist_ok=True)
             (scratch / "stores" / store.name).rename(path)
         if any((scratch / "stores").glob(f"{OUTSIDE_STORE}/*")):
-            (scratch / "stores" / OUTSIDE_STORE).rename(complete / OUTSIDE_STORE)
+            (scratch / "stores" / OUTSIDE_STORE).rename(complete / _OUTBOX_DIRECTORY)
         _sync_tree(complete)
         require_absent(directory)
         complete.rename(directory)
@@ -244,8 +245,8 @@ def find_sources(
         if source is not None and not (source.is_dir() or (source.is_file() and not _is_directory(store))):
             kind = "directory" if _is_directory(store) else "file"
             raise ServiceError(f"{source} is not a {kind}.", f"It should hold the content of {label(store)}.")
-    if directory is not None and (directory / OUTSIDE_STORE).is_dir():
-        sources[OUTSIDE_STORE] = directory / OUTSIDE_STORE
+    if directory is not None and (directory / _OUTBOX_DIRECTORY).is_dir():
+        sources[OUTSIDE_STORE] = directory / _OUTBOX_DIRECTORY
     return {name: path.resolve() for name, path in sources.items()}
 
 

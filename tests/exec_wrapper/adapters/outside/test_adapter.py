@@ -18,10 +18,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.adapter import GenericAdapter
-from exec_wrapper.adapters.description import Command, Process, Request, Step
+from exec_wrapper.adapters.description import OUTSIDE_STORE, Command, Process, Request, Step
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.adapters.stores.fields import read_fields
+from exec_wrapper.adapters.stores.labels import describe_update
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from exec_wrapper.protocol.wire import EFFECT_ABANDONED, OUTBOX, STRAY_CHANGE, UNLISTED_CALL
 from exec_wrapper.service_adapter import LANES_VARIABLE
@@ -126,14 +128,24 @@ def test_a_refused_call_is_logged_without_its_path(cell: Cell, caplog: pytest.Lo
     assert "token" not in caplog.text + "".join(cell.notices(STRAY_CHANGE))
 
 
-def test_a_service_keeps_its_own_mail_server_and_a_directory_named_redis(new_cell: Cell) -> None:
-    cell, usual = new_cell, new_cell.describe()
-    serve = "import socket; s = socket.create_server(('', 25))\nwhile True: s.accept()[0].sendall(b'own')"
-    server = Process("mail", [sys.executable, "-IS", "-c", serve], ready_address="tcp:127.0.0.1:25")
-    stores = [replace(usual.stores[0], name="redis")]
+@pytest.mark.parametrize("name", ["redis", "outside"])
+def test_a_service_keeps_its_own_mail_server_and_the_name_of_its_directory(new_cell: Cell, name: str) -> None:
+    cell, usual = new_cell, new_cell.describe(leaves_smtp_port=True)
+    serve = (
+        "import socket; s, ready = (socket.create_server(('127.0.0.1', port)) for port in (25, 8025))\n"
+        "while True: s.accept()[0].sendall(b'own')"
+    )
+    server = Process("mail", [sys.executable, "-IS", "-c", serve], ready_address="tcp:127.0.0.1:8025")
+    stores = [replace(usual.stores[0], name=name)]
     cell.active = [cell.start(replace(usual, processes=[server, *usual.processes], stores=stores))]
+    update = cell.order(request("write('page')")).update
+    assert any(label.startswith(f"{name}: ") and "page" in label for label, _ in describe_update(update))
+    # As in release 0.2.0, the state has this store alone.
+    assert [field for field in read_fields(iter(cell.active[0].state())) if field[:1] == b"S"] == [b"S" + name.encode()]
     assert cell.run("socket.create_connection(('127.0.0.1', 25)).recv(3).decode()") == "own"
     assert json.loads(body(cell.order(OperatorRequest("outbox", "list").encode()).reply))["items"] == []
+    assert cell.run("sendmail()") == "0"
+    assert [mail.sender for mail in cell.deliver()] == ["shop@site.test"]
 
 
 def test_a_lane_declines_mail_and_calls_and_an_idle_poll_leaves_it_alone(cell: Cell) -> None:
@@ -228,7 +240,7 @@ def test_a_dump_and_a_rescue_abandon_a_parked_effect_and_an_import_keeps_the_mai
     cell.active[0].stop()
     found = cell.root / "found" / offline.STORES
     shutil.copytree(description.environment["DATA"], found / "data")
-    shutil.copytree(Path(description.state_directory, "outside"), found / "outside")
+    shutil.copytree(Path(description.state_directory, "outside"), found / OUTSIDE_STORE)
     offline.rescue(cell.describe(), found.parent, cell.root / "rescued")
     offline.dump(description, cell.root / "dumped")
     for dump in (cell.root / "rescued", cell.root / "dumped"):
@@ -240,11 +252,19 @@ def test_a_dump_and_a_rescue_abandon_a_parked_effect_and_an_import_keeps_the_mai
         assert [mail.sender for mail in cell.deliver()] == ["shop@site.test"]
 
 
-def test_a_build_step_cannot_send_mail_and_is_told_so(new_cell: Cell, capfd: pytest.CaptureFixture[str]) -> None:
-    send = 'SPARE_SHIM_PAGE="$DATA/../run/" python3 "$SENDMAIL" ann@home.test </dev/null'
-    with pytest.raises(StartFailed, match="status 69"):
-        offline.set_up(new_cell.describe(steps_before_start=[Step("welcome", send)]))
-    assert "sendmail: the mail was not sent" in capfd.readouterr().err
+def test_mail_of_a_build_step_or_a_migration_is_discarded_and_reported(
+    new_cell: Cell, caplog: pytest.LogCaptureFixture
+) -> None:
+    send = 'echo Hello | SPARE_SHIM_PAGE="$(dirname "$DATA")/run/" python3 "$SENDMAIL" %s@home.test'
+    migrate = Command("migrate", ["sh", "-ec", send % "bob"])
+    description = new_cell.describe(steps_before_start=[Step("welcome", send % "ann")], commands=[migrate])
+    offline.set_up(description)
+    offline.run_command(description, "migrate", [])
+    assert [record.message for record in caplog.records if record.name == "exec_wrapper.adapters.dumps"] == [
+        f"discarded a mail to {name}@home.test: only a cell can send mail" for name in ("ann", "bob")
+    ]
+    new_cell.active = [new_cell.start(description)]
+    assert new_cell.deliver() == []
 
 
 def test_the_adapter_does_not_listen_in_a_network_that_leads_somewhere(new_cell: Cell) -> None:

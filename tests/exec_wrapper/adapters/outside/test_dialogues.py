@@ -176,5 +176,5 @@ def test_the_fields_of_an_answer_stay_text() -> None:
 
 
 def test_a_service_cannot_send_the_adapters_headers() -> None:
-    lines = [b"x-SPARE-outside: busy 0 0", b"A: b\nX-Spare-Error: c", b"Vary: X-Spare-Error"]
+    lines = [b"x-SPARE-outside: busy 0 0", b"A: b\nX-Spare-Error: c", b"Vary: X-Spare-Error", b"X-Spare-Parts: 3"]
     assert rewrite_reply(HttpReply(200, b"OK", lines, []), [], []).header_lines == lines[2:]

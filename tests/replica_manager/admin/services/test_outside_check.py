@@ -62,7 +62,6 @@ def directory(tmp_path: Path) -> Path:
         (SITE + rule(more='ca_file = "missing.pem"'), 7, "cannot be read"),
         (SITE + rule(more='ca_file = "service.toml"'), 7, "not a certificate"),
         (SITE + PROCESS + 'ready = "127.0.0.1:25"\n[mail]\nsenders = ["@site.test"]', 8, "remove the mail server"),
-        ('name = "a"\nstate = ["/outside"]\n' + PHP, 2, "cannot be state"),
         (TOP + 'secrets = ["api_key"]\n' + PHP + rule(more=KEY), 8, "also in `secrets`"),
         (SITE + '[[file]]\npath = "/a"\nsource = "secrets/gateway"', 7, "must not enter the image"),
         (SITE + '[[file]]\npath = "/a"\nsource = "secrets/gateway/api_key"', 7, "must not enter the image"),
@@ -93,8 +92,13 @@ def test_a_doubtful_setting_gets_a_warning(directory: Path, text: str, line: int
     assert words in finding.render("service.toml")
 
 
-def test_a_service_without_rules_keeps_its_mail_server_and_its_state_below_outside(directory: Path) -> None:
-    text = 'name = "a"\nstate = ["/outside/data"]\n' + PHP + PROCESS + 'ready = "127.0.0.1:25"'
+def test_a_service_without_rules_keeps_its_mail_server_and_its_state_directories(directory: Path) -> None:
+    text = (
+        'name = "a"\nstate = ["/outside", "/redis", "/var/lib/spare-redis"]\n'
+        + PHP
+        + PROCESS
+        + 'ready = "127.0.0.1:25"'
+    )
     assert [one for one in check_description(written(directory, text)) if one.severity == "error"] == []
 
 

@@ -2,6 +2,7 @@
 
 import ssl
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,15 +10,17 @@ from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
 
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, parse_description
+from exec_wrapper.adapters.outside.addresses import SMTP, tcp_addresses
 from images.catalog import Catalog, Image
 from images.errors import RecipeInvalid
 from images.manifest import Manifest
 from images.overlay import BuildInputs, collect_inputs, write_overlay
 from images.services.compiler import define_service
 from images.services.gateway import public_key, read_authorities, write_gateway_settings
-from images.services.outside import authority_of, certificate_for
+from images.services.outside import SENDMAIL_PATHS, authority_of, certificate_for
+from images.services.schema import SENDMAIL_PROGRAM
 from replica_manager.admin.services.site import gateway_of_cell, open_gateway, open_site
-from tests.replica_manager.admin.services.test_description_check import PHP, TOP, written
+from tests.replica_manager.admin.services.test_description_check import PHP, PROCESS, TOP, written
 from tests.replica_manager.admin.services.test_outside_check import API_KEY, KEY, MAIL, rule
 
 RULES = MAIL + rule(more=KEY)
@@ -54,14 +57,41 @@ def test_the_image_has_no_secret_of_the_gateway_and_ignores_its_settings(tmp_pat
     assert inputs_of(tmp_path, RULES + "timeout_s = 3").digest != inputs.digest
 
 
-def test_a_site_without_rules_has_sendmail_but_no_key_and_no_further_package(tmp_path: Path) -> None:
+def test_a_site_without_rules_has_no_key_and_no_further_package(tmp_path: Path) -> None:
     site = open_site(written(tmp_path, TOP + PHP), Catalog(tmp_path))
     recipe = define_service(site.description, site.directory, site.secrets_directory).recipe
-    assert {"/usr/sbin/sendmail", "/usr/lib/sendmail"} <= {file.path for file in recipe.files if file.mode == "0755"}
     assert recipe.packages == ("busybox-static", "nginx-light", "php-cli", "php-fpm", "python3")
     assert not (tmp_path / "secrets/gateway").exists()
     with pytest.raises(RecipeInvalid, match="has no rules"):
         site.gateway_settings()
+
+
+@pytest.mark.parametrize("own", [None, *SENDMAIL_PATHS, "/usr/bin/sendmail"])
+def test_a_site_without_a_mail_section_gets_sendmail_unless_it_has_one(tmp_path: Path, own: str | None) -> None:
+    files = {file.path: file.content for file in inputs_of(tmp_path, TOP + PHP).files}
+    assert not files.keys() & SENDMAIL_PATHS
+    assert any(f'sendmail_path = "{SENDMAIL_PROGRAM} '.encode() in content for content in files.values())
+    for directory in ("bin", "sbin", "lib", "local/lib"):
+        (tmp_path / "usr" / directory).mkdir(parents=True)
+    (tmp_path / SENDMAIL_PROGRAM[1:]).write_bytes(files[SENDMAIL_PROGRAM])
+    if own:
+        (tmp_path / own[1:]).write_bytes(b"own")
+    last_step = files[max(path for path in files if "/build/step-" in path)].decode()
+    subprocess.run(["sh", "-euc", last_step.replace(" /usr/", " usr/")], cwd=tmp_path, check=True)
+    found = {f"/{path.relative_to(tmp_path)}": path.read_bytes() for path in tmp_path.glob("usr/*/sendmail")}
+    assert found == ({own: b"own"} if own else dict.fromkeys(SENDMAIL_PATHS, files[SENDMAIL_PROGRAM]))
+
+
+def test_a_mail_section_gives_sendmail_and_port_25_to_the_adapter(tmp_path: Path) -> None:
+    def taken(text: str) -> tuple[bool, bool]:
+        files = {file.path: file.content for file in inputs_of(tmp_path, text).files}
+        guest = parse_description(files[str(DESCRIPTION_PATH)].decode())
+        return files.keys() >= set(SENDMAIL_PATHS), SMTP in tcp_addresses(guest)
+
+    process = PROCESS + 'ready = "127.0.0.1:8025"\n'
+    assert taken(TOP + PHP) == (False, True)
+    assert taken(TOP + PHP + process) == (False, False)
+    assert taken(MAIL + process) == (True, True)
 
 
 @pytest.mark.parametrize("year", [1971, 2026, 2500])

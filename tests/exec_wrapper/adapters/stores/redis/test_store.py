@@ -10,6 +10,7 @@ import pytest
 import redis
 
 from exec_wrapper.adapters import offline
+from exec_wrapper.adapters.description import OUTSIDE_STORE
 from exec_wrapper.adapters.stores.fields import pack_fields
 from exec_wrapper.adapters.stores.labels import describe_update
 from exec_wrapper.adapters.stores.redis.protocol import CommandFailed, Connection, ConnectionLost
@@ -236,7 +237,7 @@ def test_the_flushed_files_can_be_rescued_also_after_the_log_was_replaced(
     one.service.kill_databases()
     with pytest.raises(ConnectionLost):
         one.store.capture()
-    (tmp_path / offline.STORES / "outside").mkdir(parents=True)
+    (tmp_path / offline.STORES / OUTSIDE_STORE).mkdir(parents=True)
     subprocess.run(["cp", "-a", one.data_directory, tmp_path / offline.STORES / "redis"], check=True)
     with running_instance(shim_library) as rescuer:
         rescuer.service.kill_databases()
