@@ -23,6 +23,7 @@ from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.settings import request_bytes_max
 from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.event_loop import close_server
 from replica_manager.system.tcp import admit_connections, drop_dead_clients, family_of, port_failure
 
 SWEEP_INTERVAL_S = 5.0
@@ -159,7 +160,7 @@ class ClientPorts:
         for sock in [own, *(self._published_sockets() if is_public else ())]:
             drop_dead_clients(sock)
             server = await asyncio.get_running_loop().create_server(listener.connection, sock=sock, backlog=BACKLOG)
-            self._stack.callback(server.close)
+            self._stack.push_async_callback(close_server, server)
         if is_public:
             self._on_listening()
         self._record("intake_open", address=f"{address.host}:{address.port}")

@@ -102,3 +102,20 @@ async def cancel_all(tasks: Collection[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def close_server(server: asyncio.AbstractServer) -> None:
+    """Stop listening, and wait until every accepted connection has reached its protocol, whose owner must close it.
+
+    asyncio creates the transport of a connection one iteration after it has accepted it. If the server was closed in
+    between, that fails silently, and the socket stays open until it is garbage-collected.
+    """
+    try:
+        if isinstance(server, asyncio.Server):  # uvloop creates the transport at once
+            for listening in server.sockets:
+                server.get_loop().remove_reader(listening.fileno())
+            await asyncio.sleep(0)
+    finally:
+        server.close()
+    await asyncio.sleep(0)  # `connection_made` runs
+    await asyncio.sleep(0)  # asyncio's task for the connection ends, and a refused connection is closed

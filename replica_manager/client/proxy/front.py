@@ -17,7 +17,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.rate import EventRate
 from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.event_loop import end_on_failure
+from replica_manager.system.event_loop import close_server, end_on_failure
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
 from replica_manager.system.tcp import admit_connections, drop_dead_clients
@@ -132,7 +132,7 @@ class ProxyFront:
             with ServiceManager().reporting(lambda: status):
                 await self._ended.wait()
             for server in servers:
-                server.close()
+                await close_server(server)
             if self._failure:
                 raise ProcessError(self._failure, "start the gateway again, unless a supervisor does")
             await self._drain()

@@ -21,6 +21,7 @@ from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.peers.errors import TransportError
 from replica_manager.server.peers.send_queue import Backoff
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
+from replica_manager.system.event_loop import close_server
 from replica_manager.system.tcp import port_failure
 
 DIAL_TIMEOUT_S = 3.0
@@ -61,7 +62,7 @@ class Ports:
             except OSError as error:
                 kind = "client" if is_of_client else "peer"
                 raise TransportError(*port_failure(f"{kind} port {address.text}", error)) from error
-            stack.callback(server.close)
+            stack.push_async_callback(close_server, server)
         self._learn(self._config)
         self._lifecycle.repeat(LOOK_S, self._look)
 

@@ -33,7 +33,7 @@ from replica_manager.protocol.control_messages import (
 from replica_manager.protocol.control_roles import ADMIN, FORBIDDEN, LOCAL, MEMBER, VIA, is_allowed, rule_of
 from replica_manager.records.audit.chain import COMMAND, COMMAND_REFUSED
 from replica_manager.server.storage.audit_log import AuditLog
-from replica_manager.system.event_loop import cancel_all
+from replica_manager.system.event_loop import cancel_all, close_server
 
 # -- who may use a method; the audit log records each decision -------------------------------------------------
 
@@ -188,7 +188,7 @@ class ControlSocket:
         server, self._server = self._server, None
         if server is None:
             return
-        server.close()
+        await close_server(server)
         await cancel_all(self._connections)
         self._path.unlink(missing_ok=True)
 

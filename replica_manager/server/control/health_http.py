@@ -18,7 +18,7 @@ from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.health import SERVES
 from replica_manager.server.control.metrics import Snapshot, new_registry, render
-from replica_manager.system.event_loop import Report, cancel_all
+from replica_manager.system.event_loop import Report, cancel_all, close_server
 from replica_manager.system.tcp import port_failure
 
 REQUEST_HEAD_BYTES_MAX = 8 * 1024
@@ -118,7 +118,7 @@ class AdminServer:
 
     async def _stop(self) -> None:
         if self._server is not None:
-            self._server.close()
+            await close_server(self._server)
         await cancel_all(self._tasks)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

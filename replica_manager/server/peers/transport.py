@@ -38,7 +38,7 @@ from replica_manager.server.peers.interface import (
 from replica_manager.server.peers.link import PeerLink
 from replica_manager.server.peers.send_queue import Backoff, SendQueue
 from replica_manager.server.peers.tls import PeerTls
-from replica_manager.system.event_loop import cancel_all, raise_failure
+from replica_manager.system.event_loop import cancel_all, close_server, raise_failure
 from replica_manager.system.tcp import port_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
@@ -129,7 +129,7 @@ class TlsPeerTransport:
         """See `PeerTransport`."""
         self._is_closed = True
         if self._server is not None:
-            self._server.close()
+            await close_server(self._server)
             self._server = None
         await cancel_all(self._dialers)
         self._dialers = []
