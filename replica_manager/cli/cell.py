@@ -1,7 +1,7 @@
 """`spare cell up|down|check|supervise`."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -11,7 +11,7 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options, require_servers
-from replica_manager.cli.output import console, print_json, progress, table
+from replica_manager.cli.output import check_summary, console, print_json, progress, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.reconfigure import reconfigure
 from replica_manager.cli.streams import stop_heartbeat
@@ -63,7 +63,7 @@ def check(settings: Settings, output: str) -> int:
     else:
         for finding in findings:
             click.echo(finding.render(str(settings.path)))
-        click.echo(f"{settings.path}: {_summary(errors, len(findings) - errors)}", err=True)
+        click.echo(f"{settings.path}: {check_summary(errors, len(findings) - errors)}", err=True)
         if tolerance is not None:
             click.echo(tolerance.text)
         if diversity is not None:
@@ -144,47 +144,71 @@ def _up(
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
     imported = _checked_import(config, import_file, digest, fresh=fresh)
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.lab.down import discard, plan_fresh
-    from replica_manager.lab.network.cell_network import network_of
-    from replica_manager.lab.readiness import require_warm
-    from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
-    from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, is_running
+    from replica_manager.lab.down import plan_fresh
+    from replica_manager.lab.up import is_running
 
-    network = network_of(config)
-    is_supervised = config.cell.restart == "always" and not dry_run
-    if not fresh and has_running_member(config):
-        _require_no_recovery(config, restart)
-    if is_supervised and not fresh and restart_what_ended(config, progress()):
-        return ExitCode.DEGRADED
-    if is_running(config):
-        if fresh:
+    if fresh:
+        if is_running(config):
             raise _running_error(config)
-        click.echo(
-            f"cell {config.cell.name} is already running, with the configuration that it was started with", err=True
-        )
-        if is_supervised:
-            ensure_supervisor(CellPaths.of(config), progress())
-        _renew_gateway(config, dry_run=dry_run)
-        return ExitCode.OK
+    elif (code := _maintain_running(config, restart, dry_run=dry_run)) is not None:
+        return code
     old_state = plan_fresh(config) if fresh else ()
     if dry_run:
-        deletions = [f"delete {path} with everything in it" for path in old_state]
         loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
-        for line in (*deletions, *_risk_lines(config, restart), *_up_lines(config), *loading):
+        for line in (*_deletion_lines(old_state), *_risk_lines(config, restart), *_up_lines(config), *loading):
             click.echo(f"would {line}")
         return ExitCode.OK
     if risks := _risk_lines(config, restart):
         confirm_plan(risks, yes=yes, dry_run=False)
     if old_state:
-        confirm_plan([f"delete {path} with everything in it" for path in old_state], yes=yes, dry_run=False)
-        if is_running(config):  # the supervisor may have restarted members during the prompt
-            raise _running_error(config)
-        # Clean up first: a killed cell may still have processes and mounts in these directories.
-        clear_leftovers(config, network, progress())
-        discard(old_state)
+        _delete_old_state(config, old_state, yes=yes)
+    return _start(config, restart, imported)
+
+
+def _maintain_running(config: "Config", restart: "Restart", *, dry_run: bool) -> int | None:
+    """Restart what a running cell lacks, and return the exit code. Return None if the cell must be started."""
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
+    from replica_manager.lab.up import has_running_member, is_running
+
+    is_supervised = config.cell.restart == "always" and not dry_run
+    if has_running_member(config):
+        _require_no_recovery(config, restart)
+    if is_supervised and restart_what_ended(config, progress()):
+        return ExitCode.DEGRADED
+    if not is_running(config):
+        return None
+    click.echo(f"cell {config.cell.name} is already running, with the configuration that it was started with", err=True)
+    if is_supervised:
+        ensure_supervisor(CellPaths.of(config), progress())
+    _renew_gateway(config, dry_run=dry_run)
+    return ExitCode.OK
+
+
+def _deletion_lines(old_state: Sequence[Path]) -> list[str]:
+    return [f"delete {path} with everything in it" for path in old_state]
+
+
+def _delete_old_state(config: "Config", old_state: Sequence[Path], *, yes: bool) -> None:
+    from replica_manager.lab.down import discard
+    from replica_manager.lab.network.cell_network import network_of
+    from replica_manager.lab.up import clear_leftovers, is_running
+
+    confirm_plan(_deletion_lines(old_state), yes=yes, dry_run=False)
+    if is_running(config):  # the supervisor may have restarted members during the prompt
+        raise _running_error(config)
+    # Clean up first: a killed cell may still have processes and mounts in these directories.
+    clear_leftovers(config, network_of(config), progress())
+    discard(old_state)
+
+
+def _start(config: "Config", restart: "Restart", imported: "ImportedState | None") -> int:
+    from replica_manager.lab.network.cell_network import network_of
+    from replica_manager.lab.readiness import require_warm
+    from replica_manager.lab.up import bring_up
+
     report = progress()
-    state = bring_up(config, network, report, restart=restart, imported=imported)
+    state = bring_up(config, network_of(config), report, restart=restart, imported=imported)
     require_warm(config)
     how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
     report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")
@@ -455,13 +479,6 @@ def _client_addresses(config: "Config") -> list[str]:
     if fault_model(config.cell).has_proxy:
         return [f"the proxy at {proxy_address(config)[0].text}"]
     return [server.publish or server.public_address for server in config.server]
-
-
-def _summary(errors: int, warnings: int) -> str:
-    if not errors and not warnings:
-        return "no problems found"
-    parts = [(errors, "error"), (warnings, "warning")]
-    return ", ".join(f"{count} {word}{'s' if count > 1 else ''}" for count, word in parts if count)
 
 
 def image_problem(config: "Config", server: "ServerSection") -> tuple[str, str] | None:

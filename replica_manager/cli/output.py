@@ -135,6 +135,14 @@ def progress() -> Callable[[str], None]:
     return report
 
 
+def check_summary(errors: int, warnings: int) -> str:
+    """Return the last line of a command that checks a file."""
+    if not errors and not warnings:
+        return "no problems found"
+    parts = [(errors, "error"), (warnings, "warning")]
+    return ", ".join(f"{count} {word}{'s' if count > 1 else ''}" for count, word in parts if count)
+
+
 def bytes_text(count: float | None) -> str | None:
     """Format a size in B, KiB, MiB or GiB."""
     if count is None:

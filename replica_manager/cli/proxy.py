@@ -7,9 +7,9 @@ import re
 import socket
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -146,52 +146,103 @@ def proxy(
     stop_heartbeat()
     if listen is None and framed_listen is None and outside is None:
         raise click.UsageError("Missing option '--listen'.")
-    if outside is None and (metrics_listen is not None or user is not None):
-        raise click.UsageError("--metrics-listen and --user need --outside")
+    gateway = _gateway_options(outside, metrics_listen, user)
     config, state_dir = _with_http_options(settings.load(), **http_options), state_dir or _default_state_dir()
-    deadline_s = _deadline_s(config, deadline_s)
-    addresses = (_parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen"))
-    if listen is not None and addresses[0] == addresses[1]:
-        raise click.UsageError("--listen and --framed-listen need different ports")
-    tell = progress()
-    if (
-        outside is None
-        and not (framed_listen or inside or any(http_options.values()))
-        and _is_gateway_at(config, listen)
-    ):
-        # Scripts that were written before the cell had a gateway start a proxy at this address, and expect it to stay.
-        tell(f"listening for HTTP on {listen} through the cell's gateway; this command is not needed")
-        with contextlib.suppress(KeyboardInterrupt):
-            threading.Event().wait()
-        return
-    gateway: contextlib.AbstractContextManager[GatewayHooks | None] = contextlib.nullcontext()
-    if outside is not None:
-        from replica_manager.cli.proxy_gateway import gateway_hooks
-
-        gateway = gateway_hooks(config, outside, _parsed(metrics_listen, "--metrics-listen"), user, tell)
-    if fault_model(config.cell).has_proxy:
-        from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
-        from replica_manager.config.paths import key_directory
-
-        name, deadline_ms = _client_name(config, client), round(deadline_s * 1000)
-        with (
-            client_keys(name, key_directory(config)) as keys,
-            gateway as hooks,
-            _bound(config, addresses, inside=inside) as (http, framed),
-        ):
-            voting = VotingProxySettings(config, name, deadline_ms, requests_max, connections_max, state_dir, keys)
-            event_loop.run(run_voting_proxy(dataclasses.replace(voting, gateway=hooks), http, framed, tell))
-        return
-    if framed_listen is not None or client is not None:
+    deadline_ms = round(_deadline_s(config, deadline_s) * 1000)
+    options = _Options(
+        _addresses(listen, framed_listen), inside, deadline_ms, connections_max, requests_max, state_dir, gateway
+    )
+    if not (gateway or framed_listen or inside or any(http_options.values())) and _is_gateway_at(config, listen):
+        _wait_beside_gateway(config)
+    elif fault_model(config.cell).has_proxy:
+        _run_voting(config, options, _client_name(config, client))
+    elif framed_listen is not None or client is not None:
         raise click.UsageError(
             f'--framed-listen and --client do not apply to mode = "{config.cell.mode}": its servers accept framed '
             "clients themselves"
         )
-    proxied = _settings(config, deadline_s, connections_max, requests_max, state_dir)
+    else:
+        _run_failover(config, options)
+
+
+class _GatewayOptions(NamedTuple):
+    service: str
+    metrics_address: "Address | None"
+    user: str | None
+
+
+class _Options(NamedTuple):
+    """The checked options that apply in every mode."""
+
+    addresses: "Sequence[Address | None]"
+    """For HTTP and for the framed protocol."""
+    inside: bool
+    deadline_ms: int
+    connections_max: int
+    requests_max: int
+    state_dir: Path
+    gateway: _GatewayOptions | None
+
+
+def _gateway_options(outside: str | None, metrics_listen: str | None, user: str | None) -> _GatewayOptions | None:
+    if outside is not None:
+        return _GatewayOptions(outside, _parsed(metrics_listen, "--metrics-listen"), user)
+    if metrics_listen is not None or user is not None:
+        raise click.UsageError("--metrics-listen and --user need --outside")
+    return None
+
+
+def _addresses(listen: str | None, framed_listen: str | None) -> "Sequence[Address | None]":
+    http, framed = _parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen")
+    if http is not None and http == framed:
+        raise click.UsageError("--listen and --framed-listen need different ports")
+    return http, framed
+
+
+def _run_failover(config: "Config", options: _Options) -> None:
+    """Run the proxy that believes the reply of one server."""
+    tell, proxied = progress(), _settings(config, options)
     from replica_manager.client.proxy.server import run_proxy
 
-    with gateway as hooks, _bound(config, addresses, inside=inside) as (http, _):
+    with (
+        _gateway(config, options.gateway, tell) as hooks,
+        _bound(config, options.addresses, inside=options.inside) as (http, _),
+    ):
         event_loop.run(run_proxy(dataclasses.replace(proxied, gateway=hooks), http, tell))
+
+
+def _run_voting(config: "Config", options: _Options, client: str) -> None:
+    """Run the proxy of the modes pbft and rebft."""
+    from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
+    from replica_manager.config.paths import key_directory
+
+    tell = progress()
+    with (
+        client_keys(client, key_directory(config)) as keys,
+        _gateway(config, options.gateway, tell) as hooks,
+        _bound(config, options.addresses, inside=options.inside) as (http, framed),
+    ):
+        voting = VotingProxySettings(
+            config, client, options.deadline_ms, options.requests_max, options.connections_max, options.state_dir, keys
+        )
+        event_loop.run(run_voting_proxy(dataclasses.replace(voting, gateway=hooks), http, framed, tell))
+
+
+def _gateway(
+    config: "Config", options: _GatewayOptions | None, tell: Callable[[str], None]
+) -> "contextlib.AbstractContextManager[GatewayHooks | None]":
+    if options is None:
+        return contextlib.nullcontext()
+    from replica_manager.cli.proxy_gateway import gateway_hooks
+
+    return gateway_hooks(config, options.service, options.metrics_address, options.user, tell)
+
+
+def _wait_beside_gateway(config: "Config") -> None:
+    """Scripts that were written before the cell had a gateway start a proxy at its address, and expect it to stay."""
+    progress()(f"listening for HTTP on {config.gateway.address} through the cell's gateway; this command is not needed")
+    with contextlib.suppress(KeyboardInterrupt):
+        threading.Event().wait()
 
 
 def _is_gateway_at(config: "Config", listen: str | None) -> bool:
@@ -291,23 +342,21 @@ def _deadline_s(config: "Config", given_s: float | None) -> float:
     return given_s or proxy_deadline_s(config)
 
 
-def _settings(
-    config: "Config", deadline_s: float, connections_max: int, requests_max: int, state_dir: Path
-) -> "ProxySettings":
+def _settings(config: "Config", options: _Options) -> "ProxySettings":
     from replica_manager.client.errors import NoFramedPort
     from replica_manager.client.failover_values import FailoverSettings
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.client.proxy.server_finder import ServerFinder
     from replica_manager.intake.front_door import FrontDoor
 
-    finder = ServerFinder(config, state_dir / f"proxy-{config.cell.name}.json", progress())
+    finder = ServerFinder(config, options.state_dir / f"proxy-{config.cell.name}.json", progress())
     if not finder.addresses:
         raise NoFramedPort(config.cell.name)
     return ProxySettings(
         list(finder.addresses.values()),
         config.limits.request_bytes_max,
-        connections_max,
-        FailoverSettings(deadline_ms=round(deadline_s * 1000), open_requests_max=requests_max),
+        options.connections_max,
+        FailoverSettings(deadline_ms=options.deadline_ms, open_requests_max=options.requests_max),
         FrontDoor.of(config),
         finder,
     )

@@ -12,7 +12,7 @@ import click
 from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, driver_option, output_option
-from replica_manager.cli.output import print_json, print_service_output
+from replica_manager.cli.output import check_summary, print_json, print_service_output
 from replica_manager.cli.service_moving import dump, import_command, migrate, upgrade
 from replica_manager.cli.service_trial import get, rehearse, shell
 from replica_manager.cli.streams import silence
@@ -80,8 +80,7 @@ def check(description: Path, output: str) -> int:
     else:
         for finding in findings:
             click.echo(_wrapped(finding.render(str(path))))
-        summary = f"{error_count} {'error' if error_count == 1 else 'errors'}" if error_count else "no problems found"
-        click.echo(f"{path}: {summary}", err=True)
+        click.echo(f"{path}: {check_summary(error_count, len(findings) - error_count)}", err=True)
     return ExitCode.USAGE if error_count else ExitCode.OK
 
 
