@@ -126,11 +126,13 @@ def shop_cell(
     deadline_s: int = DEADLINE_S,
     network: str = "loopback",
     timeout_s: int = REQUEST_TIMEOUT_S,
+    sections: str = "",
     **rule_keys: Any,
 ) -> Iterator[ShopCell]:
     """Run a cell with f = 1, on disks whose power can be cut.
 
     `deadline_s` is that of an unanswered call, if `timeout_s`, the timeout of a request, has its default.
+    `sections` are added to the cell file.
     """
     with tempfile.TemporaryDirectory(prefix="spare-shop-", dir="/var/tmp") as name:
         place = Path(name)
@@ -138,7 +140,7 @@ def shop_cell(
             rules = payments.rules(**{"timeout_s": CALL_TIMEOUT_S, "per_minute": 100_000} | rule_keys)
             site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
             _describe_domain(site, shim, timeout_s)
-            (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network))
+            (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network) + sections)
             cell = ShopCell(place / "cell.toml", site, payments, relay)
             try:
                 cell.up()

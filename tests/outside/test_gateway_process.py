@@ -1,20 +1,24 @@
-"""The gateway's process in a real cell: its privileges, its network, its shutdown, and the effect of its polls."""
+"""The gateway's process in a real cell: its privileges, network, HTTPS and shutdown, and the effect of its polls."""
 
 import re
 import signal
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from replica_manager.lab.cell import LocalCell
+from replica_manager.protocol.addresses import Address
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.servers import MailServer, PaymentServer
 from tests.outside.shop_cell import ShopCell, shop_cell
+from tests.replica_manager.client.test_front_door_cell import connect
+from tests.replica_manager.intake.certificates import issue
 from tests.vm.probe_cell import NO_REPLY
 from tests.vm.waiting import until
 
-pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def require_harmless_polls(cell: ShopCell) -> None:
@@ -28,6 +32,7 @@ def require_harmless_polls(cell: ShopCell) -> None:
     assert (figures(), cell.events_since(events), cell.serves()) == (before, [], True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "network"), [("spare", "namespaces"), ("rebft", "loopback")])
 def test_a_gateway_from_start_to_shutdown(shim_library: str, mode: str, network: str) -> None:  # noqa: F811
     with shop_cell(shim_library, mode, network=network, timeout_s=20) as cell, ThreadPoolExecutor() as pool:
@@ -53,3 +58,21 @@ def test_a_gateway_from_start_to_shutdown(shim_library: str, mode: str, network:
         until(lambda: "stopped: 2 requests answered" in log.read_text(), "the gateway stops")
         assert cell.send("GET /orders")[0] == NO_REPLY
         assert not re.search(f"{PaymentServer.api_key}|{MailServer.password}|Traceback", log.read_text())
+
+
+def test_a_gateway_serves_https_also_after_a_renewal(shim_library: str, tmp_path: Path) -> None:  # noqa: F811
+    def order(item: str, tls: ssl.SSLContext) -> int:
+        with connect(Address("127.0.0.1", cell.port), tls) as connection:
+            connection.request("POST", "/orders", f"item={item}")
+            return connection.getresponse().status
+
+    tls = issue(tmp_path)
+    tmp_path.chmod(0o700)  # The gateway cannot read the files once it has given up root.
+    section = f'\n[http]\ntls_certificate = "{tmp_path}/site.crt"\ntls_key = "{tmp_path}/site.key"\n'
+    with shop_cell(shim_library, timeout_s=20, sections=section) as cell:
+        assert order("first", tls) == 200
+        assert cell.send("POST /orders", item="plain")[0] in (400, NO_REPLY)
+        renewed = issue(tmp_path)
+        cell.up()
+        assert order("second", renewed) == 200
+        assert len(cell.payments.charges) == 2

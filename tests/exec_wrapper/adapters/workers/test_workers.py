@@ -14,7 +14,7 @@ from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.workers.workers import INTERRUPTED
 from exec_wrapper.protocol.wire import JOB_DEAD
 from images.services.worker_presets import RUNNERS, runner_command
-from tests.exec_wrapper.adapters.outside.replicas import LOOKUP, PAY, Cell, body, empty_cell
+from tests.exec_wrapper.adapters.outside.replicas import KEY, LOOKUP, PAY, Cell, body, empty_cell
 from tests.exec_wrapper.adapters.stores.redis.servers import native_redis
 
 pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.db]
@@ -25,6 +25,7 @@ job=$(redis-cli -u "$REDIS_URL" LINDEX jobs 0)
 redis-cli -u "$REDIS_URL" LPOP jobs >> "$NOTES/log"
 case $job in
   crash) [ -e "$NOTES/repaired" ] || kill -9 $$ ;;
+  fatal) [ ! -e "$NOTES/../victim" ] || kill -9 $(cat "$NOTES/../victim") ;;
   hang) sleep 1000 ;;
   GET* | POST*) curl -sf --cacert "$AUTHORITY" -X $job >> "$NOTES/log" ;;
 esac
@@ -140,6 +141,38 @@ def test_a_crashing_job_blocks_no_other_and_dies(jobs: Jobs) -> None:
     jobs.shell('touch "$NOTES/repaired"')
     assert jobs.outbox("retry", "failed")["changed"] == [crashed["id"]]
     assert (jobs.drain(), jobs.ask("redis", "DBSIZE")) == (["crash"], "0")
+
+
+@pytest.mark.parametrize("fault", ["undo", "restart"])
+def test_a_job_commits_once_if_a_replica_loses_its_first_execution(jobs: Jobs, fault: str) -> None:
+    cell = jobs.cell
+    jobs.enqueue("custom", "hello")
+    message = m.encode_message(m.Message(m.WORK, "custom", nonce=jobs.waiting()["custom"]), cell.now_us, KEY.sign)
+    replica, context = cell.active[1], cell.context()
+    replica.sync()
+    assert replica.execute(message, context).update
+    if fault == "undo":
+        replica.rewind(context.sequence)
+    else:
+        replica.stop()
+        cell.active[1] = cell.start(replica.description)
+    assert cell.active[1].cursor() == context.sequence
+    assert (jobs.drain(), jobs.drain(after_s=100), jobs.outbox("list")["items"]) == (["hello"], [], [])
+    assert cell.active[0].state() == cell.active[1].state()
+
+
+def test_a_job_commits_once_if_redis_dies_during_its_first_attempt(jobs: Jobs) -> None:
+    jobs.enqueue("custom", "fatal")
+    token = jobs.waiting()["custom"]
+    victims = [Path(one.description.environment["NOTES"]).with_name("victim") for one in jobs.cell.active]
+    for replica, victim in zip(jobs.cell.active, victims, strict=True):
+        victim.write_text(str(replica.adapter._service._databases[0].process_ids()[0]))
+    reply = jobs.work("custom", token).body
+    for victim in victims:
+        victim.unlink()
+    assert (reply[:10], jobs.waiting()) == (b"HTTP/1.1 5", {"custom": token})
+    jobs.work("custom", token, body(reply))
+    assert (jobs.drain(), jobs.drain(after_s=100), jobs.outbox("list")["items"]) == ([], ["fatal"], [])
 
 
 def test_equal_jobs_stay_apart(jobs: Jobs) -> None:
