@@ -93,7 +93,7 @@ def _check_determinism(config: Config, report: Report) -> None:
     path: KeyPath = ("service", "determinism")
     interval: KeyPath = ("recovery", "dissent_interval_s")
     if config.service.determinism != "best-effort":
-        if report.is_given(interval):
+        if report.is_given(interval) and not config.cell.is_byzantine:
             report.warning(
                 interval, 'has no effect without determinism = "best-effort"', "remove this key", uses=(path,)
             )

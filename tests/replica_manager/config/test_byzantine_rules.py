@@ -82,6 +82,10 @@ def test_another_mode_refuses_the_settings(tmp_path: Path, lines: str) -> None:
     assert (finding.severity, "applies only to" in finding.message) == ("error", True)
 
 
+def test_the_dissent_interval_applies_with_strict_determinism(tmp_path: Path) -> None:
+    assert examine(write(tmp_path, "[recovery]\ndissent_interval_s = 60"))[1].findings == []
+
+
 def test_every_unused_key_exists(tmp_path: Path) -> None:
     config = load(write(tmp_path))
     for section, keys in UNUSED_KEYS.items():
