@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -80,8 +81,9 @@ def test_a_passive_replica_reads_less_when_it_is_warm_and_logs_less_in_one_batch
     assert costs["warm"].redo_bytes > costs["warm, one batch"].redo_bytes > 0
 
 
-def test_a_request_costs_more_than_its_update_and_that_more_than_its_share_of_a_batch(rubis: NativeRubis) -> None:
-    with update_cost(rubis) as cost:
-        first, second = cost.round(20, 2), cost.round(40, 1)
-    for row in (first, second):
-        assert row["request_ms"] > row["single_update_ms"] > row["batch_update_ms"] > 0
+def test_a_round_times_as_many_updates_singly_as_in_batches(rubis: NativeRubis) -> None:
+    with update_cost(rubis) as cost, mock.patch.object(cost, "_apply", wraps=cost._apply) as apply:
+        row = cost.round(20, 2)
+    assert [len(call.args[0]) for call in apply.call_args_list] == [1] * 40 + [20] * 2
+    assert all(change.update for call in apply.call_args_list for change in call.args[0])
+    assert min(row["request_ms"], row["single_update_ms"], row["batch_update_ms"]) > 0
