@@ -26,6 +26,8 @@ ExtraActive = Annotated[int, Meta(ge=0, le=16)]
 Faults = Annotated[int, Meta(ge=1, le=16)]
 """Limited because every server keeps a connection to every other one."""
 ServerCount = Annotated[int, Meta(ge=0, le=16)]
+Slot = Annotated[int, Meta(ge=0, le=20)]
+"""Limited so that the default ports stay below those that Linux gives to outgoing connections."""
 Weight = Annotated[int, Meta(ge=0, le=1000)]
 CheckpointSlots = Annotated[int, Meta(ge=2, le=250)]
 MemberId = Annotated[int, Meta(ge=0, le=255)]
@@ -131,6 +133,9 @@ class CellSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     `spare resolve`."""
     servers: ServerCount = 0
     """Number of servers with `pbft` and `rebft`. 0 means `3f + 1`, the fewest that keep serving with `f` faults."""
+    slot: Slot = 0
+    """Cells that share a host need different slots and names. In a slot other than 0, the cell's units and files are
+    named after the cell, and its default ports are `1000 * slot` higher. It cannot change after the deployment."""
 
     @property
     def is_byzantine(self) -> bool:
