@@ -51,8 +51,10 @@ def complete(config: Config, path: Path) -> Config:
         tls_certificate=_absolute(config.http.tls_certificate, directory),
         tls_key=_absolute(config.http.tls_key, directory),
     )
+    files = {key: _absolute(getattr(config.front, key), directory) for key in ("certificate", "key", "acme_ca_file")}
     completed = replace(
         config,
+        front=replace(config.front, **files),
         cell=cell,
         service=service,
         http=http,

@@ -73,6 +73,10 @@ def examine(path: Path) -> tuple[Config, Report]:
         from replica_manager.config.byzantine_rules import check_byzantine  # other cells do not load it
 
         check_byzantine(config, report)
+    if report.is_given(("front",)):
+        from replica_manager.config.front_rules import check_front
+
+        check_front(config, report)
     check_values(config, report)
     check_members(config, report)
     return config, report

@@ -111,6 +111,8 @@ def _addresses(config: Config) -> Iterator[tuple[KeyPath, str, str]]:
     for key in ("address", "admin_address"):
         if text := getattr(config.gateway, key):
             yield ("gateway", key), text, ""
+    if config.front.admin_address:
+        yield ("front", "admin_address"), config.front.admin_address, "front"
 
 
 def _check_addresses(config: Config, report: Report) -> None:
@@ -155,7 +157,7 @@ def _check_chosen_addresses(config: Config, report: Report) -> None:
     except ValueError:
         return  # an id is out of range; `_check_ids` reports that
     hint = "remove this key; use `publish` to open a port of this machine to clients"
-    for path, text, _ in (one for one in _addresses(config) if one[0][0] != "gateway"):
+    for path, text, _ in (one for one in _addresses(config) if one[0][0] not in ("gateway", "front")):
         member = (MemberId.server if path[0] == "server" else MemberId.witness)(_members(config)[path[:2]].id)
         chosen = {
             "public_address": plan.public.get(member.number),

@@ -53,6 +53,8 @@ Lanes = Annotated[int, Meta(ge=0, le=64)]
 RequestSeconds = Annotated[int, Meta(ge=0, le=3600)]
 Vcpus = Annotated[int, Meta(ge=1, le=64)]
 MemoryMib = Annotated[int, Meta(ge=0, le=1 << 20)]
+Port = Annotated[int, Meta(ge=1, le=65535)]
+RouterId = Annotated[int, Meta(ge=0, le=255)]
 ProbePath = Annotated[
     str, Meta(pattern=r"^(/[!-~]{0,999})?\Z", description="at most 1000 URL characters that is empty or starts with /")
 ]
@@ -524,6 +526,49 @@ class GatewaySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     next to this file, or else the shipped description with the name of the image."""
 
 
+class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[front]`: the HTTPS address that `spare deploy` gives a cell of hosts. See docs/tasks/one-address.md."""
+
+    domains: list[str] = []
+    """The site's DNS names, for which it gets its certificate. A cell has a front if this list is not empty."""
+    address: str = ""
+    """The floating IP address, which one front host holds at a time. It must be unused, and in a network that all front
+    hosts are on. Without it, each front host listens on all its addresses, for a load balancer."""
+    hosts: list[str] = []
+    """`[user@]host` of each front host, at least two. The default is the hosts of the servers. With `pbft` and `rebft`
+    there is no default, the hosts must run no server, and `clients` in `[byzantine]` must list `gateway-0`,
+    `gateway-1` and so on, one for each host."""
+    interface: str = ""
+    """The network interface that gets `address`. By default, each host uses the one in whose network the address is."""
+    router_id: RouterId = 0
+    """The VRRP router id, which must differ from that of every other floating address on the same hosts. 0 uses the
+    last byte of `address`."""
+    https_port: Port = 443
+    """The port for HTTPS."""
+    http_port: Port = 80
+    """The port that redirects to HTTPS and answers ACME challenges."""
+    admin_address: str = ""
+    """`address:port` for `/metrics` and `/healthz` of the proxy on each front host. The default is 127.0.0.1:7380 in
+    slot 0."""
+    acme_directory: str = ""
+    """URL of the ACME directory that issues the certificate. Setting it accepts that authority's terms of service."""
+    acme_email: str = ""
+    """Contact address of the ACME account."""
+    acme_ca_file: str = ""
+    """PEM file with the authority of the ACME directory's own HTTPS certificate, if the hosts do not trust it."""
+    certificate: str = ""
+    """PEM certificate chain to use instead of ACME. `spare deploy` copies it to the front hosts."""
+    key: str = ""
+    """PEM file with the unencrypted key of `certificate`. It may be the same file."""
+    access_log: Literal["combined", "json", "off"] = "combined"
+    """Format of the access log, which goes to the journal of each front host."""
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the cell has a front."""
+        return bool(self.domains)
+
+
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """A complete configuration file. Relative paths are relative to the file, and `~/` is the home directory."""
 
@@ -564,3 +609,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Settings of the modes `pbft` and `rebft`."""
     gateway: GatewaySection = GatewaySection()
     """Where the gateway for mail, outside calls and workers runs."""
+    front: FrontSection = FrontSection()
+    """The address at which browsers reach a cell of hosts."""

@@ -440,6 +440,8 @@ def _paths(config: Config) -> Iterator[tuple[KeyPath, str]]:
     yield ("backup", "directory"), config.backup.directory
     yield ("http", "tls_certificate"), config.http.tls_certificate
     yield ("http", "tls_key"), config.http.tls_key
+    for key in ("certificate", "key", "acme_ca_file"):
+        yield ("front", key), getattr(config.front, key)
     for index, server in enumerate(config.server):
         for directory in server.storage:
             yield ("server", index, "storage"), directory

@@ -1,0 +1,86 @@
+"""Validation rules for `[front]`. Its values go into the files of other programs, so their syntax is strict."""
+
+import re
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from replica_manager.config.findings import Report
+from replica_manager.config.positions import KeyPath
+from replica_manager.config.schema import Config, FrontSection
+
+_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_DOMAIN = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*(?![0-9]+\Z){_LABEL}")
+_INTERFACE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}")
+_EMAIL = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._+-]*@[A-Za-z0-9.-]+")
+_URL = re.compile(r"https://[A-Za-z0-9._~:/\[\]-]+")
+
+
+def check_front(config: Config, report: Report) -> None:
+    """Report what would keep `spare deploy` from setting the front up."""
+    front = config.front
+    if config.cell.kind != "hosts":
+        hint = "in a one-machine cell, use `publish` and [http]"
+        report.error(("front",), "only a cell of hosts has a front", hint, uses=(("cell", "kind"),))
+        return
+    if not front.domains:
+        report.error(_key("domains"), "the front needs the site's name", 'write domains = ["NAME"]')
+    for name in front.domains:
+        if not _DOMAIN.fullmatch(name):
+            hint = "write it in lower case, without a scheme, port or wildcard; an international name begins with xn--"
+            report.error(_key("domains"), f"{name!r} is not a DNS name", hint)
+    if len(set(front.domains)) < len(front.domains):
+        report.error(_key("domains"), "a name is listed twice")
+    if front.http_port == front.https_port:
+        report.error(_key("http_port"), f"{front.http_port} is also the port for HTTPS", uses=(_key("https_port"),))
+    _check_address(front, report)
+    _check_certificate(front, report)
+    for path in (("gateway", "hosts"), ("gateway", "address"), ("gateway", "admin_address")):
+        if report.is_given(path):
+            report.error(path, "the proxies of the front are the cell's gateways", "remove this key, and see [front]")
+
+
+def _check_address(front: FrontSection, report: Report) -> None:
+    if not front.address:
+        for path in filter(report.is_given, (_key("interface"), _key("router_id"))):
+            report.warning(path, "has no effect without `address`", uses=(_key("address"),))
+        return
+    try:
+        address = ip_address(front.address)
+    except ValueError:
+        report.error(_key("address"), f"{front.address!r} is not an IP address", "write it without a port or a prefix")
+    else:
+        is_special = address.is_loopback or address.is_unspecified or address.is_multicast or address.is_link_local
+        if is_special or "%" in front.address:
+            report.error(_key("address"), f"{front.address} cannot move between hosts", "use one in their network")
+    if front.interface and not _INTERFACE.fullmatch(front.interface):
+        report.error(_key("interface"), f"{front.interface!r} is not the name of a network interface")
+
+
+def _check_certificate(front: FrontSection, report: Report) -> None:
+    directory, certificate, key = _key("acme_directory"), _key("certificate"), _key("key")
+    if bool(front.certificate) != bool(front.key):
+        given, missing = (certificate, key) if front.certificate else (key, certificate)
+        report.error(given, f"needs `{missing[-1]}`", "both may name the same file", uses=(missing,))
+    elif front.certificate and front.acme_directory:
+        report.error(certificate, "the certificate comes from `acme_directory`", "remove one of the two keys")
+    elif not front.certificate and not front.acme_directory:
+        hint = "set `acme_directory`, or `certificate` and `key`"
+        report.error(("front",), "the front has no certificate", hint, uses=(directory, certificate, key))
+    if front.acme_directory and not _is_https_url(front.acme_directory):
+        report.error(directory, f"{front.acme_directory!r} is not the https:// URL of a directory")
+    if front.acme_email and not _EMAIL.fullmatch(front.acme_email):
+        report.error(_key("acme_email"), f"{front.acme_email!r} is not a plain mail address")
+    if not front.acme_directory:
+        for path in filter(report.is_given, (_key("acme_email"), _key("acme_ca_file"))):
+            report.warning(path, "has no effect without `acme_directory`", uses=(directory,))
+
+
+def _is_https_url(text: str) -> bool:
+    try:
+        return bool(_URL.fullmatch(text) and urlsplit(text).hostname)
+    except ValueError:
+        return False
+
+
+def _key(name: str) -> KeyPath:
+    return ("front", name)
