@@ -113,6 +113,17 @@ class CellView:
         found = {one["text"]: one for one in self._reported_conditions()}
         return [one for effect in Effect for one in found.values() if one["effect"] == effect]
 
+    @property
+    def maintenance(self) -> list[str]:
+        """The planned absences of members, each as a sentence."""
+        return [one["text"] for one in self.conditions() if one["kind"] == Kind.MAINTENANCE]
+
+    @property
+    def is_in_maintenance(self) -> bool:
+        """Whether the cell is degraded, and planned work is the only reason."""
+        kinds = {one["kind"] for one in self.conditions() if one["effect"] != Effect.WARNING}
+        return self.state == "degraded" and kinds == {Kind.MAINTENANCE}
+
     def _reported_conditions(self) -> Iterable[Mapping[str, str]]:
         return (one for answer in self.answers.values() for one in answer.get("conditions", ()))
 

@@ -171,6 +171,8 @@ class Cell(Model):
     """Null in other modes. In these, everything in `servers` but `state` and `is_leader` is that server's claim."""
     outbox: Outbox | None = None
     """Null if the service does not use it, or too few servers report it."""
+    maintenance: list[str] = []
+    """The planned absences of members, each as a sentence. The cell is `degraded` meanwhile."""
 
 
 class Sample(Model):

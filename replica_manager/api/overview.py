@@ -57,6 +57,7 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         cpu=saving if config.cell.mode == "spare" else None,
         confirmed=Confirmed(**{key: facts[key] for key in Confirmed.model_fields}) if facts else None,
         outbox=Outbox(**outbox) if (outbox := view.outbox) else None,
+        maintenance=list(map(masked_text, view.maintenance)),
     )
 
 
