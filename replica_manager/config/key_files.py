@@ -15,6 +15,8 @@ OPERATORS_AUTHORITY = "operator-authority.pem"
 DEFAULT_OPERATOR = "operator.pem"
 OPERATORS = "operators"
 """The directory with one file per operator, below the key directory."""
+PROXIES = "proxies"
+"""The directory with one file per proxy of a cell with `mode = "spare"`, below the key directory."""
 REVOKED = "revoked"
 """The directory with one revocation certificate per revoked key, named `<key id>.pem`."""
 MEMBERSHIP = "membership.json"
@@ -42,6 +44,11 @@ def member_name(member: MemberId) -> str:
 def identity_uri(cell: str, member: MemberId) -> str:
     """Return the URI that identifies `member` in its certificate."""
     return f"spare://{cell}/{member_name(member)}"
+
+
+def proxy_uri(cell: str, name: str) -> str:
+    """Return the URI that identifies the proxy `name` in its certificate."""
+    return f"spare://{cell}/proxy/{name}"
 
 
 def member_files(directory: Path, member: MemberId) -> MemberFiles:

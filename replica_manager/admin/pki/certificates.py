@@ -68,14 +68,17 @@ def leaf_certificate(
     authority: x509.Certificate,
     now: datetime.datetime,
     days: float,
+    *,
+    may_serve: bool = True,
 ) -> x509.Certificate:
-    """Return a certificate for the public `key` that cannot sign others."""
+    """Return a certificate for the public `key` that cannot sign others. Without `may_serve`, it is for a client."""
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = _builder(subject, authority.subject, key, now, days)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     # libvirt refuses certificates without it: "usage does not permit key encipherment".
     builder = builder.add_extension(_key_usage(digital_signature=True, key_encipherment=True), critical=True)
-    purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+    serving = [ExtendedKeyUsageOID.SERVER_AUTH] if may_serve else []
+    purposes = x509.ExtendedKeyUsage([*serving, ExtendedKeyUsageOID.CLIENT_AUTH])
     builder = builder.add_extension(purposes, critical=False)
     builder = builder.add_extension(names, critical=False)
     # OpenSSL's strict mode requires this extension.
