@@ -33,26 +33,31 @@ chroot "$1" systemctl mask apt-daily.timer apt-daily-upgrade.timer fstrim.timer 
 
 def guest_root() -> Path:
     """Return the cached root file system, after building it if necessary. Guests must not write to it."""
+    return cached_root(RELEASE, INSTALLED, _CUSTOMIZE)
+
+
+def cached_root(release: str, packages: tuple[str, ...], customize: str) -> Path:
+    """Return a root file system with `packages`, which the shell script `customize` has then changed below `$1`."""
     cache = data_directory() / "hosts"
     cache.mkdir(parents=True, exist_ok=True)
-    root = cache / hashlib.sha256(repr((RELEASE, INSTALLED, _CUSTOMIZE)).encode()).hexdigest()[:12]
-    with (cache / "lock").open("w") as lock:
+    root = cache / hashlib.sha256(repr((release, packages, customize)).encode()).hexdigest()[:12]
+    with root.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not root.exists():
-            unfinished = cache / "unfinished"
+            unfinished = root.with_suffix(".unfinished")
             shutil.rmtree(unfinished, ignore_errors=True)
-            _build(unfinished)
+            _build(unfinished, release, packages, customize)
             unfinished.rename(root)
     return root.resolve()
 
 
-def _build(root: Path) -> None:
+def _build(root: Path, release: str, packages: tuple[str, ...], customize: str) -> None:
     command = [
-        *("unshare", "--mount", "mmdebstrap", "--variant=apt", f"--include={','.join(INSTALLED)}"),
+        *("unshare", "--mount", "mmdebstrap", "--variant=apt", f"--include={','.join(packages)}"),
         "--dpkgopt=force-unsafe-io",
-        f"--customize-hook={_CUSTOMIZE}",
+        f"--customize-hook={customize}",
         *(f"--aptopt={option}" for option in proxy_options()),
-        *(RELEASE, str(root), *(source.as_line() for source in sources_for(RELEASE))),
+        *(release, str(root), *(source.as_line() for source in sources_for(release))),
     ]
     built = subprocess.run(command, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr[-4000:]

@@ -1,6 +1,7 @@
 """Fresh Debian 12 guests with systemd as PID 1 and sshd, on a bridge without a route to anywhere else.
 
-`python -m tests.hosts.testbed alpha beta gamma` keeps guests running until Ctrl-C, for work by hand.
+`python -m tests.hosts.testbed alpha beta gamma` keeps guests running until Ctrl-C, for work by hand. With
+`--containers`, they can run domains of the driver `lxc`.
 
 The guests are systemd-nspawn containers on overlays of one root file system. The bridge, the mounts and the processes
 exist only in namespaces that belong to one test bed, so several can run at once. The kernel removes all of them when
@@ -22,6 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from tests.hosts import containers
 from tests.hosts.guest_root import guest_root
 
 ValueT = TypeVar("ValueT")
@@ -53,7 +55,7 @@ def wait_for(what: str, attempt: Callable[[], ValueT], timeout_s: float = TIMEOU
     return result
 
 
-def _child_of(pid: int) -> int:
+def child_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
 
 
@@ -66,6 +68,7 @@ class Guest:
         self._bed = bed
         self._directory = bed.directory / name
         self._process: subprocess.Popen[bytes] | None = None
+        self._controllers: list[Path] = []
         for part in ("upper", "work", "root", "state"):
             (self._directory / part).mkdir(parents=True)
         network = f"[Match]\nName=host0\n[Network]\nAddress={address}/24\nLinkLocalAddressing=no\n"
@@ -82,10 +85,19 @@ class Guest:
         path.write_text(text)
         path.chmod(mode)
 
+    def allow_containers(self) -> None:
+        """Let the guest run domains of the driver `lxc`, from its next boot on."""
+        self._seed("etc/container-mounts", containers.mount_script())
+        self._seed("etc/systemd/system/container-mounts.service", containers.UNIT)
+        self._seed("etc/systemd/system/sysinit.target.d/containers.conf", "[Unit]\nWants=container-mounts.service\n")
+        self._controllers = [
+            group / f"{self._bed.directory.name}-{self.name}" for group in containers.own_groups().values()
+        ]
+
     def power_on(self) -> None:
         """Start booting; `wait_until_up` waits for the end."""
         assert self._process is None
-        groups = [group / self.name for group in self._bed.cgroups]
+        groups = [group / self.name for group in self._bed.cgroups] + self._controllers
         # Only /var/lib/spare is synced. A volatile overlay leaves a mark that prevents the next mount.
         shutil.rmtree(self._directory / "work/work", ignore_errors=True)
         layers = f"lowerdir={self._bed.root},upperdir=upper,workdir=work,volatile"
@@ -95,6 +107,7 @@ class Guest:
             # The disks of domains may be overlays, whose upper layer cannot be on another overlay.
             f"--bind={self._directory}/state:/var/lib/spare",
             f"--bind-ro={self._bed.shared}:/mnt",
+            *(["--bind=/dev/fuse"] if self._controllers else []),  # libvirt emulates /proc/meminfo with it
         ]
         script = [f"cd {shlex.quote(str(self._directory))}", f"mount -t overlay overlay -o {layers} root"]
         for group in groups:
@@ -145,14 +158,16 @@ class Guest:
 
     def _end(self, number: int) -> None:
         assert self._process is not None
-        os.kill(_child_of(_child_of(self._process.pid)), number)  # nsenter, nspawn, systemd
-        self._process.wait(TIMEOUT_S)
+        os.kill(child_of(child_of(self._process.pid)), number)  # nsenter, nspawn, systemd
+        self.reap()
         self._process = None
 
     def reap(self) -> None:
         """Wait for the guest's processes, which end with the test bed."""
         if self._process is not None:
-            self._process.wait(TIMEOUT_S)
+            wait_for(f"{self.name} to stop", lambda: containers.thaw(self._controllers) or not self.is_on)
+        for group in self._controllers:
+            _remove_cgroup(group)
 
     def ssh(self, script: str) -> list[str]:
         """Return the command line that runs a shell script in the guest as root."""
@@ -206,14 +221,20 @@ class Bed:
             "BatchMode yes\nConnectTimeout 20\nKexAlgorithms curve25519-sha256\nLogLevel ERROR\n"
         )
 
-    def start(self, *names: str) -> list[Guest]:
+    def start(self, *names: str, with_containers: bool = False) -> list[Guest]:
         """Boot fresh guests, each at an address that no guest has had before. A name has at most 12 characters."""
         for name in names:
-            self.guests[name] = Guest(self, name, f"{SUBNET}.{self._next_host}")
-            self._next_host += 1
+            self.guests[name] = Guest(self, name, self.next_address())
+            if with_containers:
+                self.guests[name].allow_containers()
         guests = [self.guests[name] for name in names]
         self.power_on(*guests)
         return guests
+
+    def next_address(self) -> str:
+        """Return an address that no guest has had before."""
+        self._next_host += 1
+        return f"{SUBNET}.{self._next_host - 1}"
 
     def power_on(self, *guests: Guest) -> None:
         """Boot guests at the same time, and wait for all."""
@@ -248,7 +269,7 @@ def open_bed() -> Iterator[Bed]:
             subprocess.Popen(unshare, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
         )
         assert holder.stdout.readline() == b"ready\n", "the test bed needs root"
-        bed = Bed(directory, _child_of(holder.pid), cgroups, root)
+        bed = Bed(directory, child_of(holder.pid), cgroups, root)
         try:
             yield bed
         finally:
@@ -265,8 +286,9 @@ def _remove_cgroup(group: Path) -> None:
 def main() -> None:
     """Keep the named guests running until Ctrl-C or SIGTERM."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    names = [word for word in sys.argv[1:] if word != "--containers"]
     with contextlib.suppress(KeyboardInterrupt), open_bed() as bed:
-        for guest in bed.start(*sys.argv[1:]):
+        for guest in bed.start(*names, with_containers="--containers" in sys.argv):
             print(f"{guest.name}: {guest.address}")
         print(f"run a command on the bridge: {shlex.join(bed.enter)} COMMAND")
         print(f"log in: {shlex.join(bed.enter)} ssh -F {bed.ssh_config} ADDRESS")
