@@ -128,6 +128,10 @@ class Report(Struct, frozen=True, kw_only=True):
     uptime_s: Amount = 0
     counters: Annotated[dict[Name, Amount], Meta(max_length=100)] = {}
     outbox: Outbox | None = None
+    last_backup_s: Amount | None = None
+    last_restore_test_s: Amount | None = None
+    archive_pushed_s: Amount | None = None
+    archive_gap_s: Amount | None = None
 
 
 class Explanation(Struct, frozen=True):

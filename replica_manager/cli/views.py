@@ -5,6 +5,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from replica_manager.admin.backups.ages import backup_ages
 from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.trusted import merged_recovery, recovery_text, roll_out_text
@@ -48,6 +49,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "trouble": trouble_lines(view),
         "domains": view.domains(),
         "outbox": view.outbox,
+        "backup": backup_ages(view, time.time())._asdict(),
         **({"confirmed": view.newest, "version": None} if view.verdict else {}),
     }
 
@@ -78,6 +80,8 @@ def status_tables(view: CellView, *, is_all: bool = False) -> Any:
     if outbox := view.outbox:
         used = f"{bytes_text(outbox['used_bytes'])} of {bytes_text(outbox['bytes_max'])}"
         parts.append(paragraph(f"outbox: {outbox['waiting']} waiting, {outbox['failed']} failed, {used}"))
+    if view.answers and (backups := backup_ages(view, time.time()).text):
+        parts.append(paragraph(backups))
     parts += [Text(), server_table(view)]
     if view.answers:
         parts += [Text(), domain_table(view, is_all=is_all)]

@@ -10,8 +10,16 @@ from msgspec.structs import replace
 from agreement.identifiers import MemberId
 from images.manifest import stored_image_name
 from replica_manager.config.address_plan import AddressPlan, Endpoint, plan_addresses
+from replica_manager.config.backup_rules import is_remote
 from replica_manager.config.findings import Report
-from replica_manager.config.schema import CellSection, Config, HypervisorSection, ServerSection, WitnessSection
+from replica_manager.config.schema import (
+    BackupSection,
+    CellSection,
+    Config,
+    HypervisorSection,
+    ServerSection,
+    WitnessSection,
+)
 from replica_manager.protocol.modes import mode_of
 from replica_manager.system.directories import shared_directory
 
@@ -60,7 +68,7 @@ def complete(config: Config, path: Path) -> Config:
         http=http,
         hypervisor=hypervisor,
         alarm=replace(config.alarm, command=_complete_command(config.alarm.command, directory)),
-        backup=replace(config.backup, directory=_absolute(config.backup.directory, directory)),
+        backup=_complete_backup(config.backup, directory),
         server=[_complete_server(server, config, cell, directory) for server in _servers(config)],
         witness=_witnesses(config, cell),
         path=path.resolve(),
@@ -191,6 +199,11 @@ def _volatile_root() -> str:
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
     in_memory = {fields[1] for fields in mounts if fields[2] == "tmpfs"}
     return "/dev/shm" if "/run" not in in_memory and "/dev/shm" in in_memory else "/run"  # noqa: S108
+
+
+def _complete_backup(rules: BackupSection, directory: Path) -> BackupSection:
+    repository = rules.repository if is_remote(rules.repository) else _absolute(rules.repository, directory)
+    return replace(rules, directory=_absolute(rules.directory, directory), repository=repository)
 
 
 def _absolute(path: str, directory: Path) -> str:

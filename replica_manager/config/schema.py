@@ -295,6 +295,20 @@ class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Also keep the last backup of each day (UTC), for this many days. Days without a backup do not count."""
     keep_weekly: Span = 4
     """Also keep the last backup of each week, for this many weeks."""
+    repository: str = ""
+    """A restic repository that takes the place of `directory`, such as `sftp:user@host:/srv/shop` or a path. Its
+    secrets are in the directory `backup-keys` next to this file. See docs/tasks/back-up-off-site.md."""
+    archive_interval_s: Span = 60
+    """With `repository`: time between two uploads of the newest updates, and so about the writes that are lost with all
+    hosts. 0 archives no updates, so that a restore can only return to a backup."""
+    archive_bytes_max: Bytes = 1024 * 1024 * 1024
+    """Space in each server's `state_dir` for updates that wait for their upload. Beyond it, the oldest are dropped, and
+    the archive gets a gap."""
+
+    @property
+    def is_archiving(self) -> bool:
+        """Whether the servers keep their stable updates for the repository."""
+        return bool(self.repository and self.archive_interval_s)
 
 
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 
 from images.typed_text import hidden_character
+from replica_manager.config.backup_rules import check_backup
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
@@ -69,6 +70,7 @@ def check_values(config: Config, report: Report) -> None:
     check_unused(config, report)
     check_request_size(config, report)
     check_http(config, report)
+    check_backup(config, report)
 
 
 def _check_mode(config: Config, report: Report) -> None:
@@ -438,6 +440,7 @@ def _paths(config: Config) -> Iterator[tuple[KeyPath, str]]:
     yield ("service", "record"), config.service.record
     yield ("hypervisor", "image_dir"), config.hypervisor.image_dir
     yield ("backup", "directory"), config.backup.directory
+    yield ("backup", "repository"), config.backup.repository
     yield ("http", "tls_certificate"), config.http.tls_certificate
     yield ("http", "tls_key"), config.http.tls_key
     for key in ("certificate", "key", "acme_ca_file"):

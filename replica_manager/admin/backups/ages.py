@@ -1,0 +1,73 @@
+"""How old a cell's last backup is, and how far its archive lags, according to its servers."""
+
+from typing import NamedTuple
+
+from replica_manager.admin.cell_view import CellView
+from replica_manager.protocol.health import span_text
+
+FUTURE_S = 300
+"""A time that is further ahead comes from a wrong clock, and does not count."""
+BACKUP_MARGIN_S = 3 * 3600
+ARCHIVE_MARGIN_S = 600
+"""The same delays as in the alerts."""
+GAP_SHOWN_S = 86_400
+
+
+class BackupAges(NamedTuple):
+    """Ages in seconds. None means that no server knows of such an event."""
+
+    interval_s: int
+    """0 if the cell file schedules no backups."""
+    backup_age_s: float | None
+    restore_test_age_s: float | None
+    archive_interval_s: int
+    """0 if updates are not archived."""
+    archive_age_s: float | None
+    """The repository has every write that is older than this."""
+    gap_age_s: float | None
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether a scheduled backup is missing."""
+        return _is_late(self.backup_age_s, self.interval_s, BACKUP_MARGIN_S)
+
+    @property
+    def text(self) -> str:
+        """One line for `spare status`; empty if the cell neither has nor schedules a backup."""
+        if not self.interval_s and self.backup_age_s is None:
+            return ""
+        parts = [f"last backup: {_ago(self.backup_age_s)}{', overdue' * self.is_overdue}"]
+        parts.append(f"test restore: {_ago(self.restore_test_age_s)}")
+        if self.archive_interval_s:
+            is_late = _is_late(self.archive_age_s, self.archive_interval_s, ARCHIVE_MARGIN_S)
+            parts.append(f"updates archived: {_ago(self.archive_age_s)}{', overdue' * is_late}")
+        if self.gap_age_s is not None and self.gap_age_s < GAP_SHOWN_S:
+            parts.append(f"gap in the archive: {_ago(self.gap_age_s)}")
+        return "  ".join(parts)
+
+
+def backup_ages(view: CellView, now_s: float) -> BackupAges:
+    """Return the ages at the Unix time `now_s`. Servers that may lie cannot make a backup look newer than it is."""
+    liars_max, rules = view.verdict.needed - 1 if view.verdict else 0, view.config.backup
+
+    def age_s(key: str) -> float | None:
+        times_s = [one[key] for one in view.answers.values() if one.get(key) and one[key] < now_s + FUTURE_S]
+        confirmed = sorted(times_s, reverse=True)[liars_max:]
+        return round(max(0.0, now_s - confirmed[0]), 1) if confirmed else None
+
+    return BackupAges(
+        rules.interval_s if rules.directory or rules.repository else 0,
+        age_s("last_backup_s"),
+        age_s("last_restore_test_s"),
+        rules.archive_interval_s if rules.is_archiving else 0,
+        age_s("archive_pushed_s"),
+        age_s("archive_gap_s"),
+    )
+
+
+def _is_late(age_s: float | None, interval_s: int, margin_s: int) -> bool:
+    return bool(interval_s) and age_s is not None and age_s > interval_s + margin_s
+
+
+def _ago(age_s: float | None) -> str:
+    return "never" if age_s is None else f"{span_text(round(age_s) * 1_000_000)} ago"
