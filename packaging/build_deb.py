@@ -152,6 +152,8 @@ def _add_integration(tree: Tree, epoch: int) -> None:
         tree.write(f"lib/systemd/system/{unit.name}", unit.read_text())
         if unit.suffix == ".service" and unit.name != "spare-server@.service":
             tree.write(f"lib/systemd/system/{unit.name}.d/confined.conf", (HERE / "systemd/confined.conf").read_text())
+    shared = HERE / "systemd/site-certificate.conf"
+    tree.write(f"lib/systemd/system/spare-haproxy@.service.d/{shared.name}", shared.read_text())
     (tree.root / "etc/spare/proxy-keys").mkdir(parents=True, mode=0o700)
     for shell, name in COMPLETIONS.items():
         tree.write(name, tree.python("-m", "replica_manager", "completion", shell))

@@ -66,6 +66,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
         "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
         "keys": _Lazy(".keys", "keys", "Create and renew keys and certificates."),
+        "certificate": _Lazy(".certificate", "certificate", "Show or renew the site's HTTPS certificate."),
         "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),
         "disks": _Lazy(".disks", "disks", "List and prune disks and logs that are set aside."),
     },

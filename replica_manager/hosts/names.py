@@ -16,10 +16,14 @@ PORTS_PER_SLOT = 1000
 
 CELL_UNITS: tuple[str, ...] = (
     # One entry per template, with `{}` for the cell's name. `spare undeploy` stops them in this order.
+    "spare-certificate@{}.timer",
+    "spare-certificate@{}.service",
     "spare-gateway@{}.service",
 )
 CELL_DIRECTORIES: tuple[str, ...] = (
     # What these units keep outside of `HostNames.directory`. `spare undeploy` deletes it, so it must not be data.
+    "/var/lib/private/spare-haproxy/{}",
+    "/var/lib/spare-haproxy/{}",
     "/var/lib/private/spare-gateway/{}",
     "/var/lib/spare-gateway/{}",
 )

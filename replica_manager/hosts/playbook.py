@@ -74,6 +74,14 @@ def run_gateway_tasks(
     return _play("gateway.yml", {"gateway": (host.name, host)}, values, request, options, report).has_lines
 
 
+def run_certificate_tasks(
+    host: Host, layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
+) -> None:
+    """Act on the site's certificate on `host` as `layout` says; raises as `run_role`."""
+    values = {"certificate": {key: _literal(value) for key, value in layout.items()}, "certificate_files": files}
+    _play("certificate.yml", {"front": (host.name, host)}, values, request, options, report)
+
+
 def _play(
     playbook: str, hosts: _Hosts, values: Mapping[str, Any], request: Request, options: Options, report: Report
 ) -> "_Progress":

@@ -42,7 +42,7 @@ NEED_NO_RUNNING_CELL = {
     *(f"service {name}" for name in ("check", "get", "migrate", "new", "rehearse", "shell")),
     *("keys init", "keys issue", "keys operator list"),
 }
-ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy"}
+ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy", "certificate keep"}
 HAVE_THEIR_OWN_TESTS = {
     *("image approve", "image revoke"),  # approvals need a driver that boots images
     *("deploy", "server replace", "witness replace"),  # these need SSH

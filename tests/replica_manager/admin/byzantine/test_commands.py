@@ -36,6 +36,7 @@ WORKS = """
     server join, server replace, server run, service dump, service import, state export, state import, status, topology
 """
 USES_NO_CELL = """
+    certificate keep,
     completion, doctor, image build, image keygen, init, service check, service get, service migrate, service new,
     service rehearse, service shell, state show, version
 """
