@@ -21,6 +21,8 @@ from images.manifest import file_digest
 FIRST_USER: Final = 0x7000_0000
 """The host uid and gid that map to root in a container. The next 65535 ids map to its other users.
 
+Each further slot of a host, and thus each further cell, has the next 65536 ids.
+
 These ids own nothing else on the host. They start just above the range that systemd-nspawn uses for its containers
 (524288 to 1879048191).
 """
@@ -30,8 +32,10 @@ _FINGERPRINT: Final = "fingerprint"
 _UNPACK_TIMEOUT_S: Final = 1800.0
 
 
-def container_root(catalog: Catalog, image: Image) -> Path:
+def container_root(catalog: Catalog, image: Image, slot: int = 0) -> Path:
     """Return the unpacked root file system of `image`. The first call unpacks it, which takes seconds.
+
+    Its owners are the `USER_COUNT` ids of `slot`. A catalog must always be used with the same slot.
 
     The archive is checked against its digest before it is unpacked. Later calls compare a fingerprint of every file's
     metadata (inode, size, owner, mode, mtime and ctime), which any write changes. This does not protect against someone
@@ -44,7 +48,8 @@ def container_root(catalog: Catalog, image: Image) -> Path:
         ImageCorrupt: the archive is damaged, or the unpacked tree no longer matches it.
         BuildFailed: the archive cannot be unpacked.
     """
-    return _root(catalog, image, catalog.directory / CONTAINERS_DIRECTORY / image.image_id, FIRST_USER)
+    place = catalog.directory / CONTAINERS_DIRECTORY / image.image_id
+    return _root(catalog, image, place, FIRST_USER + slot * USER_COUNT)
 
 
 def sandbox_root(catalog: Catalog, image: Image) -> Path:
@@ -131,7 +136,7 @@ def _unpacked(image: Image, place: Path, first_user: int) -> Iterator[Path]:
         root.mkdir()
         _run("tar", "--extract", "--file", str(archive), "--directory", str(root), "--numeric-owner", "--same-owner")
         if first_user:
-            _shift_owners(root)
+            _shift_owners(root, first_user)
         yield unfinished
     except OSError as error:
         hint = "Containers need root." if os.geteuid() else ""
@@ -140,7 +145,7 @@ def _unpacked(image: Image, place: Path, first_user: int) -> Iterator[Path]:
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
-def _shift_owners(root: Path) -> None:
+def _shift_owners(root: Path, first_user: int) -> None:
     done: set[int] = set()
     for name, status in _walk(root):
         if status.st_ino in done:
@@ -151,7 +156,7 @@ def _shift_owners(root: Path) -> None:
                 f"{name} belongs to {status.st_uid}:{status.st_gid}, but ids in a container must be below {USER_COUNT}."
             )
         path = root / name
-        os.chown(path, FIRST_USER + status.st_uid, FIRST_USER + status.st_gid, follow_symlinks=False)
+        os.chown(path, first_user + status.st_uid, first_user + status.st_gid, follow_symlinks=False)
         if not stat.S_ISLNK(status.st_mode):
             path.chmod(stat.S_IMODE(status.st_mode))  # Changing the owner cleared the set-user-ID bit.
 

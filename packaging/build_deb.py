@@ -31,11 +31,12 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 ENVIRONMENT = "usr/lib/spare/package"
-"""A virtual environment. `debian/postinst` explains why processes run from a copy of it."""
+"""A virtual environment. `debian/add-release` explains why processes run from a copy of it."""
 LIBRARIES = f"lib/python{PYTHON}/site-packages"
 DOCUMENTS = f"usr/share/doc/{DISTRIBUTION}"
 FROM_DEBIAN = ("libvirt-python",)
 ROLE = "replica_manager/hosts/ansible/roles/spare"
+PER_SLOT = ("spare-renew", "spare-backup")
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/spare",
     "zsh": "usr/share/zsh/vendor-completions/_spare",
@@ -85,6 +86,7 @@ def build(version: str, output: Path) -> Path:
         tree = Tree(Path(directory) / "root")
         bundled = _bundled()
         _add_code(tree, version, Path(directory))
+        tree.write(f"{ENVIRONMENT}/version", f"{debian_version}\n")  # `spare deploy` compares the releases of cells
         _add_libraries(tree, bundled)
         _add_integration(tree, epoch)
         _add_documents(tree, bundled, debian_version, epoch)
@@ -110,7 +112,8 @@ def _add_code(tree: Tree, version: str, scratch: Path) -> None:
     (tree.root / ENVIRONMENT / "bin").mkdir()
     (tree.root / ENVIRONMENT / "bin/python3").symlink_to(f"/usr/bin/python{PYTHON}")
     tree.write("usr/bin/spare", (HERE / "debian/spare").read_text(), 0o755)
-    tree.write("usr/lib/spare/prune-releases", (HERE / "debian/prune-releases").read_text(), 0o755)
+    for script in ("add-release", "prune-releases"):
+        tree.write(f"usr/lib/spare/{script}", (HERE / "debian" / script).read_text(), 0o755)
     # The wrapper needs only the standard library. Domains and adapters import it with Debian's python3.
     tree.link("usr/lib/python3/dist-packages/exec_wrapper", f"usr/lib/spare/current/{LIBRARIES}/exec_wrapper")
 
@@ -147,11 +150,21 @@ def _add_libraries(tree: Tree, bundled: list[metadata.Distribution]) -> None:
     _run("strip", "--strip-unneeded", *map(str, tree.libraries.rglob("*.so")))
 
 
-def _add_integration(tree: Tree, epoch: int) -> None:
+def _units() -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each unit. Those in `PER_SLOT` are also made templates for the other slots."""
     for unit in (HERE / "systemd").glob("spare-*"):
-        tree.write(f"lib/systemd/system/{unit.name}", unit.read_text())
-        if unit.suffix == ".service" and unit.name != "spare-server@.service":
-            tree.write(f"lib/systemd/system/{unit.name}.d/confined.conf", (HERE / "systemd/confined.conf").read_text())
+        yield unit.name, (text := unit.read_text())
+        if unit.stem in PER_SLOT:
+            text = text.replace("/etc/spare/cell.toml", "/etc/spare/cells/%i/cell.toml")
+            text = text.replace(f"/etc/default/{unit.stem}", f"/etc/default/{unit.stem}@%i")
+            yield f"{unit.stem}@{unit.suffix}", re.sub("(?m)^Description=.*", r"\g<0> (%i)", text)
+
+
+def _add_integration(tree: Tree, epoch: int) -> None:
+    for name, text in _units():
+        tree.write(f"lib/systemd/system/{name}", text)
+        if name.endswith(".service") and name != "spare-server@.service":
+            tree.write(f"lib/systemd/system/{name}.d/confined.conf", (HERE / "systemd/confined.conf").read_text())
     shared = HERE / "systemd/site-certificate.conf"
     tree.write(f"lib/systemd/system/spare-haproxy@.service.d/{shared.name}", shared.read_text())
     (tree.root / "etc/spare/proxy-keys").mkdir(parents=True, mode=0o700)

@@ -10,7 +10,9 @@ from replica_manager.cli.root import spare
 from replica_manager.system.release import release
 
 FILES = {
-    "/etc/spare/cell.toml": "The cell file that the systemd units use.",
+    "/etc/spare/cell.toml": "The cell file of the cell in slot 0.",
+    "/etc/spare/cells/NAME": "The files of one cell. In another slot than 0, they include its cell file.",
+    "/usr/lib/spare/cells/NAME": "On a host with several cells: a link to the release of that cell.",
     "/etc/default/spare-proxy, spare-dashboard, spare-renew, spare-backup": "ARGUMENTS=... sets the unit's options.",
     "/etc/spare/gateway": "The gateway's rules and secrets. spare deploy writes them.",
     "/etc/spare/proxy-keys": "With pbft and rebft: membership.json, authority.crt and the files in signing/CLIENT.",

@@ -57,7 +57,8 @@ def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
     for unit in units:
         unit.write_text(unit.read_text().replace("=/usr/bin/spare", f"={root}/usr/bin/spare"))
     names = [unit.name.replace("@.", "@0.") for unit in units]
-    assert len(names) == len(list(UNITS.glob("spare-*")))
+    templates = {f"spare-{job}@.{kind}" for job in ("renew", "backup") for kind in ("service", "timer")}
+    assert {unit.name for unit in units} == {unit.name for unit in UNITS.glob("spare-*")} | templates
     assert output("systemd-analyze", "verify", "--man=no", *names, SYSTEMD_UNIT_PATH=f"{tmp_path}/system:") == ""
 
 
@@ -74,6 +75,8 @@ def test_the_command_of_a_unit_exists_with_its_options(name: str) -> None:
     text = (UNITS / name).read_text()
     (line,) = re.findall(r"^ExecStart=/usr/bin/spare (.*)", text, re.MULTILINE)
     defaults = "".join(re.findall(r'^Environment="ARGUMENTS=(.*)"', text, re.MULTILINE))
+    for variable, value in re.findall(r"(\w+)=(\S+)", " ".join(re.findall(r"(?m)^Environment=(\w.*)", text))):
+        line = line.replace(f"${{{variable}}}", value)
     words = shlex.split(line.replace("%i", "0").replace("$ARGUMENTS", defaults))
     command = spare
     while isinstance(command, click.Group):

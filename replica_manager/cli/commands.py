@@ -201,9 +201,13 @@ def _join_on_host(config: "Config", server: int, options: "Options", limit_s: fl
     from replica_manager.admin.maintenance import wait_until_joined
     from replica_manager.hosts.deployment import start_member
     from replica_manager.hosts.errors import DeployError
+    from replica_manager.hosts.names import HostNames
     from replica_manager.protocol.control_errors import AccessDenied, ControlError, ProcessError
 
-    member, by_hand = MemberId.server(server), f"start it on its host: systemctl start spare-server@{server}"
+    member = MemberId.server(server)
+    by_hand = (
+        f"start it on its host: systemctl start {HostNames.of(config).member_unit(member).removesuffix('.service')}"
+    )
     status = ask_status(config, member)
     if isinstance(status, ControlError):
         if is_local(config, member):

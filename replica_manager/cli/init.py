@@ -8,7 +8,7 @@ import click
 from images.recipe import recipe_names
 from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import choice_option, driver_option
+from replica_manager.cli.options import choice_option, driver_option, number_option
 
 
 @click.command()
@@ -31,8 +31,15 @@ from replica_manager.cli.options import choice_option, driver_option
     "--mode", ["spare", "pbft", "rebft"], default="spare", help="pbft and rebft also tolerate a host that lies."
 )
 @click.option("--expose-metrics", is_flag=True, help="Serve /metrics and /healthz to other machines, without a login.")
+@number_option("--slot", click.IntRange(0, 20), default=0, help="Cells on the same hosts need different slots.")
 def init(
-    directory: Path, service: str, driver: str, hosts: tuple[str, ...], expose_metrics: bool, mode: str = "spare"
+    directory: Path,
+    service: str,
+    driver: str,
+    hosts: tuple[str, ...],
+    expose_metrics: bool,
+    mode: str = "spare",
+    slot: int = 0,
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
@@ -44,7 +51,10 @@ def init(
         raise DeployError("--hosts names no host", "omit the option for a cell on this machine")
     if expose_metrics and not hosts:
         raise click.UsageError("--expose-metrics needs --hosts")
-    for path in create_cell(directory, service, driver, [Host.parse(word) for word in words], expose_metrics, mode):
+    if slot and not hosts:
+        raise click.UsageError("--slot needs --hosts")
+    members = [Host.parse(word) for word in words]
+    for path in create_cell(directory, service, driver, members, expose_metrics, mode, slot):
         click.echo(f"created {path}")
     build = f"spare image build {'.' if service in template_names() else service}"
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")

@@ -1,5 +1,6 @@
 """Options that many commands share."""
 
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,8 +24,14 @@ class Settings:
 
     @property
     def path(self) -> Path:
-        """The configuration file."""
-        return self.config_path or Path(DEFAULT_FILE)
+        """The configuration file: the named one, else that in the working directory, else that of this host.
+
+        Raises:
+            UsageError: this host has several cells, or not the one that the environment names.
+        """
+        if self.config_path is not None or os.path.lexists(DEFAULT_FILE):
+            return self.config_path or Path(DEFAULT_FILE)
+        return _installed_file() or Path(DEFAULT_FILE)
 
     def load(self, *, suits_every_mode: bool = False) -> "Config":
         """Return the configuration. A member passes `suits_every_mode`, so that it does not load the check.
@@ -39,6 +46,22 @@ class Settings:
         if not suits_every_mode:
             require_applicable(config.cell.mode)
         return config
+
+
+def _installed_file() -> Path | None:
+    from replica_manager.hosts.installed import installed_cells
+    from replica_manager.hosts.names import CELL_VARIABLE
+
+    # A command that logs in to the hosts needs the workstation's file. It must not take a copy in the wrong directory.
+    context = click.get_current_context(silent=True)
+    if context is not None and "ssh_config" in context.params:
+        return None
+    cells, chosen = installed_cells(), os.environ.get(CELL_VARIABLE, "")
+    if chosen in cells or (not chosen and len(cells) <= 1):
+        return cells.get(chosen) or next(iter(cells.values()), None)
+    problem = f"this host has no cell {chosen}" if chosen else "this host has several cells"
+    choices = "".join(f"\n  -c {path} for the cell {name}" for name, path in cells.items())
+    raise click.UsageError(f"{problem}; name a cell file with -c, or a cell with {CELL_VARIABLE}{choices}")
 
 
 def require_applicable(mode: "ModeName") -> None:

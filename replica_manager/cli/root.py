@@ -196,7 +196,8 @@ def _report(error: Exception) -> ExitCode:
 def spare(ctx: click.Context, debug: bool) -> None:
     """Byzantine fault tolerance for an existing service, at nearly the cost of crash tolerance.
 
-    One file describes a cell. Name it with -c or SPARE_CONFIG; the default is spare.toml in the working directory.
+    One file describes a cell. Name it with -c or SPARE_CONFIG; the default is spare.toml in the working directory,
+    or else, on a host of a cell, that cell's file.
     `spare COMMAND --help` describes a command.
     """
     ctx.ensure_object(Settings)

@@ -1,11 +1,18 @@
 """The listening addresses of a cell's members. Does no I/O."""
 
+import re
+
 from agreement.identifiers import MemberId
 from replica_manager.config.schema import Config, ServerSection, WitnessSection
 from replica_manager.protocol.addresses import Address, parse_address
 
 MANAGEMENT_PORT_OFFSET = 100
 """On hosts, the default management port of a member is this much higher than its private port."""
+
+
+def is_host_name(host: str) -> bool:
+    """Return whether the host of an address is a name that may stand for another machine."""
+    return not re.fullmatch(r"[0-9.]+|.*:.*|(.*\.)?localhost\.?", host)
 
 
 def private_addresses(config: Config) -> dict[MemberId, Address]:

@@ -29,6 +29,7 @@ ServerCount = Annotated[int, Meta(ge=0, le=16)]
 Slot = Annotated[int, Meta(ge=0, le=20)]
 """Limited so that the default ports stay below those that Linux gives to outgoing connections."""
 Weight = Annotated[int, Meta(ge=0, le=1000)]
+SliceWeight = Annotated[int, Meta(ge=1, le=10_000)]
 CheckpointSlots = Annotated[int, Meta(ge=2, le=250)]
 MemberId = Annotated[int, Meta(ge=0, le=255)]
 Milliseconds = Annotated[int, Meta(ge=1, le=86_400_000)]
@@ -309,6 +310,22 @@ class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     def is_archiving(self) -> bool:
         """Whether the servers keep their stable updates for the repository."""
         return bool(self.repository and self.archive_interval_s)
+
+
+class ResourcesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[resources]`: what a cell's members and domains may use together on each host. See docs/tasks/share-hosts.md."""
+
+    cpu_weight: SliceWeight = 100
+    """The cell's share of busy processors, relative to the weights of the other cells on the host."""
+    cpu_percent_max: Span = 0
+    """CPU time, in percent of one processor, even if the host is idle. 0 means no limit."""
+    memory_mib_max: MemoryMib = 0
+    """Memory in MiB, including the page cache. Beyond it, the kernel kills a process of this cell. 0 means no limit."""
+    io_weight: SliceWeight = 100
+    """The cell's share of a busy disk. It applies only to disks with the scheduler `bfq` or with `io.cost`."""
+    disk_mib_per_s_max: MemoryMib = 0
+    """MiB per second that may be read from each disk with `state_dir` or `storage`, and as many that may be written.
+    0 means no limit."""
 
 
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
@@ -625,3 +642,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Where the gateway for mail, outside calls and workers runs."""
     front: FrontSection = FrontSection()
     """The address at which browsers reach a cell of hosts."""
+    resources: ResourcesSection = ResourcesSection()
+    """What the cell may use of each host."""

@@ -17,9 +17,10 @@ from replica_manager.config.loader import examine
 from replica_manager.config.member_rules import OWN_ADDRESSES
 from replica_manager.config.schema import CellSection, Config, ServerSection, WitnessSection
 from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.names import DATA_DIRECTORY as DATA_DIRECTORY
+from replica_manager.hosts.names import HostNames
 from replica_manager.protocol.addresses import Address, parse_address
 
-DATA_DIRECTORY = "/var/lib/spare"
 PUBLIC_PORT, FRAMED_PORT, PRIVATE_PORT = 7700, 7701, 7800
 ADMIN_PORTS = {"server": 7300, "witness": 7350}
 _USER = re.compile(r"\w[\w.@-]*", re.ASCII)
@@ -67,7 +68,7 @@ def title(member: MemberId) -> str:
     return f"{'server' if member.is_server else 'witness'} {member.number}"
 
 
-def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> str:
+def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False, slot: int = 0) -> str:
     """Turn the text of a new one-machine cell into that of a cell on `hosts`.
 
     The first `f + 1` get the servers; with `pbft` and `rebft`, all do.
@@ -82,6 +83,7 @@ def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> s
         raise DeployError(f"the host {repeated} is listed twice", "each member needs a host of its own")
     values = tomlkit.parse(text).unwrap()
     name = values["cell"]["name"]
+    own = HostNames(name, slot)
     model = fault_model(CellSection(name=name, mode=values["cell"].get("mode", "spare")))
     step = model.members_per_fault
     f, extra = divmod(len(hosts) - 1, step)
@@ -96,8 +98,9 @@ def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> s
         count, size = f + 1, f" It cannot change later.\nf = {f}"
     is_http = values["service"].get("listen") == "http" and not model.has_proxy
     cell = f'name = "{name}"\nkind = "hosts"\n# Simultaneous faults to tolerate.{size}\n'
+    cell += f"# Cells on the same hosts need different slots. It cannot change later.\nslot = {slot}\n" if slot else ""
     text = text.replace(f'name = "{name}"\n', f'{cell}state_dir = "{DATA_DIRECTORY}/{name}"\n', 1)
-    text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{DATA_DIRECTORY}/images"\n', 1)
+    text = text.replace("[hypervisor]\n", f'[hypervisor]\nimage_dir = "{own.default_image_dir}"\n', 1)
     text = f"# A cell on {len(hosts)} hosts. Run `spare deploy` after each change.\n" + text.partition("\n")[2]
     callers = "Proxies" if model.has_proxy else "Clients"
     text += f"\n# {callers} connect to public_address, and members to private_address.\n"
@@ -107,10 +110,10 @@ def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False) -> s
     )
     for number, host in enumerate(hosts[:count]):
         ports = {"public": PUBLIC_PORT, **({"framed": FRAMED_PORT} if is_http else {}), "private": PRIVATE_PORT}
-        text += _section("server", number, host, ports, exposes_metrics)
+        text += _section("server", number, host, ports, exposes_metrics, own)
     text += "\n# A witness runs no domain, so a small host is enough." if hosts[count:] else ""
     for number, host in enumerate(hosts[count:]):
-        text += _section("witness", number, host, {"private": PRIVATE_PORT}, exposes_metrics)
+        text += _section("witness", number, host, {"private": PRIVATE_PORT}, exposes_metrics, own)
     _require_valid(text)
     return text
 
@@ -169,11 +172,11 @@ def is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address.partition("%")[0]).is_loopback
 
 
-def _section(kind: str, number: int, host: Host, ports: dict[str, int], exposes_metrics: bool) -> str:
+def _section(kind: str, number: int, host: Host, ports: dict[str, int], exposes_metrics: bool, own: HostNames) -> str:
     lines = [f"[[{kind}]]", f"id = {number}", f'host = "{host.name}"', *([f'ssh = "{host}"'] if host.user else [])]
-    lines += [f'{key}_address = "{Address(host.name, port).text}"' for key, port in ports.items()]
+    lines += [f'{key}_address = "{Address(host.name, own.port(port)).text}"' for key, port in ports.items()]
     admin_host = host.name if exposes_metrics else "127.0.0.1"
-    lines.append(f'admin_address = "{Address(admin_host, ADMIN_PORTS[kind]).text}"')
+    lines.append(f'admin_address = "{Address(admin_host, own.port(ADMIN_PORTS[kind])).text}"')
     return "\n" + "".join(f"{line}\n" for line in lines)
 
 

@@ -76,6 +76,7 @@ def _facts(raw: msgspec.Raw) -> HostFacts:
 def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Survey:
     text = request.cell_text or str(read_text(Path(request.cell_file)))
     texts = {text, *(host.cell_text for host in hosts.values())}
+    texts |= {host.first_cell_text for host in hosts.values()}
     texts |= {one.cell_text for host in hosts.values() for one in host.members.values()}
     configs = {one: config for one in filter(None, texts) if (config := host_config(one, catalog)) is not None}
     require_deployable(configs[text], text)

@@ -12,9 +12,12 @@ from replica_manager.admin.fault_model import FaultModel, fault_model
 from replica_manager.config.key_files import member_name
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import sections
+from replica_manager.hosts.names import HostNames
+from replica_manager.hosts.sharing import Claims
 from replica_manager.protocol.health import SERVES
 
 CELL_FILE = "/etc/spare/cell.toml"
+"""In slot 0; see `HostNames.cell_file`."""
 Action = Literal["deploy", "replace", "start", "stop"]
 
 
@@ -47,7 +50,7 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """Whether the unit has a process."""
     is_enabled: bool = False
     is_current_build: bool = False
-    """Whether that process runs the installed package."""
+    """Whether that process runs the cell's release."""
     cell_text: str = ""
     """The cell file with which that process started; empty if that is unknown."""
     status: dict[str, Any] | None = None
@@ -70,6 +73,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     version: str = ""
     """Of the package; empty unless it is completely installed."""
     build: str = ""
+    """Of the release with which this cell's members would start."""
     missing_packages: list[str] = []
     cell_text: str = ""
     keys: dict[str, str] = {}
@@ -85,6 +89,12 @@ class HostFacts(msgspec.Struct, frozen=True):
     has_served: bool = False
     """Whether a server here has answered a client. It records that durably before its first reply."""
     members: dict[str, MemberFacts] = {}
+    claims: dict[str, Claims] = {}
+    """Of every cell that is deployed here, or has left its data, by name."""
+    first_cell_text: str = ""
+    """The cell file of slot 0, if this cell has another slot."""
+    has_host_files: bool = True
+    """Whether the files of `sharing.host_files` are as wanted."""
 
 
 class Copy(msgspec.Struct, frozen=True):
@@ -104,6 +114,8 @@ class Package(msgspec.Struct, frozen=True):
     build: str
     """Differs between packages with different content, even if their versions are equal."""
     architecture: str
+    can_share_hosts: bool = True
+    """Whether its units know slots, and its program the releases of cells."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +155,11 @@ class Survey:
     def model(self) -> FaultModel:
         """What may be believed of the hosts."""
         return fault_model(self.config.cell)
+
+    @property
+    def names(self) -> HostNames:
+        """The cell's paths and units."""
+        return HostNames.of(self.config)
 
     @property
     def members(self) -> Sequence[MemberId]:

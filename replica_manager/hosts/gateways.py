@@ -118,6 +118,7 @@ class Gateways:
     def _run(self, host: Host, layout: dict[str, Any]) -> bool:
         # Not JSON, which Ansible would decode on the way.
         files = " ".join(f"{name}:{content}" for name, content in layout.pop("files", {}).items())
+        layout["cell"] = self._config.cell.name
         return run_gateway_tasks(host, layout, files, self._request, self._options, self._report)
 
     def _layout(self, settings: GatewaySettings, number: int) -> dict[str, Any]:

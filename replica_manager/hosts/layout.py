@@ -16,13 +16,15 @@ from replica_manager.config.findings import Report
 from replica_manager.config.key_files import REVOKED, member_name
 from replica_manager.config.paths import SERVED_MARK, CellPaths
 from replica_manager.config.positions import find_positions
-from replica_manager.config.schema import Config, ServerSection
+from replica_manager.config.schema import Config, ResourcesSection, ServerSection
 from replica_manager.config.signing_files import party_directory
 from replica_manager.config.syntax import parse
 from replica_manager.hosts.cell_file import DATA_DIRECTORY, sections
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.facts import CELL_FILE, Request
+from replica_manager.hosts.facts import Request
+from replica_manager.hosts.names import HostNames
 from replica_manager.hosts.settings import is_fencing
+from replica_manager.hosts.sharing import host_files
 from replica_manager.protocol.addresses import parse_address
 
 RUNTIME_DIRECTORY = "/run/spare"
@@ -31,10 +33,8 @@ DRIVER_PACKAGES = {
     "lxc": ("libvirt-daemon-system", "libvirt-daemon-driver-lxc"),
     "subprocess": (),
 }
-TIMERS = ("spare-renew.timer", "spare-backup.timer")
 DEPARTURE_MARGIN_S = 10
 """Added to `crash_ms`, so that a host that was switched off just before its replacement is not reported as alive."""
-_ETC = Path(CELL_FILE).parent
 
 
 def host_config(text: str, catalog: Path) -> Config | None:
@@ -46,9 +46,10 @@ def host_config(text: str, catalog: Path) -> Config | None:
         return None
     here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog)))
     cell = replace(config.cell, runtime_dir=config.cell.runtime_dir or f"{RUNTIME_DIRECTORY}/{config.cell.name}")
-    hypervisor = replace(config.hypervisor, image_dir=str(_ETC / config.hypervisor.image_dir))
-    config = replace(with_image_defaults(here, Path(CELL_FILE), report), cell=cell, hypervisor=hypervisor)
-    return complete(config, Path(CELL_FILE))
+    file = HostNames.of(config).cell_file
+    hypervisor = replace(config.hypervisor, image_dir=str(file.parent / config.hypervisor.image_dir))
+    config = replace(with_image_defaults(here, file, report), cell=cell, hypervisor=hypervisor)
+    return complete(config, file)
 
 
 def require_deployable(config: Config, text: str) -> None:
@@ -74,6 +75,9 @@ def require_deployable(config: Config, text: str) -> None:
         raise DeployError(f"servers would not find the fencing command {program}", "use its absolute path on the hosts")
     if not Path(config.cell.runtime_dir).is_relative_to(RUNTIME_DIRECTORY):
         raise DeployError(f"the units need a runtime_dir below {RUNTIME_DIRECTORY}", "remove the key")
+    has_daemon = any(server.uri not in ("", "qemu:///embed") for server in config.server)
+    if has_daemon and config.hypervisor.driver == "libvirt" and config.resources != ResourcesSection():
+        raise DeployError("[resources] would not limit the domains of a libvirt daemon", "remove `uri`, or the section")
 
 
 def referenced_files(config: Config) -> Sequence[Path]:
@@ -82,7 +86,8 @@ def referenced_files(config: Config) -> Sequence[Path]:
     # With `pbft` and `rebft`, only proxies serve HTTPS. A server with the site's key could pose as one.
     site = () if fault_model(config.cell).has_proxy else (config.http.tls_certificate, config.http.tls_key)
     paths = map(Path, (*site, *(one[0] for one in commands if one)))
-    return list(dict.fromkeys(path.relative_to(_ETC) for path in paths if path.is_relative_to(_ETC)))
+    beside = HostNames.of(config).cell_file.parent
+    return list(dict.fromkeys(path.relative_to(beside) for path in paths if path.is_relative_to(beside)))
 
 
 def import_file(config: Config) -> str:
@@ -94,7 +99,8 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
     """Return the `layout` argument of the role's module for one host."""
     members = {member: section for member, section in sections(config).items() if section.host == host}
     paths, catalog, is_server = CellPaths.of(config), config.hypervisor.image_dir, any(one.is_server for one in members)
-    files = [_ETC / path for path in referenced_files(config)] if is_server else []
+    names = HostNames.of(config)
+    files = [names.cell_file.parent / path for path in referenced_files(config)] if is_server else []
     backups = [config.backup.directory] if is_server and config.backup.directory else []
     private = [*map(str, (paths.state_dir, paths.keys, paths.keys / REVOKED)), *backups]
     # Servers that may lie get neither the authority's key nor the operator's, so they cannot renew or back up.
@@ -105,6 +111,10 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
     departing = [one for one in sections(config) if member_name(one) == request.member and request.action == "replace"]
     return {
         "members": {member_name(member): _member_layout(config, request, member) for member in members},
+        "cell": names.cell,
+        "cell_file": str(names.cell_file),
+        "claims_file": str(names.claims_file),
+        "host_files": host_files(config, host),
         "keys_directory": str(paths.keys),
         "image_dir": catalog,
         "incoming": f"{catalog}/.incoming",
@@ -114,11 +124,11 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "state_digest": request.state_digest,
         "files": [*map(str, files), *[import_file(config)] * bool(request.state_file)],
         # Parents come first: a directory that is created along the way would get the mode of its child.
-        "directories": sorted({DATA_DIRECTORY, *private, *shared}),
+        "directories": sorted({DATA_DIRECTORY, str(names.directory), *private, *shared}),
         "private_directories": private,
         "packages": DRIVER_PACKAGES[config.hypervisor.driver] if is_server else (),
         "may_downgrade": bool(request.package),
-        "timers": TIMERS if is_server and is_trusted else (),
+        "timers": names.timers if is_server and is_trusted else (),
         "departing": str(departing[0]) if departing else "",
         "departure_s": config.timeouts.crash_ms / 1000 + DEPARTURE_MARGIN_S if departing and is_trusted else 0,
     }
@@ -135,15 +145,17 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
     section, paths = sections(config)[member], CellPaths.of(config)
     kind: Any = "server" if member.is_server else "witness"
     imports = ["--import", import_file(config), "--digest", request.state_digest] if request.state_file else []
-    unit = f"spare-{kind}@{member.number}.service"
+    names = HostNames.of(config)
+    unit = names.member_unit(member)
     return {
         "unit": unit,
+        "run_prefix": f"{RUNTIME_DIRECTORY}/{kind}-{names.member_instance(member)}",
         "state": str(paths.state(kind, member.number)),
         "storage": section.storage if isinstance(section, ServerSection) else [],
         "socket": str(paths.runtime(kind, member.number) / "control.sock"),
         "address": parse_address(section.private_address).host,
         "bootstrap_arguments": shlex.join(["--bootstrap", *(imports if member.is_server else ())]),
         "is_fenced_if_silent": member.is_server and is_fencing(config),
-        "confined_unit": "spare-renew.service" if member.is_server else unit,
+        "confined_unit": names.periodic_unit("renew") if member.is_server else unit,
         "writable": "" if paths.state_dir.is_relative_to(DATA_DIRECTORY) else config.cell.state_dir,
     }

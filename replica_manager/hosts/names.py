@@ -1,7 +1,7 @@
 """The paths, units and ports of one cell on its hosts. Several cells can share a host, because all of these differ.
 
 Slot 0 has the names of release 0.2.0. Every newer unit is a template whose instance is the cell's name. It sets
-`SPARE_CELL=%i`, from which `/usr/bin/spare` finds the cell's release and its cell file.
+`SPARE_CELL_NAME=%i`, from which `/usr/bin/spare` finds the cell's release and its cell file.
 """
 
 from dataclasses import dataclass
@@ -10,6 +10,8 @@ from pathlib import Path
 from agreement.identifiers import MemberId
 from replica_manager.config.schema import Config
 
+DATA_DIRECTORY = "/var/lib/spare"
+CELL_VARIABLE = "SPARE_CELL_NAME"
 ETC = Path("/etc/spare")
 CELLS = ETC / "cells"
 PORTS_PER_SLOT = 1000
@@ -57,6 +59,21 @@ class HostNames:
         return (self.directory if self.slot else ETC) / "cell.toml"
 
     @property
+    def claims_file(self) -> Path:
+        """Tells other cells what this one uses. It stays on a host for as long as the cell's data does."""
+        return Path(DATA_DIRECTORY, ".claims", f"{self.cell}.json")
+
+    @property
+    def default_image_dir(self) -> str:
+        """The catalog that `spare init` writes. It has the files of containers, which belong to the slot's users."""
+        return f"{DATA_DIRECTORY}/{self.cell}.images" if self.slot else f"{DATA_DIRECTORY}/images"
+
+    @property
+    def optional_units(self) -> tuple[str, ...]:
+        """The units that read the cell file of slot 0, and that an operator may enable."""
+        return () if self.slot else ("spare-proxy.service", "spare-dashboard.service")
+
+    @property
     def slice(self) -> str:
         """Contains the members and their domains. A hyphen in its name would nest it in the slice of another cell."""
         return f"spare-{self.cell.replace('-', '_')}.slice"
@@ -70,7 +87,7 @@ class HostNames:
     def units(self) -> tuple[str, ...]:
         """Every unit that the cell may have on a host, except those of its members."""
         services = (self.periodic_unit(job) for job in ("renew", "backup"))
-        return (*self.timers, *services, *(unit.format(self.cell) for unit in CELL_UNITS))
+        return (*self.timers, *services, *self.optional_units, *(unit.format(self.cell) for unit in CELL_UNITS))
 
     @property
     def directories(self) -> tuple[Path, ...]:

@@ -37,6 +37,7 @@ def create_cell(
     hosts: Sequence[Host],
     exposes_metrics: bool = False,
     mode: str = "spare",
+    slot: int = 0,
 ) -> Sequence[Path]:
     """Write a cell file, and the files of a service template. Return the new files.
 
@@ -47,6 +48,7 @@ def create_cell(
         hosts: empty for a cell on this machine.
         exposes_metrics: whether other machines can reach the members' `admin_address`.
         mode: `spare`, `pbft` or `rebft`.
+        slot: the cell's slot on the hosts.
 
     Raises:
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
@@ -57,7 +59,7 @@ def create_cell(
         if mode != "spare":
             text = text.replace("two servers and a witness", "four servers", 1)
             text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
-        return spread(text, hosts, exposes_metrics) if hosts else text
+        return spread(text, hosts, exposes_metrics, slot) if hosts else text
 
     if service in template_names():
         return create_site(directory, service, driver, place).files

@@ -18,8 +18,8 @@ from replica_manager.admin.byzantine.verdict import ERROR_LENGTH_MAX
 from replica_manager.config.key_files import member_name
 from replica_manager.hosts.cell_file import title
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.facts import CELL_FILE, Copy, Supplies, Survey
-from replica_manager.hosts.safety import check, needs_bootstrap, unreachable_error
+from replica_manager.hosts.facts import Copy, Supplies, Survey
+from replica_manager.hosts.safety import check, listens_everywhere, needs_bootstrap, unreachable_error
 from replica_manager.hosts.settings import is_fencing, restart_keys
 
 
@@ -110,7 +110,8 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     plan.stop_first = plan.bootstrap and any(survey.of(member).is_active for member in survey.members)
     for name, host in survey.reachable.items():
         work = plan.hosts[name]
-        work.package, work.cell_file = _needs_package(survey, supplies, name), host.cell_text != survey.text
+        work.package = _needs_package(survey, supplies, name)
+        work.cell_file = host.cell_text != survey.text or not host.has_host_files
         work.packages, work.directories, work.timers = host.missing_packages, host.missing_directories, host.idle_timers
         work.keys, work.unmark = list(supplies.keys.get(name, ())), plan.bootstrap or host.bootstrap_mark is not None
     for server in survey.members:
@@ -160,6 +161,9 @@ def _needs_package(survey: Survey, supplies: Supplies, name: str) -> bool:
     if package.architecture not in ("all", host.architecture):
         message = f"{package.path} is for {package.architecture}, but {name} is {host.architecture}"
         raise DeployError(message, "build the package on that architecture")
+    if not package.can_share_hosts and (survey.config.cell.slot or host.claims.keys() - {survey.config.cell.name}):
+        message = f"release {package.version} in {package.path} cannot share {name} with other cells"
+        raise DeployError(message, "pass a newer package with --package")
     return True
 
 
@@ -205,6 +209,9 @@ def _plan_member(survey: Survey, plan: Plan, member: MemberId) -> bool:
     if plan.bootstrap or not found.is_running or (is_stale and not survey.is_counted(member)):
         work.start.append(name)
         work.stop += [name] if found.is_active else []
+        if listens_everywhere(survey, member):
+            note = f"{survey.host_of(member)} resolves its name to {found.address}, so {title(member)} listens on all"
+            plan.notes.append(f"{note} its IPv4 addresses; to use only one, write that one in the cell file")
         return False
     work.enable += [] if found.is_enabled else [name]
     return is_stale
@@ -247,22 +254,22 @@ def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
     if plan.bootstrap and any(survey.of(member).has_state for member in survey.members):
         yield f"set aside the state of {'the cell' if request.discard_state else 'an unfinished bootstrap'}"
     for name, work in plan.hosts.items():
-        if parts := list(_describe_work(plan, work, release)):
+        if parts := list(_describe_work(survey, plan, work, release)):
             yield f"{name}: {', '.join(parts)}"
     for turn in plan.turns:
-        parts = [release] * turn.package + [f"write {CELL_FILE}"] * turn.cell_file
+        parts = [release] * turn.package + [f"write {survey.names.cell_file}"] * turn.cell_file
         parts.append(f"restart {turn.member.replace('-', ' ')} ({turn.reason})")
         yield f"{turn.host}, once redundancy is whole: {', '.join(parts)}"
 
 
-def _describe_work(plan: Plan, work: Work, release: str) -> Iterator[str]:
+def _describe_work(survey: Survey, plan: Plan, work: Work, release: str) -> Iterator[str]:
     yield from (f"stop {name.replace('-', ' ')}" for name in work.stop)
     yield from [release] * work.package
     yield from (f"install {name}" for name in work.packages)
     yield from ["create directories"] * bool(work.directories)
     yield from ["copy keys"] * bool(work.keys)
     yield from (f"copy {PurePath(copy.target).name}" for copy in (*work.images, *work.files))
-    yield from [f"write {CELL_FILE}"] * work.cell_file
+    yield from [f"write {survey.names.cell_file}"] * work.cell_file
     yield from (f"{'bootstrap' if plan.bootstrap else 'start'} {name.replace('-', ' ')}" for name in work.start)
     yield from (f"enable {name.replace('-', ' ')}" for name in work.enable)
     yield from (f"enable {name}" for name in work.timers)

@@ -22,10 +22,13 @@ from contextlib import suppress
 from itertools import combinations
 
 from agreement.identifiers import MemberId
+from replica_manager.config.member_addresses import is_host_name, private_addresses
 from replica_manager.hosts.cell_file import is_loopback, sections, title
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.facts import CELL_FILE, HostFacts, Survey
+from replica_manager.hosts.facts import HostFacts, Survey
+from replica_manager.hosts.names import HostNames
 from replica_manager.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
+from replica_manager.hosts.sharing import claims_of, free_slot_hint, require_no_conflict
 
 _SSH_HINTS = {
     "HOST IDENTIFICATION HAS CHANGED": "if the host was reinstalled, remove its old key with `ssh-keygen -R`",
@@ -115,12 +118,26 @@ def _check_owner(survey: Survey, name: str) -> None:
     host, own = survey.hosts[name], survey.config.cell.name
     if not host.architecture:
         raise DeployError(f"{name} does not run Debian with systemd", "use Debian 12")
-    installed = survey.configs.get(host.cell_text)
-    if host.cell_text and installed is None:
-        raise DeployError(f"{CELL_FILE} on {name} cannot be read by this release", "correct it there, or upgrade spare")
+    installed, file = survey.configs.get(host.cell_text), survey.names.cell_file
     if installed is not None and installed.cell.name != own:
-        hint = f"use another host; or, if that cell is no longer needed, stop its members and remove {CELL_FILE}"
-        raise DeployError(f"{name} belongs to the cell {installed.cell.name}, not to {own}", hint)
+        raise DeployError(f"slot 0 on {name} belongs to the cell {installed.cell.name}", free_slot_hint(host.claims))
+    require_no_conflict(own, claims_of(survey.config, name), name, host.claims)
+    if host.cell_text and installed is None:
+        raise DeployError(f"{file} on {name} cannot be read by this release", "correct it there, or upgrade spare")
+    # Without claims, nothing is known of that cell's ports, and a new package would become its release too.
+    if host.first_cell_text and all(one.slot for one in host.claims.values()):
+        first = survey.configs.get(host.first_cell_text)
+        if first is not None and first.cell.name == own:
+            _refuse_change(name, "cell.slot", 0, survey.config.cell.slot)
+        message = f"the cell in {HostNames(own).cell_file} on {name} was installed by hand or by an older release"
+        raise DeployError(message, "run `spare deploy` for that cell first; if it is not in use, remove that file")
+
+
+def listens_everywhere(survey: Survey, member: MemberId) -> bool:
+    """Return whether `member` has a name that its own host resolves to a loopback address. See `server.own_name`."""
+    private, found = private_addresses(survey.config), survey.of(member).address
+    is_dialed = any(one.host != private[member].host for one in private.values())
+    return bool(found) and is_loopback(found) and is_host_name(private[member].host) and is_dialed
 
 
 def _check_member(survey: Survey, member: MemberId) -> None:
@@ -133,7 +150,12 @@ def _check_member(survey: Survey, member: MemberId) -> None:
     address, hint = sections(survey.config)[member].private_address, "use an IP address of that host"
     if found.address_error:
         raise DeployError(f"{name} cannot listen on {address}: {found.address_error}", hint)
-    if found.address and is_loopback(found.address) and len(survey.hosts) > 1:
+    if (
+        found.address
+        and is_loopback(found.address)
+        and len(survey.hosts) > 1
+        and not listens_everywhere(survey, member)
+    ):
         message = f"on {name}, {address} resolves to {found.address}, which other hosts cannot reach"
         raise DeployError(message, f"correct /etc/hosts there, or {hint}")
 

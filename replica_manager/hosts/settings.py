@@ -16,7 +16,7 @@ _PLACES = ("cell.state_dir", "cell.runtime_dir", "hypervisor.image_dir", "hyperv
 """After a change of these, a member would not find its log, its disks, or the images that the disks are based on."""
 FIXED = (*_AGREED, "limits.client_table_entries_max", *_PLACES)
 _UNREAD = ("service.image", "image", "host", "ssh", "rack")
-_UNREAD_SECTIONS = ("backup.", "gateway.", "front.")
+_UNREAD_SECTIONS = ("resources.", "backup.", "gateway.", "front.")
 ALL_AT_ONCE = "limits.state_part_bytes_max"
 """It affects digests, so servers with different values must never run together."""
 

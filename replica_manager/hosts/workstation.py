@@ -23,7 +23,7 @@ from replica_manager.config.loader import read_text
 from replica_manager.config.schema import Config
 from replica_manager.config.syntax import parse
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.facts import CELL_FILE, Copy, Package, Request, Supplies, Survey
+from replica_manager.hosts.facts import Copy, Package, Request, Supplies, Survey
 from replica_manager.hosts.layout import import_file, referenced_files
 from replica_manager.hypervisor.boot_image import boot_image, runs_command
 from replica_manager.system.directories import data_directory
@@ -67,7 +67,8 @@ def read_package(path: Path) -> Package:
     except (OSError, ValueError, KeyError, EOFError, tarfile.TarError) as error:
         cause = error.strerror if isinstance(error, OSError) else error
         raise DeployError(f"{path} cannot be deployed: {cause}", "build the package with `make deb`") from error
-    return Package(str(path.resolve()), fields["Version"], fields.get("Spare-Build", ""), fields["Architecture"])
+    version, build, architecture = fields["Version"], fields.get("Spare-Build", ""), fields["Architecture"]
+    return Package(str(path.resolve()), version, build, architecture, "Spare-Slots" in fields)
 
 
 def catalog_directory(request: Request, config: Config) -> Path:
@@ -127,7 +128,7 @@ def _choose_image(survey: Survey, catalog: Path, server: int, wanted: str) -> st
 def _files(survey: Survey) -> Iterator[Copy]:
     request = survey.request
     for relative in referenced_files(survey.config):
-        source, target = Path(request.cell_file).resolve().parent / relative, Path(CELL_FILE).parent / relative
+        source, target = Path(request.cell_file).resolve().parent / relative, survey.names.cell_file.parent / relative
         if source.is_file():
             is_key = str(target) == survey.config.http.tls_key
             yield Copy(str(source), str(target), "0600" if is_key else _mode(source), file_digest(source))

@@ -50,6 +50,7 @@ from replica_manager.server.listeners import ClientPorts, ProcessSockets, Server
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.ordering.paxos import make_node
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
+from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
@@ -277,6 +278,7 @@ class ServerAssembly:
         hello = partial(self._hello, release())
         directory, is_born = self._paths.state("server", self._id), self._log.member_state is MemberState.SERVING
         addresses = private_addresses(self._config)
+        addresses[own] = listening_address(self._config, own, addresses[own])
         self._lookup = lookup = AddressLookup(self._config, own, directory, is_born=is_born)
         handler: ChannelHandler[PeerMessage] = ChannelHandler(
             on_messages=self.server.on_peer_messages,

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import framed_address, public_address
 from replica_manager.config.schema import Config
 from replica_manager.intake.client_payloads import ClientPayloads
@@ -21,6 +22,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.own_name import listening_address
 from replica_manager.server.settings import request_bytes_max
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.event_loop import close_server
@@ -156,7 +158,7 @@ class ClientPorts:
         self._lifecycle.repeat(SWEEP_INTERVAL_S, listener.sweep)
         is_public = address == public_address(self._config, self._id)
         with _opening(address, is_public=is_public):
-            own = self._sockets.kept.take(address, _listen)
+            own = self._sockets.kept.take(listening_address(self._config, MemberId.server(self._id), address), _listen)
         for sock in [own, *(self._published_sockets() if is_public else ())]:
             drop_dead_clients(sock)
             server = await asyncio.get_running_loop().create_server(listener.connection, sock=sock, backlog=BACKLOG)
@@ -186,7 +188,7 @@ def require_client_ports(config: Config, server_id: int) -> None:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if probe.family == socket.AF_INET6:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # as `socket.create_server` does
-            probe.bind(address)
+            probe.bind(listening_address(config, MemberId.server(server_id), address))
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ from replica_manager.config.key_files import member_files
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport
 from replica_manager.protocol.version import OLDEST_VERSION
 from replica_manager.records.events.file import EventFile
@@ -34,6 +35,7 @@ from replica_manager.server.control.member_status import member_report
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.ordering.settings import agreement_settings, first_members
+from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.certificate_watch import certificate_report, watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
@@ -112,7 +114,8 @@ async def run_witness(
                 # Imported late, so that a witness without this address does not load the Prometheus library.
                 from replica_manager.server.control.health_http import serve_health
 
-                await serve_health(address, server.status, report, stack)
+                bound = listening_address(config, MemberId.witness(witness_id), parse_address(address))
+                await serve_health(bound.text, server.status, report, stack)
             reason = await server.ended
             report("witness_stopping", {"reason": reason})
         if server.has_failed or not server.older_copy:
@@ -217,6 +220,7 @@ class WitnessServer:
             self.storage.close()
             raise
         addresses, lookup = private_addresses(config), AddressLookup(config, own, directory, is_born=is_born)
+        addresses[own] = listening_address(config, own, addresses[own])
         self._others = sorted(set(addresses) - {own})
         self._exchange = ProgressExchange(
             directory,

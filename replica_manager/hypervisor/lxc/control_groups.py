@@ -3,6 +3,8 @@
 libvirt creates one cgroup per container below a partition. SPARE creates that partition and names it after the server's
 directory, so leftover processes can be found and killed even after `kill -9` of the server and its daemon.
 
+Under the packaged unit and with cgroup v2, the partition is below the unit's cgroup, and thus in the cell's slice.
+
 Source: cgroups(7); libvirt, "Control Groups".
 """
 
@@ -45,6 +47,9 @@ _POLL_INTERVAL_S: Final = 0.01
 _FREEZE_POLL_S: Final = 0.0002
 FREEZE_TIMEOUT_S: Final = 10.0
 """How long freezing may take. A process that waits for a hanging disk freezes late."""
+_SERVER_UNIT: Final = re.compile(r"^0::/(.*/spare-server@[^/]+\.service)(?:/|$)", re.MULTILINE)
+_SERVER_GROUP: Final = "server"
+"""The cgroup for the processes of a unit with a partition. A cgroup cannot have both processes and limited children."""
 _INHERITED: Final = ("cpuset.cpus", "cpuset.mems")
 """These files are empty in a new v1 cgroup, and no process can join the cgroup until they are set."""
 
@@ -62,16 +67,18 @@ class Partition:
         all_of_them = read_hierarchies(MOUNT_TABLE.read_text()) if hierarchies is None else hierarchies
         self._missing = missing_controllers(all_of_them)
         self._hierarchies = used_hierarchies(all_of_them)
+        is_unified = bool(self._hierarchies) and self._hierarchies[0].is_unified
+        self._parent = _delegated_group(self._hierarchies[0].directory) if is_unified else ""
 
     @property
     def libvirt_path(self) -> str:
         """The partition's name in libvirt XML."""
-        return f"/{self.name}"
+        return str(Path("/", self._parent, self.name))
 
     @property
     def directories(self) -> list[Path]:
         """The cgroup directories, which may not exist yet. libvirt itself appends `.partition` to the name."""
-        return [hierarchy.directory / f"{self.name}.partition" for hierarchy in self._hierarchies]
+        return [hierarchy.directory / self._parent / f"{self.name}.partition" for hierarchy in self._hierarchies]
 
     def exists(self) -> bool:
         """Return whether any of the partition's cgroups exists."""
@@ -92,7 +99,9 @@ class Partition:
             for hierarchy, directory in zip(self._hierarchies, self.directories, strict=True):
                 directory.mkdir(exist_ok=True)
                 if hierarchy.is_unified:
-                    _pass_on_controllers(hierarchy.directory)
+                    if self._parent:
+                        _vacate(directory.parent)
+                    _pass_on_controllers(directory.parent)
                 for name in _INHERITED:
                     if (directory / name).exists() and not (directory / name).read_text().strip():
                         (directory / name).write_text((directory.parent / name).read_text())
@@ -254,8 +263,28 @@ def thaw_container_of(pid: int) -> None:
                 freezer.set(False)
 
 
+def _delegated_group(mount: Path) -> str:
+    """Return the cgroup, relative to `mount`, of the server's unit that runs this process; empty if there is none.
+
+    A unit counts only if systemd leaves the cgroups below it alone. Source: systemd, "Control Group APIs and
+    Delegation".
+    """
+    if unit := _SERVER_UNIT.search(text_of(Path("/proc/self/cgroup"))):
+        with contextlib.suppress(OSError):
+            return unit[1] if os.getxattr(mount / unit[1], "trusted.delegate") == b"1" else ""
+    return ""
+
+
+def _vacate(group: Path) -> None:
+    """Move the processes of a cgroup into a child."""
+    (group / _SERVER_GROUP).mkdir(exist_ok=True)
+    for pid in text_of(group / "cgroup.procs").split():
+        with contextlib.suppress(ProcessLookupError):
+            (group / _SERVER_GROUP / "cgroup.procs").write_text(pid)
+
+
 def _pass_on_controllers(root: Path) -> None:
-    """Enable the available cpu, io, memory and pids controllers for the children of the cgroup v2 root."""
+    """Enable the available cpu, io, memory and pids controllers for the children of a cgroup of version 2."""
     there = text_of(root / "cgroup.controllers").split()
     for name in ("cpu", "io", "memory", "pids"):
         if name in there:

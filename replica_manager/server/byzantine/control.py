@@ -18,6 +18,7 @@ from replica_manager.byzantine.messages import Manifest
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import SigningFileError
+from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.health import span_text
 from replica_manager.server.byzantine.shell import ByzantineServer
@@ -28,6 +29,7 @@ from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.own_name import listening_address
 from replica_manager.system.clock import monotonic_ms
 
 PIECE_BYTES = 1024 * 1024
@@ -65,7 +67,8 @@ async def open_endpoints(
     await control.open()
     lifecycle.repeat(LOOK_S, source.look)
     if address := next(one.admin_address for one in config.server if one.id == server.id):
-        await serve_health(address, source.status, server.events.report, stack)
+        bound = listening_address(config, MemberId.server(server.id), parse_address(address))
+        await serve_health(bound.text, source.status, server.events.report, stack)
 
 
 class Methods:

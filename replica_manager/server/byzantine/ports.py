@@ -18,6 +18,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.server.byzantine.links import Link, Links
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.errors import TransportError
 from replica_manager.server.peers.send_queue import Backoff
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
@@ -57,8 +58,9 @@ class Ports:
         stack.callback(self._links.close)
         private = private_addresses(self._config)[MemberId.server(self._own)]
         for address, is_of_client in ((private, False), (client_port(self._config, self._own), True)):
+            bound = listening_address(self._config, MemberId.server(self._own), address)
             try:
-                server = await asyncio.get_running_loop().create_server(partial(self._accept, is_of_client), *address)
+                server = await asyncio.get_running_loop().create_server(partial(self._accept, is_of_client), *bound)
             except OSError as error:
                 kind = "client" if is_of_client else "peer"
                 raise TransportError(*port_failure(f"{kind} port {address.text}", error)) from error

@@ -10,6 +10,7 @@ from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.clocks import LOOK_S
+from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.clock_monitor import ClockMonitor
@@ -26,6 +27,7 @@ from replica_manager.server.control.status import cell_report, domain_reports, e
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.replica import ReplicaServer
@@ -92,7 +94,8 @@ async def open_endpoints(
     )
     await control.open()
     if address := next(one for one in config.server if one.id == server_id).admin_address:
-        await serve_health(address, handlers.status, server.events.report, stack)
+        bound = listening_address(config, MemberId.server(server_id), parse_address(address))
+        await serve_health(bound.text, handlers.status, server.events.report, stack)
 
 
 def _drill_commands(config: Config, server: ReplicaServer, lifecycle: Lifecycle) -> "DrillCommands | None":

@@ -49,6 +49,7 @@ from replica_manager.server.control.control_socket import (
     close_connection,
 )
 from replica_manager.server.control.key_store import KeyStore
+from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.errors import LinkRefused, TransportError
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.peers.tls import PeerTls, certificate_uri, peer_credentials, peer_identity
@@ -168,7 +169,7 @@ class ManagementPort:
         self._spawn(self._watch_keys())
         if self._address is not None:
             self._tls = PeerTls(self._credentials, says_hello=False)
-            self._spawn(self._keep_up(self._address))
+            self._spawn(self._keep_up(listening_address(self._config, self._member, self._address)))
 
     async def close(self) -> None:
         """Stop listening and close all connections."""

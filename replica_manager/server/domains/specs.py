@@ -77,7 +77,8 @@ class DomainSpecs:
         if self._config.hypervisor.driver == "lxc":
             from images.container_root import container_root
 
-            base: Path = container_root(catalog, image)
+            cell = self._config.cell
+            base: Path = container_root(catalog, image, cell.slot if cell.kind == "hosts" else 0)
         elif self._config.hypervisor.driver == "subprocess":
             from images.container_root import sandbox_root
 

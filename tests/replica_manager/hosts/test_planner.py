@@ -154,7 +154,6 @@ def test_unsuitable_hosts_are_refused(hosts: dict[str, HostFacts], cause: str) -
         ({"status": {"state": "serving"}}, "was not started by systemd"),
         ({"foreign_unit": "/etc/systemd/system/spare-server@.service"}, "installed by hand"),
         ({"is_enabled": True}, "has run on a, but /var/lib/spare/shop is empty"),
-        ({"address": "127.0.1.1"}, "which other hosts cannot reach"),
         ({"address_error": "Name or service not known"}, "cannot listen on a:7800"),
     ],
 )

@@ -5,6 +5,7 @@ from the planner. `replica_manager.hosts.facts` describes the result of `inspect
 """
 
 import base64
+import fcntl
 import hashlib
 import json
 import os
@@ -19,8 +20,9 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 PACKAGE = "spare-replication"
-CELL_FILE = Path("/etc/spare/cell.toml")
-RELEASE = Path("/usr/lib/spare/current")
+FIRST_CELL_FILE, CELLS = Path("/etc/spare/cell.toml"), Path("/etc/spare/cells")
+PROGRAM = Path("/usr/lib/spare")
+RELEASE, PINS = PROGRAM / "current", PROGRAM / "cells"
 RUN = Path("/run/spare")
 GATEWAY_UNIT = "spare-gateway.service"
 GATEWAY_FILES, GATEWAY_DEFAULTS = Path("/etc/spare/gateway"), Path("/etc/default/spare-gateway")
@@ -108,6 +110,17 @@ def installed(package: str, field: str = "Version") -> str:
     return value if status == "installed" else ""
 
 
+def release_of(layout: Any) -> Path:
+    """Return the directory of the release with which the cell's units start."""
+    pin = PINS / layout["cell"]
+    return (pin if pin.exists() else RELEASE).resolve()
+
+
+def build_of(layout: Any) -> str:
+    """Return the build of that release; empty unless the package is completely installed."""
+    return installed(PACKAGE) and release_of(layout).name
+
+
 def state_of(member: Any) -> list[Path]:
     """Return a member's directory if it holds any file, and its disks elsewhere."""
     own = Path(member["state"])
@@ -124,13 +137,17 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
     await_departure(layout)
     keys, mark = Path(layout["keys_directory"]), Path(layout["bootstrap_mark"])
     key_files = [path for path in keys.rglob("*") if path.is_file()]
-    catalog = Path(layout["image_dir"])
+    catalog, cell_file = Path(layout["image_dir"]), Path(layout["cell_file"])
+    claims = [path for path in entries(Path(layout["claims_file"]).parent) if path.suffix == ".json"]
     host = {
         "architecture": run("dpkg", "--print-architecture").stdout.strip(),
         "version": installed(PACKAGE),
-        "build": installed(PACKAGE, "Spare-Build"),
+        "build": build_of(layout),
         "missing_packages": [name for name in layout["packages"] if not installed(name)],
-        "cell_text": read(CELL_FILE),
+        "cell_text": read(cell_file),
+        "first_cell_text": "" if cell_file == FIRST_CELL_FILE else read(FIRST_CELL_FILE),
+        "claims": {path.stem: json.loads(read(path)) for path in claims},
+        "has_host_files": all(read(Path(path)) == text for path, text in layout["host_files"].items()),
         "keys": {str(one.relative_to(keys)): public_text(one) or digest(one) for one in key_files},
         "digests": {path: digest(Path(path)) for path in layout["files"] if os.path.isfile(path)},
         "missing_directories": [path for path in layout["directories"] if not os.path.isdir(path)],
@@ -139,7 +156,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
         "idle_timers": [name for name in layout["timers"] if not is_scheduled(name)],
         "bootstrap_mark": read(mark) if mark.exists() else None,
         "has_served": Path(layout["served_mark"]).exists(),
-        "members": {name: inspect_member(name, member) for name, member in layout["members"].items()},
+        "members": {name: inspect_member(member, release_of(layout)) for name, member in layout["members"].items()},
     }
     return {"host": host}
 
@@ -169,18 +186,18 @@ def await_departure(layout: Any) -> None:
             time.sleep(0.5)
 
 
-def inspect_member(name: str, member: Any) -> dict[str, Any]:
+def inspect_member(member: Any, release: Path) -> dict[str, Any]:
     """Report on one member."""
     unit = unit_state(member["unit"])
     pid = int(unit["MainPID"])
-    overrides = [f"/etc/systemd/system/{one}" for one in (member["unit"], re.sub(r"@\d+", "@", member["unit"]))]
+    overrides = [f"/etc/systemd/system/{one}" for one in (member["unit"], re.sub(r"@.*\.", "@.", member["unit"]))]
     found = {
         "has_state": bool(state_of(member)),
         "is_active": unit["ActiveState"] not in ("inactive", "failed"),
         "is_running": pid > 0,
         "is_enabled": unit.get("UnitFileState") == "enabled",
-        "is_current_build": pid > 0 and f"{RELEASE.resolve()}/" in read(Path(f"/proc/{pid}/cmdline")),
-        "cell_text": read(RUN / f"{name}.toml") if pid else "",
+        "is_current_build": pid > 0 and f"{release}/" in read(Path(f"/proc/{pid}/cmdline")),
+        "cell_text": read(Path(f"{member['run_prefix']}.toml")) if pid else "",
         "status": ask_status(member["socket"]),
         "foreign_unit": next(filter(os.path.isfile, overrides), ""),
     }
@@ -194,18 +211,79 @@ def inspect_member(name: str, member: Any) -> dict[str, Any]:
 
 
 def install(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Install packages by name, and make the package file among them, if there is one, the release of this cell."""
+    file = next((name for name in names if name.startswith("/")), "")
+    version, build = (run("dpkg-deb", "--field", file, one).stdout.strip() for one in ("Version", "Spare-Build"))
+    with open("/run/spare-install.lock", "w") as lock:  # the deployment of another cell may install too
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        run("dpkg", "--configure", "--pending")  # completes an interrupted installation
+        pin = PINS / layout["cell"]
+        is_shared = bool(file and installed(PACKAGE)) and pin_releases(layout)
+        if is_shared and pin.exists() and is_older(version, read(pin / "version")) and not layout["may_downgrade"]:
+            raise Failure(f"the cell has a newer release than {version}", "a downgrade needs --package")
+        # The package stays the newest of all cells, because the units of an older one may not suit a newer release.
+        is_beside = is_shared and ((PROGRAM / "releases" / build).exists() or is_older(version, installed(PACKAGE)))
+        if is_beside:
+            add_release(file, build)
+        if rest := [name for name in names if not (is_beside and name == file)]:
+            apt_install(rest, may_downgrade=layout["may_downgrade"])
+        if is_shared:
+            link(pin, PROGRAM / "releases" / build)
+        elif file:
+            pin.unlink(missing_ok=True)
+        if file:
+            run(str(PROGRAM / "prune-releases"))
+            for former in set(Path(file).parent.glob("*.deb")) - {Path(file)}:
+                former.unlink(missing_ok=True)
+    return done("installed " + ", ".join(f"release {version}" if one == file else one for one in names))
+
+
+def apt_install(names: list[str], *, may_downgrade: bool) -> None:
     """Install package files and packages by name."""
     apt = ("apt-get", "--yes", "--quiet", "-o", "DPkg::Lock::Timeout=300", "-o", "Dpkg::Options::=--force-confold")
-    run("dpkg", "--configure", "--pending")  # completes an interrupted installation
     run(*apt, "update")  # an unreachable repository matters only if it is needed
-    files = [name for name in names if name.startswith("/")]
-    options = ["--no-install-recommends", "--no-remove", *["--reinstall"] * bool(files)]
-    options += ["--allow-downgrades"] * layout["may_downgrade"]
+    options = ["--no-install-recommends", "--no-remove", *["--reinstall"] * any(one.startswith("/") for one in names)]
+    options += ["--allow-downgrades"] * may_downgrade
     hint = "check the host's apt sources and free space; a downgrade needs --package"
     require("the installation failed", hint, *apt, *options, "install", *names)
-    for former in {path for file in files for path in Path(file).parent.glob("*.deb")} - set(map(Path, files)):
-        former.unlink(missing_ok=True)
-    return done("installed " + ", ".join(f"release {installed(PACKAGE)}" if one in files else one for one in names))
+
+
+def is_older(version: str, other: str) -> bool:
+    """Compare two Debian versions."""
+    return run("dpkg", "--compare-versions", version, "lt", other.strip()).returncode == 0
+
+
+def pin_releases(layout: Any, *, is_own_included: bool = False) -> bool:
+    """Link every other cell to the release that it has now, so that a new package does not change that.
+
+    Return whether the host has other cells. A cell that is alone needs no link, and follows the package.
+    """
+    others = [path.name for path in entries(CELLS) if path.name != layout["cell"]]
+    for cell in [*others, *[layout["cell"]] * is_own_included] if others else ():
+        if not (PINS / cell).exists():
+            link(PINS / cell, RELEASE.resolve())
+    return bool(others)
+
+
+def add_release(file: str, build: str) -> None:
+    """Put the release in a package file next to the installed one."""
+    unpacked, hint = PROGRAM / "unpacked", "check the host's free space"
+    if not (PROGRAM / "releases" / build).exists():
+        shutil.rmtree(unpacked, ignore_errors=True)
+        require(f"{file} cannot be unpacked", hint, "dpkg-deb", "--extract", file, str(unpacked))
+        source = f"{unpacked}{PROGRAM}/package"
+        require(f"release {build} cannot be added", hint, str(PROGRAM / "add-release"), source, build)
+        shutil.rmtree(unpacked)
+
+
+def link(path: Path, target: Path) -> None:
+    """Create or replace a symbolic link, atomically and durably."""
+    path.parent.mkdir(exist_ok=True)
+    path.parent.chmod(0o755)
+    (staged := path.with_name(f".{path.name}.new")).unlink(missing_ok=True)
+    staged.symlink_to(target)
+    staged.replace(path)
+    run("sync", str(path.parent))
 
 
 def publish(layout: Any, names: list[str]) -> dict[str, Any]:
@@ -220,24 +298,40 @@ def publish(layout: Any, names: list[str]) -> dict[str, Any]:
 
 
 def configure(layout: Any, text: str) -> dict[str, Any]:
-    """Replace the cell file, unless a server on this host could not run with it."""
-    staged = CELL_FILE.with_name(".cell.toml.new")
+    """Replace the cell file, unless a server on this host could not run with it, and write `host_files`."""
+    cell_file = Path(layout["cell_file"])
+    staged = stage(cell_file, text)
     try:
-        with staged.open("w", encoding="utf-8") as file:
-            os.fchmod(file.fileno(), 0o644)
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
         if any(member["storage"] for member in layout["members"].values()):
-            check = run("/usr/bin/spare", "cell", "check", "--config", str(staged))
+            spare = ("env", f"SPARE_CELL_NAME={layout['cell']}", "/usr/bin/spare")
+            check = run(*spare, "cell", "check", "--config", str(staged))
             errors = [line.replace(f"{staged}:", "line ") for line in check.stdout.splitlines() if "error" in line]
             if check.returncode:
                 message = "\n".join(["the cell file does not suit this host:", *(errors or [check.stdout])])
                 raise Failure(message, "correct the file or the host")
-        staged.replace(CELL_FILE)
+        pin_releases(layout, is_own_included=True)
+        files = {Path(name): content for name, content in layout["host_files"].items()}
+        claims = files.pop(claims_file := Path(layout["claims_file"]))
+        for path, content in files.items():
+            stage(path, content).replace(path)
+        # This also applies new limits to a running cell. The two other files come later, as evidence that it has run.
+        require("systemd cannot load the cell's units", "see the host's journal", "systemctl", "daemon-reload")
+        stage(claims_file, claims).replace(claims_file)
+        staged.replace(cell_file)
     finally:
         staged.unlink(missing_ok=True)
-    return done(f"wrote {CELL_FILE}")
+    return done(f"wrote {cell_file}")
+
+
+def stage(path: Path, text: str) -> Path:
+    """Write a public file durably next to `path`, and return it."""
+    path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    with (staged := path.with_name(f".{path.name}.new")).open("w", encoding="utf-8") as file:
+        os.fchmod(file.fileno(), 0o644)
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    return staged
 
 
 def prepare(layout: Any, names: list[str]) -> dict[str, Any]:
@@ -261,7 +355,7 @@ def prepare(layout: Any, names: list[str]) -> dict[str, Any]:
 def start(layout: Any, names: list[str], *, is_bootstrap: bool = False) -> dict[str, Any]:
     """Start and enable members. Options for a bootstrap apply to this one start."""
     for name in names:
-        member, once = layout["members"][name], RUN / f"{name}.once"
+        member, once = layout["members"][name], Path(f"{layout['members'][name]['run_prefix']}.once")
         allow_writes(member)
         RUN.mkdir(mode=0o700, exist_ok=True)
         once.unlink(missing_ok=True)
@@ -387,11 +481,11 @@ def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
     if action != "start":
         is_due = unit["ActiveState"] not in ("inactive", "failed") or (action == "remove" and GATEWAY_FILES.exists())
         return {"needs_package": False, "progress": f"plan: {action} the gateway" if is_due else ""}
-    needs_package = bool(layout["package"]) and installed(PACKAGE, "Spare-Build") != layout["build"]
+    needs_package = bool(layout["package"]) and build_of(layout) != layout["build"]
     if not layout["package"] and not installed(PACKAGE):
         raise Failure("the gateway needs the package, and none was found", "run `make deb`, or pass --package FILE")
     process = read(Path(f"/proc/{pid}/cmdline")) + read(Path(f"/proc/{pid}/environ"))
-    is_current = f"{RELEASE.resolve()}/" in process and f"DEPLOYED={layout['digest']}" in process
+    is_current = f"{release_of(layout)}/" in process and f"DEPLOYED={layout['digest']}" in process
     is_due = needs_package or not is_current or unit.get("UnitFileState") != "enabled"
     step = f"plan: {'install the package, ' * needs_package}{'restart' if pid else 'start'} the gateway"
     return {"needs_package": needs_package, "progress": step if is_due else ""}
