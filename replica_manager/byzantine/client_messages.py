@@ -58,5 +58,15 @@ class Superseded(Value, frozen=True, tag=142):
     """The session's last number."""
 
 
+class Ordered(Value, frozen=True, tag=144):
+    """The sequence number of a request's first operation. It precedes each `Reply` that has results.
+
+    Only a client that has offered `link_proof.WITH_SEQUENCES` gets it. No decision depends on it.
+    """
+
+    request: Digest
+    sequence: Number
+
+
 ToServer = Submit | Recall | AnyHandover
 ToClient = Reply | Superseded | AnyHandover

@@ -421,6 +421,10 @@ class ByzantineCore:
         """Return the result of the request with this digest, for an operator who has no client link."""
         return self._replies.first_result(request)
 
+    def sequence_of(self, request: bytes) -> int | None:
+        """See `Replies.sequence_of`."""
+        return self._replies.sequence_of(request)
+
     def read_part(self, client: str, index: int) -> bytes | None:
         """Return a part of the snapshot that `offer_for` describes; None if it is gone."""
         return self._donor.read(client, index)

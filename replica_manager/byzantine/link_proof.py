@@ -25,6 +25,8 @@ from replica_manager.byzantine.signing import Ed25519Signer
 
 LINK_PROOF_KIND = 150
 VERSION_2 = "spare-pbft/2"
+WITH_SEQUENCES = "spare-pbft/2+sequences"
+"""A client offers this beside `VERSION_2` if it wants `client_messages.Ordered`."""
 LENGTH = struct.Struct(">I")
 UNPROVEN_FRAME_BYTES_MAX = 512 * 1024
 """Enough for the largest `Handover` or `Reconfigure`. It is also the allowance on top of a request or a reply."""

@@ -37,6 +37,7 @@ def result_of(marks: bytes, index: int) -> Result:
 class _Record:
     summary: Summary
     slot: int
+    sequence: int
     is_replier: bool
     results: list[Result | None]
     marks: bytes = b""
@@ -62,13 +63,13 @@ class Replies:
         """Expect the results of a slot. A command has its result at once, and waits for no domain."""
         own, passive = self._context.own, delivery.head.passive
         stand_in = next(server for server in delivery.membership.weights if server not in passive)
-        for summary, request, _, _, refusal in delivery.accepted:
+        for summary, request, sequence, _, refusal in delivery.accepted:
             is_replier = request is not None and own == (stand_in if request.replier in passive else request.replier)
             count = summary.operation_count if summary.command is None else 1
             if summary.digest in self._open:  # A new key begins new sessions, so its owner can repeat a digest.
                 self._size -= self._open.pop(summary.digest).size
             if count:
-                self._open[summary.digest] = _Record(summary, delivery.slot, is_replier, [None] * count)
+                self._open[summary.digest] = _Record(summary, delivery.slot, sequence, is_replier, [None] * count)
             if summary.command is not None:
                 self._open[summary.digest].is_replier, text = True, refusal.encode()
                 self.record(summary.digest, 0, [Result(Outcome.ANSWERED, sha256(text).digest(), text)], delivery.slot)
@@ -105,6 +106,11 @@ class Replies:
         """Return the first result of the complete request with this digest, if it is still kept."""
         record = self._complete.get(request)
         return None if record is None else record.results[0]
+
+    def sequence_of(self, request: bytes) -> int | None:
+        """Return the sequence number of the first operation of the request with this digest, if it is still kept."""
+        record = self._open.get(request) or self._complete.get(request)
+        return None if record is None or record.summary.command is not None else record.sequence
 
     def flush(self) -> None:
         """Send what is due. The journal must have every slot that agreement has delivered."""

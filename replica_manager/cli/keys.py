@@ -1,4 +1,4 @@
-"""`spare keys init|issue|renew|show` and `spare keys operator add|list|revoke`."""
+"""`spare keys init|issue|renew|show`, `spare keys operator add|list|revoke` and the same for `proxy`."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -13,6 +13,7 @@ from replica_manager.config.paths import key_directory
 
 if TYPE_CHECKING:
     from replica_manager.admin.pki.distribution import Delivery
+    from replica_manager.config.schema import Config
 
 
 TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
@@ -20,7 +21,7 @@ TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
 
 @click.group()
 def keys() -> None:
-    """Manage the keys and certificates of members and operators.
+    """Manage the keys and certificates of members, operators and proxies.
 
     `spare cell up` and `spare deploy` create the members' certificates and keep them renewed.
     """
@@ -202,10 +203,78 @@ def revoke_operator(settings: Settings, name: str) -> int:
     """
     from replica_manager.admin.connections import operator_file
     from replica_manager.admin.pki import operators
-    from replica_manager.admin.pki.distribution import send_revocations
 
     config = settings.load()
     operators.revoke_operator(key_directory(config), config.cell.name, name, in_use=operator_file(config))
+    return _send_revocation(config, name)
+
+
+@keys.group()
+def proxy() -> None:
+    """Manage the keys with which proxies encrypt their links to the servers (mode spare).
+
+    `spare deploy` creates the keys of a cell's front.
+    """
+
+
+@proxy.command("add")
+@click.argument("name")
+@config_option
+@click.pass_obj
+def add_proxy(settings: Settings, name: str) -> int:
+    """Issue or renew a proxy's certificate, for `spare proxy --link-key`."""
+    from replica_manager.admin.fault_model import fault_model
+    from replica_manager.admin.pki.errors import KeysError
+    from replica_manager.admin.pki.proxies import ensure_proxy_key
+
+    config = settings.load()
+    if fault_model(config.cell).has_membership:
+        raise KeysError(f'with mode = "{config.cell.mode}", a proxy has the keys of a name in `clients` of [byzantine]')
+    click.echo(f"the key of the proxy {name}: {ensure_proxy_key(key_directory(config), config.cell.name, name)}")
+    click.echo("Copy the file to the proxy's host, and pass it to spare proxy with --link-key.")
+    return ExitCode.OK
+
+
+@proxy.command("list")
+@config_option
+@output_option
+@click.pass_obj
+def list_proxies(settings: Settings, output: str) -> int:
+    """List the proxies that have a key."""
+    from replica_manager.admin.pki import operators, proxies
+
+    directory = key_directory(settings.load())
+    rows = [
+        (one.name, operators.state_of(one, directory), one.expires.strftime(TIME_FORMAT), one.key_id)
+        for one in proxies.list_proxies(directory)
+    ]
+    fields = ("name", "state", "expires", "key")
+    if output == "json":
+        print_json({"proxies": [dict(zip(fields, row, strict=True)) for row in rows]})
+    else:
+        console().print(table([field.upper() for field in fields], rows, wide=("KEY",)))
+    return ExitCode.OK
+
+
+@proxy.command("revoke")
+@click.argument("name")
+@config_option
+@click.pass_obj
+def revoke_proxy(settings: Settings, name: str) -> int:
+    """Revoke a proxy's key on all members, which close its links within 5 s.
+
+    The next `spare deploy` gives a front host a new key. The exit code is 1 if a member was not reached.
+    """
+    from replica_manager.admin.pki.proxies import revoke_proxy_key
+
+    config = settings.load()
+    revoke_proxy_key(key_directory(config), config.cell.name, name)
+    return _send_revocation(config, name)
+
+
+def _send_revocation(config: "Config", name: str) -> int:
+    from replica_manager.admin.pki.distribution import send_revocations
+
     deliveries = send_revocations(config)
     reached = sum(not one.problem for one in deliveries)
     click.echo(f"revoked {name} on {reached} of {len(deliveries)} members")

@@ -123,14 +123,14 @@ def state_text(state: str) -> Any:
     return Text(inert(state), style=_COLOURS.get(state, ""))
 
 
-def progress() -> Callable[[str], None]:
+def progress(write: Callable[[str], None] = lambda line: click.echo(line, err=True)) -> Callable[[str], None]:
     """Return a function that prints progress lines to standard error, with the seconds elapsed since this call."""
     started_s = time.monotonic()
 
     def report(line: str) -> None:
         # Ignore write errors: a full disk must not stop a proxy or interrupt the shutdown of a cell.
         with contextlib.suppress(OSError):
-            click.echo(f"[{time.monotonic() - started_s:6.1f} s] {inert(line, multiline=True)}", err=True)
+            write(f"[{time.monotonic() - started_s:6.1f} s] {inert(line, multiline=True)}")
 
     return report
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import os
 import re
 import socket
@@ -21,13 +22,16 @@ from replica_manager.system import event_loop
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from replica_manager.client.failover_client import Dial
     from replica_manager.client.proxy.front import GatewayHooks
+    from replica_manager.client.proxy.monitor import ProxyMonitor
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.config.schema import Config
     from replica_manager.protocol.addresses import Address
 
 SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
 """The unit's `LoadCredential=`. systemd puts the prefix before the name of each file in that directory."""
+STDOUT, STDERR = 1, 2
 _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 
 
@@ -105,7 +109,19 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
         "is its description, the name of an example, or a file gateway.json."
     ),
 )
-@click.option("--metrics-listen", metavar="ADDRESS:PORT", help="Serve the gateway's /metrics here (with --outside).")
+@click.option("--metrics-listen", metavar="ADDRESS:PORT", help="Serve /metrics and /healthz here.")
+@click.option(
+    "--access-log",
+    type=click.Choice(["combined", "json", "off"]),
+    default="off",
+    show_default=True,
+    help="Write a line for each HTTP request, with its sequence number, to standard output.",
+)
+@click.option(
+    "--link-key",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Connect to the servers only with mutual TLS, using this file from `spare keys proxy add` (mode spare).",
+)
 @click.option(
     "--user", metavar="NAME", help="If started as root, continue as this user (with --outside).  [default: nobody]"
 )
@@ -125,6 +141,8 @@ def proxy(
     outside: str | None = None,
     metrics_listen: str | None = None,
     user: str | None = None,
+    access_log: str = "off",
+    link_key: Path | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -146,15 +164,21 @@ def proxy(
     stop_heartbeat()
     if listen is None and framed_listen is None and outside is None:
         raise click.UsageError("Missing option '--listen'.")
-    gateway = _gateway_options(outside, metrics_listen, user)
-    config, state_dir = _with_http_options(settings.load(), **http_options), state_dir or _default_state_dir()
-    deadline_ms = round(_deadline_s(config, deadline_s) * 1000)
+    gateway, log_format = _gateway_options(outside, user), None if access_log == "off" else access_log
+    *addresses, metrics = _addresses(listen, framed_listen, metrics_listen)
+    config = _with_http_options(settings.load(), has_access_log=bool(log_format), **http_options)
+    deadline_ms, state_dir = round(_deadline_s(config, deadline_s) * 1000), state_dir or _default_state_dir()
     options = _Options(
-        _addresses(listen, framed_listen), inside, deadline_ms, connections_max, requests_max, state_dir, gateway
+        addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, metrics, log_format
     )
-    if not (gateway or framed_listen or inside or any(http_options.values())) and _is_gateway_at(config, listen):
+    is_plain = not any((gateway, framed_listen, inside, metrics, log_format, link_key, *http_options.values()))
+    if is_plain and _is_gateway_at(config, listen):
         _wait_beside_gateway(config)
     elif fault_model(config.cell).has_proxy:
+        if link_key is not None:
+            raise click.UsageError(
+                f'--link-key does not apply to mode = "{config.cell.mode}": its links use the TLS key of --client'
+            )
         _run_voting(config, options, _client_name(config, client))
     elif framed_listen is not None or client is not None:
         raise click.UsageError(
@@ -162,12 +186,11 @@ def proxy(
             "clients themselves"
         )
     else:
-        _run_failover(config, options)
+        _run_failover(config, options, link_key)
 
 
 class _GatewayOptions(NamedTuple):
     service: str
-    metrics_address: "Address | None"
     user: str | None
 
 
@@ -182,33 +205,48 @@ class _Options(NamedTuple):
     requests_max: int
     state_dir: Path
     gateway: _GatewayOptions | None
+    metrics_address: "Address | None"
+    access_format: str | None
 
 
-def _gateway_options(outside: str | None, metrics_listen: str | None, user: str | None) -> _GatewayOptions | None:
+def _gateway_options(outside: str | None, user: str | None) -> _GatewayOptions | None:
     if outside is not None:
-        return _GatewayOptions(outside, _parsed(metrics_listen, "--metrics-listen"), user)
-    if metrics_listen is not None or user is not None:
-        raise click.UsageError("--metrics-listen and --user need --outside")
+        return _GatewayOptions(outside, user)
+    if user is not None:
+        raise click.UsageError("--user needs --outside")
     return None
 
 
-def _addresses(listen: str | None, framed_listen: str | None) -> "Sequence[Address | None]":
+def _addresses(listen: str | None, framed_listen: str | None, metrics_listen: str | None) -> "Sequence[Address | None]":
     http, framed = _parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen")
     if http is not None and http == framed:
         raise click.UsageError("--listen and --framed-listen need different ports")
-    return http, framed
+    metrics = _parsed(metrics_listen, "--metrics-listen")
+    if metrics is not None and metrics in (http, framed):
+        raise click.UsageError("--metrics-listen needs a port of its own")
+    return http, framed, metrics
 
 
-def _run_failover(config: "Config", options: _Options) -> None:
+def _run_failover(config: "Config", options: _Options, link_key: Path | None) -> None:
     """Run the proxy that believes the reply of one server."""
-    tell, proxied = progress(), _settings(config, options)
+    from replica_manager.client.proxy.link import LinkKey, dial_plain
     from replica_manager.client.proxy.server import run_proxy
 
-    with (
-        _gateway(config, options.gateway, tell) as hooks,
-        _bound(config, options.addresses, inside=options.inside) as (http, _),
-    ):
-        event_loop.run(run_proxy(dataclasses.replace(proxied, gateway=hooks), http, tell))
+    if link_key is None and config.front.is_enabled:
+        raise click.UsageError(
+            "the cell has a front, so its servers accept only proxies with a key: run `spare keys proxy add NAME`, and "
+            "pass its file with --link-key"
+        )
+    key = None if link_key is None else LinkKey(link_key, config.cell.name)
+    with _monitored(options) as (monitor, tell):
+        proxied = _settings(config, options, dial_plain if key is None else key.dial, tell)
+        if monitor is not None and key is not None:
+            monitor.link_expires = key.expires
+        with (
+            _gateway(config, options.gateway, monitor, tell) as hooks,
+            _bound(config, options.addresses, inside=options.inside) as (http, _),
+        ):
+            event_loop.run(run_proxy(dataclasses.replace(proxied, gateway=hooks, monitor=monitor), http, tell))
 
 
 def _run_voting(config: "Config", options: _Options, client: str) -> None:
@@ -216,26 +254,51 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
     from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
     from replica_manager.config.paths import key_directory
 
-    tell = progress()
     with (
         client_keys(client, key_directory(config)) as keys,
-        _gateway(config, options.gateway, tell) as hooks,
+        _monitored(options) as (monitor, tell),
+        _gateway(config, options.gateway, monitor, tell) as hooks,
         _bound(config, options.addresses, inside=options.inside) as (http, framed),
     ):
         voting = VotingProxySettings(
             config, client, options.deadline_ms, options.requests_max, options.connections_max, options.state_dir, keys
         )
-        event_loop.run(run_voting_proxy(dataclasses.replace(voting, gateway=hooks), http, framed, tell))
+        event_loop.run(
+            run_voting_proxy(dataclasses.replace(voting, gateway=hooks, monitor=monitor), http, framed, tell)
+        )
+
+
+@contextlib.contextmanager
+def _monitored(options: _Options) -> "Iterator[tuple[ProxyMonitor | None, Callable[[str], None]]]":
+    """Yield the access log and the metrics, if either is wanted, and the function that prints the proxy's messages."""
+    if options.metrics_address is None and options.access_format is None:
+        yield None, progress()
+        return
+    from replica_manager.admin.masking import mask
+    from replica_manager.client.proxy.access_log import AccessFormat
+    from replica_manager.client.proxy.monitor import AccessLog, ProxyMonitor
+    from replica_manager.system.line_writer import LineWriter
+
+    with contextlib.ExitStack() as stack:
+        listening = None if options.metrics_address is None else stack.enter_context(_bind(options.metrics_address))
+        log, tell = None, progress()
+        if options.access_format is not None:
+            log = AccessLog(AccessFormat(options.access_format, mask), LineWriter(STDOUT))
+            stack.callback(log.writer.close)
+            # Under systemd, both streams are one socket. Once the access log has filled it, a message would block too.
+            if os.path.sameopenfile(STDOUT, STDERR):
+                tell = progress(functools.partial(log.writer.write, is_urgent=True))
+        yield ProxyMonitor(log, listening), tell
 
 
 def _gateway(
-    config: "Config", options: _GatewayOptions | None, tell: Callable[[str], None]
+    config: "Config", options: _GatewayOptions | None, monitor: "ProxyMonitor | None", tell: Callable[[str], None]
 ) -> "contextlib.AbstractContextManager[GatewayHooks | None]":
     if options is None:
         return contextlib.nullcontext()
     from replica_manager.cli.proxy_gateway import gateway_hooks
 
-    return gateway_hooks(config, options.service, options.metrics_address, options.user, tell)
+    return gateway_hooks(config, options.service, monitor.registry if monitor else None, options.user, tell)
 
 
 def _wait_beside_gateway(config: "Config") -> None:
@@ -284,6 +347,7 @@ def _bound(
 def _with_http_options(
     config: "Config",
     *,
+    has_access_log: bool,
     tls_certificate: Path | None,
     tls_key: Path | None,
     no_tls: bool,
@@ -312,7 +376,7 @@ def _with_http_options(
         raise click.UsageError(
             "--proxy-protocol needs --trusted-proxy: only a trusted proxy may supply a client's address"
         )
-    if trusted_proxies and not http.forwarded_headers and not http.proxy_protocol:
+    if trusted_proxies and not (http.forwarded_headers or http.proxy_protocol or has_access_log):
         raise click.UsageError("--trusted-proxy has no effect without forwarded_headers = true in [http]")
     return replace(config, http=http)
 
@@ -342,14 +406,14 @@ def _deadline_s(config: "Config", given_s: float | None) -> float:
     return given_s or proxy_deadline_s(config)
 
 
-def _settings(config: "Config", options: _Options) -> "ProxySettings":
+def _settings(config: "Config", options: _Options, dial: "Dial", tell: Callable[[str], None]) -> "ProxySettings":
     from replica_manager.client.errors import NoFramedPort
     from replica_manager.client.failover_values import FailoverSettings
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.client.proxy.server_finder import ServerFinder
     from replica_manager.intake.front_door import FrontDoor
 
-    finder = ServerFinder(config, options.state_dir / f"proxy-{config.cell.name}.json", progress())
+    finder = ServerFinder(config, options.state_dir / f"proxy-{config.cell.name}.json", tell, dial)
     if not finder.addresses:
         raise NoFramedPort(config.cell.name)
     return ProxySettings(
@@ -359,6 +423,7 @@ def _settings(config: "Config", options: _Options) -> "ProxySettings":
         FailoverSettings(deadline_ms=options.deadline_ms, open_requests_max=options.requests_max),
         FrontDoor.of(config),
         finder,
+        dial=dial,
     )
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import click
+from prometheus_client import CollectorRegistry
 
 from exec_wrapper.adapters.outside.messages import ANSWER_BYTES_MAX, EFFECT
 from images.services.schema import template_names
@@ -21,7 +22,6 @@ from replica_manager.client.gateway.sender import NOT_DURABLE, Sender
 from replica_manager.client.gateway.shell import Gateway
 from replica_manager.client.proxy.front import GatewayHooks
 from replica_manager.config.schema import Config
-from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
@@ -29,9 +29,12 @@ _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
 
 @contextlib.contextmanager
 def gateway_hooks(
-    config: Config, service: str, metrics_address: Address | None, user: str | None, tell: Callable[[str], None]
+    config: Config, service: str, registry: CollectorRegistry | None, user: str | None, tell: Callable[[str], None]
 ) -> Iterator[GatewayHooks]:
-    """Read the settings and the secrets, and start the gateway's threads in the current network namespace."""
+    """Read the settings and the secrets, and start the gateway's threads in the current network namespace.
+
+    `registry` gets the gateway's metrics.
+    """
     account = _account(user)
     ctypes.CDLL(None).prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # It applies only to threads that start later.
     settings = open_gateway(service if service in template_names() else Path(service), local_catalog(config))
@@ -43,8 +46,8 @@ def gateway_hooks(
     if settings.mail is not None and settings.mail.relay is None:
         tell("gateway: mail waits in the outbox, because [mail] has no `relay`")
     metrics = GatewayMetrics()
-    if metrics_address is not None:
-        metrics.serve(metrics_address)
+    if registry is not None:
+        registry.register(metrics.registry)
     sender = Sender(settings, metrics, is_durable=is_durable)
     with sender.running():
         yield GatewayHooks(

@@ -9,7 +9,7 @@ Example:
 import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Self, TypeVar, cast
 
 from replica_manager.client.errors import CellUnreachable, ClientClosed, SessionBusy
@@ -26,11 +26,14 @@ from replica_manager.client.failover_values import (
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
+    WANTS_SEQUENCES,
     FramedError,
     FrameSplitter,
+    Ordered,
     ToClient,
     ToServer,
     decode_to_client,
+    decode_with_sequences,
     frame_parts,
 )
 from replica_manager.protocol.identifiers import ClientId
@@ -54,9 +57,13 @@ class ServerLine(asyncio.Protocol):
         on_end: Callable[[str], None],
         on_progress: Callable[[], None],
         new_buffer: NewBuffer = MemoryBuffer,
+        on_ordered: Callable[[Ordered], None] | None = None,
     ) -> None:
-        """`on_garbage` and `on_end` receive a reason. `on_progress` is called when part of a large message arrives."""
-        self._on_progress = on_progress
+        """`on_garbage` and `on_end` receive a reason. `on_progress` is called when part of a large message arrives.
+
+        With `on_ordered`, the server is asked for the sequence numbers of the requests.
+        """
+        self._on_progress, self._on_ordered = on_progress, on_ordered
         self._on_message, self._on_garbage, self._on_end = on_message, on_garbage, on_end
         self._splitter = FrameSplitter(REPLY_BYTES_MAX, new_buffer)
         self._transport: asyncio.Transport | None = None
@@ -90,6 +97,8 @@ class ServerLine(asyncio.Protocol):
         self._writer = PacedWriter(self._transport)
         if self._is_hung_up:
             self._transport.abort()
+        elif self._on_ordered is not None:
+            self.send(WANTS_SEQUENCES)
 
     def pause_writing(self) -> None:
         """Stop writing, because the transport's buffer is full."""
@@ -108,8 +117,14 @@ class ServerLine(asyncio.Protocol):
             fault, bodies = error, list(error.bodies)
         try:
             for body in bodies:
-                if not self._is_hung_up:
+                if self._is_hung_up:
+                    break
+                if self._on_ordered is None:
                     self._on_message(decode_to_client(body))
+                elif isinstance(message := decode_with_sequences(body), Ordered):
+                    self._on_ordered(message)
+                else:
+                    self._on_message(message)
         except FramedError as error:
             fault = error
         if fault is not None and not self._is_hung_up:
@@ -131,6 +146,12 @@ class ServerLine(asyncio.Protocol):
 ResultT = TypeVar("ResultT")
 OnOpened = Callable[[ClientId | None], None]
 OnDecided = Callable[[Outcome, bytes], None]
+Dial = Callable[[asyncio.Protocol, Address], Awaitable[asyncio.Transport]]
+"""Connects a protocol to a server, or raises `OSError`."""
+
+
+async def _dial(protocol: asyncio.Protocol, address: Address) -> asyncio.Transport:
+    return (await asyncio.get_running_loop().create_connection(lambda: protocol, *address))[0]
 
 
 def monotonic_ms() -> float:
@@ -149,6 +170,8 @@ class FailoverClient:
         generator: random.Random | None = None,
         on_note: Callable[[Noted], None] = lambda note: None,
         new_buffer: NewBuffer = MemoryBuffer,
+        dial: Dial | None = None,
+        on_ordered: Callable[[bytes, int], None] | None = None,
     ) -> None:
         """Create a client. Start it with `open` or `async with`.
 
@@ -158,8 +181,10 @@ class FailoverClient:
             generator: the random source for back-off delays. Clients must not share a seed.
             on_note: called when a connection changes state or a server refuses a request.
             new_buffer: creates the buffers for large replies.
+            dial: opens the connections, by default in plain text.
+            on_ordered: called with a request's payload and sequence number before its outcome, if a server reports one.
         """
-        self._new_buffer = new_buffer
+        self._new_buffer, self._dial, self._on_ordered = new_buffer, dial or _dial, on_ordered
         self._addresses = list(addresses)
         self._on_note = on_note
         self.core = FailoverCore(
@@ -323,9 +348,10 @@ class FailoverClient:
             on_end=lambda reason: self._on_end(server, line, reason),
             on_progress=lambda: self.core.on_progress(server),
             new_buffer=self._new_buffer,
+            on_ordered=None if self._on_ordered is None else self._report_sequence,
         )
         try:
-            await self._loop.create_connection(lambda: line, *self._addresses[server])
+            await self._dial(line, self._addresses[server])
         except OSError as error:
             self._forget_task(server)
             self.core.on_lost(server, error.strerror or str(error), monotonic_ms())
@@ -362,6 +388,11 @@ class FailoverClient:
     def _on_message(self, server: int, message: ToClient) -> None:
         self.core.on_message(server, message, monotonic_ms())
         self._touch()
+
+    def _report_sequence(self, ordered: Ordered) -> None:
+        payload = self.core.pending_payload(ClientId(ordered.client), ordered.number)
+        if payload is not None and self._on_ordered is not None:
+            self._on_ordered(payload, ordered.sequence)
 
     def _on_garbage(self, server: int, reason: str) -> None:
         self.core.on_misbehaviour(server, reason, monotonic_ms())

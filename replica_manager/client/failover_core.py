@@ -100,6 +100,11 @@ class FailoverCore:
         """Return whether this client id has a request without an outcome."""
         return client in self._operations
 
+    def pending_payload(self, client: ClientId, number: int) -> bytes | None:
+        """Return the object that was submitted as this request, unless the request has an outcome."""
+        message = operation.message if (operation := self._operations.get(client)) else None
+        return message.payload if isinstance(message, Request) and message.number == number else None
+
     def take_output(self) -> list[Action]:
         """Return and clear the queued actions. The caller must execute them in order."""
         output, self._output = self._output, []

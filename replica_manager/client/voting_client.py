@@ -25,8 +25,16 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure
-from replica_manager.byzantine.client_messages import ToClient
-from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, VERSION_2, LinkProof, frame_of, prove
+from replica_manager.byzantine.client_messages import Ordered, ToClient
+from replica_manager.byzantine.link_proof import (
+    LENGTH,
+    UNPROVEN_FRAME_BYTES_MAX,
+    VERSION_2,
+    WITH_SEQUENCES,
+    LinkProof,
+    frame_of,
+    prove,
+)
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.client.errors import ClientClosed
 from replica_manager.client.voting_core import NEVER, Decided, Noted, Send, VotingCore, VotingSettings
@@ -39,7 +47,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.event_loop import cancel_all
-from replica_manager.system.tcp import drop_dead_clients
+from replica_manager.system.tcp import watch_server
 
 OnDecided = Callable[[Outcome, bytes], None]
 
@@ -53,7 +61,8 @@ UNSENT_BYTES_MAX = 32 * 1024 * 1024
 FRAMES_PER_TURN = 16
 """A server that floods the client must not keep it from reading the others."""
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-_decoder: msgspec.msgpack.Decoder[LinkProof | ToClient] = msgspec.msgpack.Decoder(LinkProof | ToClient)
+_Message = LinkProof | ToClient | Ordered
+_decoder: msgspec.msgpack.Decoder[_Message] = msgspec.msgpack.Decoder(_Message)
 
 
 class _Misbehaviour(Exception):
@@ -138,6 +147,7 @@ class VotingClient:
         reply_bytes_max: int = 16 * 1024 * 1024,
         memory: Path | None = None,
         on_note: Callable[[Noted], None] = lambda note: None,
+        on_ordered: Callable[[bytes, int], None] | None = None,
     ) -> None:
         """Create a client. Start it with `async with`.
 
@@ -148,7 +158,13 @@ class VotingClient:
             reply_bytes_max: the cell's `frame_bytes_max`.
             memory: a directory for the handovers. Without one, each start begins at the key directory's epoch.
             on_note: called when a link changes state or a server misbehaves. Notes about no server have id -1.
+            on_ordered: called with the payload of `submit` and its sequence number before its outcome, if `f + 1`
+                servers report the same number.
         """
+        self._on_ordered = on_ordered
+        self._payloads: dict[int, bytes] = {}
+        if on_ordered is not None:
+            credentials.tls.set_alpn_protocols([WITH_SEQUENCES, VERSION_2])
         self._credentials, self._addresses, self._on_note = credentials, dict(addresses), on_note
         self._frame_bytes_max = reply_bytes_max + UNPROVEN_FRAME_BYTES_MAX
         signatures = Signatures(credentials.signer)
@@ -176,6 +192,7 @@ class VotingClient:
         memory: Path | None = None,
         on_note: Callable[[Noted], None] = lambda note: None,
         keys: Path | None = None,
+        on_ordered: Callable[[bytes, int], None] | None = None,
     ) -> Self:
         """Return a client of the cell in `config`, by default the first of its clients, with its key directory.
 
@@ -189,6 +206,7 @@ class VotingClient:
             reply_bytes_max=config.limits.frame_bytes_max,
             memory=memory,
             on_note=on_note,
+            on_ordered=on_ordered,
         )
 
     @property
@@ -232,7 +250,10 @@ class VotingClient:
 
     def submit(self, payload: bytes, on_decided: OnDecided) -> None:
         """Have an operation executed at most once. `on_decided` is called once, and never before this returns."""
-        self.core.submit(self._expect(on_decided), payload, monotonic_ms())
+        token = self._expect(on_decided)
+        if self._on_ordered is not None:
+            self._payloads[token] = payload
+        self.core.submit(token, payload, monotonic_ms())
 
     async def request(self, payload: bytes) -> tuple[Outcome, bytes]:
         """Have an operation executed at most once, and return its outcome and reply. Raises `ClientClosed`."""
@@ -279,7 +300,9 @@ class VotingClient:
             return
         for action in self.core.take_output(monotonic_ms()):
             match action:
-                case Decided(token, outcome, reply):
+                case Decided(token, outcome, reply, sequence):
+                    if self._on_ordered and (payload := self._payloads.pop(token, None)) and sequence:
+                        self._on_ordered(payload, sequence)
                     self._deciding.pop(token)(outcome, reply)
                 case Send(server, message) if server in self._links:
                     self._links[server].send(frame_of(message))
@@ -363,10 +386,10 @@ class VotingClient:
         if writer.transport.is_closing():
             raise EOFError
         connection = writer.get_extra_info("socket")
-        drop_dead_clients(connection)
+        watch_server(connection)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
         session = writer.get_extra_info("ssl_object")
-        link = _Link(writer, session.get_channel_binding(), session.selected_alpn_protocol() == VERSION_2)
+        link = _Link(writer, session.get_channel_binding(), session.selected_alpn_protocol() is not None)
         self._prove(link)
         return link
 
@@ -375,7 +398,7 @@ class VotingClient:
             self._credentials.reread_keys()
         link.send(frame_of(prove(self.membership, self._credentials.signer, self._credentials.name, link.binding)))
 
-    async def _read(self, link: _Link, reader: asyncio.StreamReader) -> LinkProof | ToClient:
+    async def _read(self, link: _Link, reader: asyncio.StreamReader) -> _Message:
         try:
             (size,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
             if size > (limit := self._frame_bytes_max if link.proof else UNPROVEN_FRAME_BYTES_MAX):
@@ -387,7 +410,7 @@ class VotingClient:
             if link.objection and not self._is_closed:
                 raise _Misbehaviour(link.objection)
 
-    def _receive(self, server: int, link: _Link, message: LinkProof | ToClient) -> None:
+    def _receive(self, server: int, link: _Link, message: _Message) -> None:
         if isinstance(message, LinkProof):
             self._on_proof(server, link, message)
         else:

@@ -20,7 +20,16 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership
 from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigure, Request, Summary
-from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded, ToClient, ToServer
+from replica_manager.byzantine.client_messages import (
+    Ordered,
+    Recall,
+    Reply,
+    Result,
+    Submit,
+    Superseded,
+    ToClient,
+    ToServer,
+)
 from replica_manager.protocol.requests import Outcome
 
 # -- settings --------------------------------------------------------------------------------------------------
@@ -76,6 +85,8 @@ class Decided(NamedTuple):
     token: int
     outcome: Outcome
     reply: bytes
+    sequence: int | None = None
+    """The operation's sequence number, if `f + 1` servers have reported the same one."""
 
 
 class Noted(NamedTuple):
@@ -130,6 +141,8 @@ class _Flight:
     holders: set[int] = field(default_factory=set)
     """The servers that were recently sent the request, if it is large."""
     rounds: int = 0
+    sequences: dict[int, int] = field(default_factory=dict)
+    """The sequence number of the first operation, according to each server."""
 
 
 class VotingCore:
@@ -354,7 +367,7 @@ class VotingCore:
 
     # -- from the servers ------------------------------------------------------------------------------------------
 
-    def receive(self, server: int, message: ToClient, now_ms: float) -> None:
+    def receive(self, server: int, message: ToClient | Ordered, now_ms: float) -> None:
         """Handle a message. A `Handover` proves itself; anything else counts only after `on_connected`."""
         if isinstance(message, Handover):
             self._on_handover(server, message, now_ms)
@@ -364,7 +377,11 @@ class VotingCore:
             self._views[server] = message.view
             if (flight := self._flights.get(message.request)) is not None:
                 self._on_reply(server, flight, message, now_ms)
-        elif (flight := self._flights.get(message.request)) is not None:
+        elif (flight := self._flights.get(message.request)) is None:
+            return
+        elif isinstance(message, Ordered):
+            flight.sequences[server] = message.sequence
+        else:
             self._on_superseded(server, flight, message, now_ms)
 
     def _on_reply(self, server: int, flight: _Flight, reply: Reply, now_ms: float) -> None:
@@ -478,14 +495,18 @@ class VotingCore:
         for server, vote in operation.votes.items():
             if operation.agreed not in (None, vote):
                 self._output.append(Noted("outvoted", server, "its reply differs from that of f + 1 servers"))
-        self._decide(operation, outcome, reply)
+        sequence = None
+        if flight.sequences:
+            ((first, count),) = Counter(flight.sequences.values()).most_common(1)
+            sequence = first + index if count > self.membership.f else None
+        self._decide(operation, outcome, reply, sequence)
         if not flight.operations:
             self._release_session(flight)
             del self._flights[flight.summary.digest]
 
-    def _decide(self, operation: _Operation, outcome: Outcome, reply: bytes = b"") -> None:
+    def _decide(self, operation: _Operation, outcome: Outcome, reply: bytes = b"", sequence: int | None = None) -> None:
         self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - operation.size
-        self._output.append(Decided(operation.token, outcome, reply))
+        self._output.append(Decided(operation.token, outcome, reply, sequence))
 
 
 def _missing_bodies(flight: _Flight) -> tuple[int, ...]:

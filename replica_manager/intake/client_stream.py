@@ -32,12 +32,11 @@ class ClientStream:
     def __init__(self, transport: asyncio.Transport, door: FrontDoor) -> None:
         """Wrap a connection that was just accepted."""
         self._transport = transport
-        is_needed = door.forwards_headers or door.has_proxy_protocol
-        self.origin = Origin(peer_of(transport) if is_needed else None, is_https=door.certificate is not None)
+        self.origin = Origin(peer_of(transport), is_https=door.certificate is not None)
         """The client's address and scheme. Final once `receive` has returned the first plaintext byte."""
         self._header = b"" if door.has_proxy_protocol and door.trusts(self.origin.address) else None
         """The part of the PROXY protocol header received so far, or None if no header is expected."""
-        self._tls = None if door.certificate is None else _Tls(door.certificate.context)
+        self._tls = None if door.certificate is None else AcceptedTls(door.certificate.context)
         self.writer = PacedWriter(transport, bytes if self._tls is None else self._tls.encrypt)
 
     @property
@@ -109,23 +108,25 @@ class ClientStream:
             self._transport.write(self._tls.shut_down())
 
 
-class _Tls:
+class AcceptedTls:
     """The server's end of one TLS connection."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
+        """Wait for the client's handshake."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.is_open = False
         self.has_client_ended = False
 
     def decrypt(self, data: bytes) -> bytes:
+        """Return the plaintext that `data` completes. Raises `ssl.SSLError`. Afterwards, send `take_output`."""
         self._incoming.write(data)
         records: list[bytes] = []
         try:
             if not self.is_open:
-                self._session.do_handshake()
+                self.session.do_handshake()
                 self.is_open = True
-            while record := self._session.read(_RECORD_BYTES_MAX):
+            while record := self.session.read(_RECORD_BYTES_MAX):
                 records.append(record)
             self.has_client_ended = True
         except ssl.SSLWantReadError:
@@ -139,15 +140,16 @@ class _Tls:
         """Encrypt `data`. It is dropped before the handshake is complete and after the session has ended."""
         if self.is_open and data:
             with contextlib.suppress(ssl.SSLError):  # the client has ended the session with an alert
-                self._session.write(data)
+                self.session.write(data)
         return self.take_output()
 
     def take_output(self) -> bytes:
+        """Return the bytes to send to the client."""
         return self._outgoing.read()
 
     def shut_down(self) -> bytes:
         """Return `close_notify`, which shows the client that a reply without a length was not truncated."""
         self.is_open = False
         with contextlib.suppress(ssl.SSLError):  # do not wait for the client's `close_notify`
-            self._session.unwrap()
+            self.session.unwrap()
         return self.take_output()

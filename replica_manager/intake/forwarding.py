@@ -75,6 +75,10 @@ class ForwardedHeaders:
         is_https = schemes[-1].lower() == "https" if schemes else self._origin.is_https
         return kept + _lines_of(Origin(self._client_among(_values_of(lines, _FOR)), is_https))
 
+    def client_of(self, lines: list[bytes]) -> IpAddress | None:
+        """Return the address of the client that has sent these header lines, before or after they were edited."""
+        return self._origin.address if self._direct is not None else self._client_among(_values_of(lines, _FOR))
+
     def _client_among(self, chain: list[str]) -> IpAddress | None:
         """Return the rightmost untrusted address. Each proxy appends its peer, so anything further left may be
         forged.

@@ -1,27 +1,34 @@
 """The listener for clients that use the framed protocol."""
 
 import asyncio
+import ssl
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, cast
 
 from exec_wrapper.protocol.wire import new_tuple
+from replica_manager.intake.client_stream import AcceptedTls
 from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.front_door import ClientListener, Connection, FrontDoor, peer_of
+from replica_manager.intake.link_admission import HANDSHAKE_MS_MAX, PLAIN_TEXT, STRANGERS_MAX, TLS_START, ProxyLinks
 from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.port import IntakePort
 from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
+    WANTS_SEQUENCES,
+    Admission,
     ClientOpened,
     FramedError,
     FrameSplitter,
     OpenClient,
+    Ordered,
     Reply,
     Request,
     ServerList,
     ToClient,
     decode_to_server,
+    encode,
     frame_parts,
 )
 from replica_manager.protocol.identifiers import ClientId
@@ -36,6 +43,8 @@ Silent connections are normal: a client connects to every server, but uses anoth
 
 MESSAGES_PER_TURN = 256
 """How many messages of one connection are handled before yielding to the event loop. One read can hold 36,000."""
+_NOT_ORDERED = frozenset((Outcome.UNKNOWN_CLIENT, Outcome.SUPERSEDED, Outcome.TOO_LARGE, Outcome.MALFORMED))
+"""With these outcomes, an ordered request with the same number is a different one."""
 
 
 class FramedConnection(Connection):
@@ -52,7 +61,10 @@ class FramedConnection(Connection):
         self._postponed: Sequence[bytes] = ()
         """Messages deferred to the next iteration of the event loop. Reading is paused until they are handled."""
         self._began_ms = listener.now_ms()
-        self._has_sent_message = self._was_partial = False
+        self._has_sent_message = self._was_partial = self._wants_sequences = False
+        self._is_known = False
+        """Whether the client is known to use plain text, or to be a proxy of the cell."""
+        self._tls: AcceptedTls | None = None
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
@@ -64,11 +76,13 @@ class FramedConnection(Connection):
         # Not isinstance: uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._writer = PacedWriter(self._transport)
-        self._port = self._listener.port_for(peer_of(transport))
+        self._peer = peer_of(transport)
+        self._listener.note_stranger(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers and unregister it."""
         self._arrival.end()
+        self._listener.strangers.pop(self, None)
         if self._transport is not None:
             self._transport = None
             self._writer.discard()
@@ -77,6 +91,8 @@ class FramedConnection(Connection):
     def data_received(self, data: bytes) -> None:
         """Submit every complete message. Close the connection on a protocol error."""
         if self._transport is None:
+            return
+        if (self._tls is not None or not self._is_known) and not (data := self._plaintext(data)):
             return
         error: FramedError | None = None
         try:
@@ -89,6 +105,54 @@ class FramedConnection(Connection):
             self.reject(str(error))
         elif self._was_partial or self._splitter.pending_bytes:
             self._note_arrival(is_new=bool(bodies))
+
+    def _plaintext(self, data: bytes) -> bytes:
+        """Return the frames' bytes in `data`. Nothing is returned before the client is known and accepted."""
+        assert self._transport is not None
+        links = self._listener.links
+        if links is None or (self._tls is None and not TLS_START.startswith(data[: len(TLS_START)])):
+            if links is not None and links.is_required:
+                self.reject(f"{self._peer}: {PLAIN_TEXT}")
+                return b""
+            self._is_known, self._port = True, self._listener.port_for(self._peer)
+            return data
+        try:
+            self._tls = self._tls or AcceptedTls(links.judge.context())
+            data = self._tls.decrypt(data)
+        except OSError as error:
+            reason = getattr(error, "verify_message", "") or (
+                error.reason if isinstance(error, ssl.SSLError) else error
+            )
+            self.reject(f"{self._peer}: TLS failed: {reason}")
+            return b""
+        self._transport.write(self._tls.take_output())
+        if self._tls.is_open and not self._is_known:
+            self._admit_proxy(self._tls, links)
+        if self._tls.has_client_ended:
+            self._transport.close()
+        return data if self._is_known else b""
+
+    def _admit_proxy(self, tls: AcceptedTls, links: ProxyLinks) -> None:
+        assert self._transport is not None
+        objection = links.judge.objection(tls.session)
+        self._writer = PacedWriter(self._transport, tls.encrypt)
+        self._writer.write(encode(Admission(objection)))
+        if objection:
+            self._listener.on_rejected(f"{self._peer}: {objection}")
+            self._transport.close()
+        else:
+            self._is_known = self._has_sent_message = True
+            self._port = links.port
+            self._listener.strangers.pop(self, None)
+
+    def _objection_to_link(self, now_ms: float) -> str:
+        """Return why the connection must end: its handshake is overdue, or its key has been revoked or has expired."""
+        links = self._listener.links
+        if links is None or (self._tls is None and not links.is_required):
+            return ""
+        if self._is_known and self._tls is not None:
+            return links.judge.objection(self._tls.session)
+        return "the TLS handshake was not completed in time" if now_ms - self._began_ms > HANDSHAKE_MS_MAX else ""
 
     def _take_some(self, bodies: Sequence[bytes]) -> bool:
         """Handle up to `MESSAGES_PER_TURN` messages and defer the rest. Return False if the connection was rejected."""
@@ -124,6 +188,9 @@ class FramedConnection(Connection):
         message = decode_to_server(body)
         self._has_sent_message = True
         if isinstance(message, Request):
+            if message.number == 0 and message == WANTS_SEQUENCES:
+                self._wants_sequences = True
+                return
             self._port.submit(self, new_tuple(Submission, (bytes(message.client), message.number, message.payload)))
         elif isinstance(message, OpenClient):
             self._port.open_client(self, message.token)
@@ -137,6 +204,8 @@ class FramedConnection(Connection):
         self._backlog.look(self.unread_bytes, 0, now_ms)
         if self._backlog.is_stuck(now_ms):
             self.reject(STUCK)
+        elif objection := self._objection_to_link(now_ms):
+            self.reject(f"{self._peer}: {objection}")
         elif self._arrival.is_late(now_ms):
             self.reject("a request was not completed in time")
         elif is_place_needed and not self._has_sent_message and now_ms - self._began_ms > SILENT_MS_MAX:
@@ -149,10 +218,14 @@ class FramedConnection(Connection):
         self._send(ClientOpened(token, client or b""))
 
     def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
-        """Send the reply."""
+        """Send the reply, and before it the request's sequence number if the client wants that and there is one."""
+        if self._wants_sequences and outcome not in _NOT_ORDERED:
+            last_number, sequence = self._listener.last_request(client)
+            if last_number == number:
+                self._send(Ordered(client, number, sequence))
         self._send(Reply(client, number, outcome, reply))
 
-    def _send(self, message: ToClient | ServerList) -> None:
+    def _send(self, message: ToClient | ServerList | Ordered) -> None:
         if self._transport is None:
             return
         if not self._out:
@@ -191,22 +264,36 @@ class FramedListener(ClientListener[FramedConnection]):
         *,
         untrusted: Untrusted | None = None,
         list_servers: Callable[[], dict[int, Address]] | None = None,
+        links: ProxyLinks | None = None,
+        last_request: Callable[[ClientId], tuple[int, int]] = lambda client: (0, 0),
     ) -> None:
         """Create the listener.
 
         The requests of untrusted clients go to `untrusted`, if it is given, instead of `port`. `list_servers` returns
-        the content of `ServerList`, which is otherwise empty.
+        the content of `ServerList`, which is otherwise empty. Without `links`, there is only plain text. `last_request`
+        returns the number and the sequence number of a client's last ordered request.
         """
         super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self._untrusted, self._list_servers = untrusted, list_servers
+        self.links, self.last_request = links, last_request
+        self.strangers: dict[FramedConnection, None] = {}
+        """Where a key is required, the connections that have not shown one yet, oldest first."""
         self._unflushed: list[FramedConnection] = []
 
     def connection(self) -> FramedConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""
         return FramedConnection(self)
 
+    def note_stranger(self, connection: FramedConnection) -> None:
+        """Count a new connection against `STRANGERS_MAX`."""
+        if self.links is not None and self.links.is_required:
+            self.strangers[connection] = None
+            if len(self.strangers) > STRANGERS_MAX:
+                del self.strangers[oldest := next(iter(self.strangers))]
+                oldest.reject(f"more than {STRANGERS_MAX} connections have not shown a key")
+
     def port_for(self, peer: IpAddress | None) -> IntakePort:
-        """Return the port for a connection from `peer`."""
+        """Return the port for a connection in plain text from `peer`."""
         return self.port if self._untrusted is None or self._untrusted.is_exempt(peer) else self._untrusted.port
 
     def list_servers(self) -> dict[int, Address]:

@@ -7,11 +7,12 @@ the framed protocol, or through a proxy that uses it.
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import cast
+from typing import Protocol, cast
 
 from replica_manager.intake import front_door
 from replica_manager.intake.arrival import BYTES_PER_S_MIN
 from replica_manager.intake.client_stream import ClientStream, StreamError
+from replica_manager.intake.forwarding import Origin
 from replica_manager.intake.front_door import ClientListener, Connection
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
@@ -32,6 +33,22 @@ LINGER_MS_MAX = 5_000
 
 _LATE = "a request was not completed in time"
 _STOPPING = "not executed, because this listener is shutting down; try again"
+
+
+class RequestObserver(Protocol):
+    """Is told of each request of a listener, for an access log and metrics."""
+
+    def on_begun(self, request: bytes) -> None:
+        """It is the turn of a complete request. `on_ended` follows, with the same object."""
+        ...
+
+    def on_ended(self, origin: Origin, request: bytes | None, reply: bytes | None, outcome: Outcome | None) -> None:
+        """A request is over.
+
+        `request` is None if it was refused before it was complete, `reply` if the client has gone, and `outcome` if the
+        cell has not given one.
+        """
+        ...
 
 
 class HttpConnection(Connection):
@@ -69,7 +86,7 @@ class HttpConnection(Connection):
         self._stream = ClientStream(self._transport, self._listener.door)
         self._writer = self._stream.writer
         if not self._listener.admit(self):
-            self._writer.write(error_reply(503, "too many connections", is_last=True))
+            self._write_rejection(error_reply(503, "too many connections", is_last=True))
             self._transport.close()
             self._transport = None
         elif self._listener.is_finishing:
@@ -80,6 +97,8 @@ class HttpConnection(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers and unregister it."""
         self._transport = None
+        if self._current is not None and self._listener.observer is not None:
+            self._listener.observer.on_ended(self._stream.origin, self._current.raw, None, None)
         self._writer.discard()
         self._framer = HttpFramer(0)  # free the buffer: a pending request may keep this object alive
         self._arrival.end()
@@ -164,6 +183,8 @@ class HttpConnection(Connection):
                 self._arrival.restart_clock(self._listener.now_ms())
             return
         self._current = self._waiting.popleft()
+        if self._listener.observer is not None:
+            self._listener.observer.on_begun(self._current.raw)
         self._hold()
         self._is_retried = False
         if self._is_paused:
@@ -183,12 +204,17 @@ class HttpConnection(Connection):
     def _end(self, rejection: bytes) -> None:
         """Send `rejection`, which may be empty, after the last reply, and close the connection."""
         self._is_ending = True
-        self._writer.write(rejection)
+        self._write_rejection(rejection)
         if rejection and not self._has_client_ended:
             # Wait one iteration of the event loop, so that the rejection has been handed to the kernel.
             asyncio.get_running_loop().call_soon(self._linger)
         else:
             self._stream.close()
+
+    def _write_rejection(self, rejection: bytes) -> None:
+        if rejection and self._listener.observer is not None:
+            self._listener.observer.on_ended(self._stream.origin, None, rejection, None)
+        self._writer.write(rejection)
 
     def _linger(self) -> None:
         """Stop sending, and discard further input until the client closes or `sweep` aborts the connection.
@@ -209,7 +235,7 @@ class HttpConnection(Connection):
     def _submit_current(self) -> None:
         assert self._current is not None
         if self._listener.is_finishing:
-            self._refuse(503, _STOPPING)
+            self._refuse(503, _STOPPING, None)
         elif self._client is None:
             self._listener.port.open_client(self, 0)
         else:
@@ -222,7 +248,7 @@ class HttpConnection(Connection):
             return
         self._client, self._number = client, 0
         if client is None:
-            self._refuse(503, "the cell cannot take requests now")
+            self._refuse(503, "the cell cannot take requests now", Outcome.UNAVAILABLE)
         else:
             self._submit_current()
 
@@ -232,35 +258,37 @@ class HttpConnection(Connection):
             return
         match outcome:
             case Outcome.ANSWERED:
-                self._answer(reply)
+                self._answer(reply, outcome)
             case Outcome.UNKNOWN_CLIENT:
                 # The client id was evicted while the connection was idle. The request was not executed, so retry.
                 self._client = None
                 self._maybe_retry()
             case _:
-                self._refuse(*REFUSALS.get(outcome, NOT_EXECUTED))
+                self._refuse(*REFUSALS.get(outcome, NOT_EXECUTED), outcome)
 
     def _maybe_retry(self) -> None:
         if self._is_retried:
-            self._refuse(*NOT_EXECUTED)
+            self._refuse(*NOT_EXECUTED, Outcome.UNAVAILABLE)
         else:
             self._is_retried = True
             self._submit_current()
 
-    def _refuse(self, status: int, text: str) -> None:
+    def _refuse(self, status: int, text: str, outcome: Outcome | None) -> None:
         """Answer the current request with an error reply from the listener itself."""
         reply = error_reply(status, text, is_last=False)
         if self._is_head_request:
             # A reply to HEAD has no body (RFC 9110, 9.3.2). The client would read a body as the next reply.
             reply = reply[: reply.index(b"\r\n\r\n") + 4]
-        self._answer(reply)
+        self._answer(reply, outcome)
 
     @property
     def _is_head_request(self) -> bool:
         return self._current is not None and self._current.raw[:5] == b"HEAD "
 
-    def _answer(self, reply: bytes) -> None:
+    def _answer(self, reply: bytes, outcome: Outcome | None) -> None:
         assert self._current is not None
+        if self._listener.observer is not None:
+            self._listener.observer.on_ended(self._stream.origin, self._current.raw, reply, outcome)
         is_last = self._current.is_last or ends_connection(reply, is_head_request=self._is_head_request)
         self._current = None
         self._active_ms = self._listener.now_ms()
@@ -324,6 +352,7 @@ class HttpListener(ClientListener[HttpConnection]):
 
     is_finishing = False
     """Whether the listener is shutting down and accepts no more requests."""
+    observer: RequestObserver | None = None
 
     def connection(self) -> HttpConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""

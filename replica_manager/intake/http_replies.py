@@ -51,6 +51,16 @@ def error_reply(status: int, text: str, *, is_last: bool) -> bytes:
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
+def status_and_body_bytes(reply: bytes) -> tuple[int, int]:
+    """Return the final status of `reply`, and the size of what follows its head. The status is 0 if it is not HTTP."""
+    status = start = 0
+    while status < 200 and (line := _STATUS_LINE.match(reply, start)):
+        if (head_end := _HEAD_END.search(reply, start, REPLY_HEAD_BYTES_MAX)) is None:
+            return int(line[2]), 0
+        status, start = int(line[2]), head_end.end()
+    return status, len(reply) - start
+
+
 def ends_connection(reply: bytes, *, is_head_request: bool) -> bool:
     """Return whether the connection must be closed after `reply`, because it says so or has no length.
 

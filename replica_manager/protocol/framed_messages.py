@@ -66,8 +66,32 @@ class ServerList(_FramedMessage, frozen=True, tag=6):
     """Server → client: the reply to `ListServers`."""
 
     addresses: dict[int, Address]
-    """Server id → framed address, for the sender and for the servers to which it has a link now."""
+    """Server id → framed address, for the sender and for the servers to which it has a link now.
 
+    Empty while the sender is cut off from the majority of the members.
+    """
+
+
+class Admission(_FramedMessage, frozen=True, tag=7):
+    """Server → proxy: the first message over TLS, and never sent in plain text."""
+
+    refusal: str
+    """Why the server is closing the connection; empty if it accepts the proxy."""
+
+
+class Ordered(_FramedMessage, frozen=True, tag=8):
+    """Server → client: the sequence number of a request, just before its `Reply`. See `WANTS_SEQUENCES`."""
+
+    client: bytes
+    number: int
+    sequence: int
+
+
+WANTS_SEQUENCES = Request(b"sequences", 0, b"")
+"""Client → server: send `Ordered` on this connection.
+
+It has the form of an invalid request, which releases up to 0.2.0 refuse without closing the connection.
+"""
 
 ToServer = OpenClient | Request
 ToClient = ClientOpened | Reply
@@ -75,6 +99,7 @@ ToClient = ClientOpened | Reply
 _encoder = msgspec.msgpack.Encoder()
 _to_server: msgspec.msgpack.Decoder[ToServer | ListServers] = msgspec.msgpack.Decoder(ToServer | ListServers)
 _to_client: msgspec.msgpack.Decoder[ToClient] = msgspec.msgpack.Decoder(ToClient)
+_to_asking_client: msgspec.msgpack.Decoder[ToClient | Ordered] = msgspec.msgpack.Decoder(ToClient | Ordered)
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
@@ -85,13 +110,13 @@ class FramedError(Exception):
     """The complete frames before the invalid bytes that no earlier call has returned."""
 
 
-def encode(message: ToServer | ToClient | ListServers | ServerList) -> bytes:
+def encode(message: ToServer | ToClient | ListServers | ServerList | Admission | Ordered) -> bytes:
     """Return the frame of `message`, length included."""
     body = _encoder.encode(message)
     return len(body).to_bytes(LENGTH_BYTES) + body
 
 
-def frame_parts(message: ToServer | ToClient | ServerList) -> list[bytes]:
+def frame_parts(message: ToServer | ToClient | ServerList | Ordered) -> list[bytes]:
     """Return the same as `encode` in consecutive parts; a large payload is one of them, and is not copied."""
     if not isinstance(message, (Reply, Request)) or len(message.payload) <= LARGE_BYTES:
         return [encode(message)]
@@ -176,5 +201,13 @@ def decode_to_client(body: bytes) -> ToClient:
     """
     try:
         return decode_in_place(_to_client.decode, body) if is_view(body) else _to_client.decode(body)
+    except _DECODE_ERRORS as error:
+        raise FramedError(str(error)) from error
+
+
+def decode_with_sequences(body: bytes) -> ToClient | Ordered:
+    """Like `decode_to_client`, for a client that has sent `WANTS_SEQUENCES`."""
+    try:
+        return decode_in_place(_to_asking_client.decode, body) if is_view(body) else _to_asking_client.decode(body)
     except _DECODE_ERRORS as error:
         raise FramedError(str(error)) from error

@@ -24,6 +24,7 @@ from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.health import Kind
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
 from replica_manager.records.events.alarm_hook import AlarmHook
@@ -56,6 +57,7 @@ from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.peers.fence_runner import FenceRunner, fence_of
 from replica_manager.server.peers.hello import HELLO_SINCE, Hello
+from replica_manager.server.peers.proxy_judge import CellProxies
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.replica import ReplicaServer, ServerHooks
@@ -146,7 +148,7 @@ class ServerAssembly:
             self._stack.push_async_callback(hook.close)
         self.events.record("manager_started", pid=os.getpid(), standing=self._log.member_state.value)
         self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
-        self._listeners = ServerListeners(self._config, self._spool.new_buffer, self.events.record, self._list_servers)
+        self._listeners = self._make_listeners()
         self.lifecycle.spawn(self._listeners.watch_certificate())
         self._log.open(self._spool.new_buffer)
         # The audit log opens before the server is created, so that it closes later and its closing record is the last.
@@ -420,7 +422,21 @@ class ServerAssembly:
 
     # -- listening ---------------------------------------------------------------------------------------------
 
+    def _make_listeners(self) -> ServerListeners:
+        cell = self._config.cell.name
+        return ServerListeners(
+            self._config,
+            self._spool.new_buffer,
+            self.events.record,
+            self._list_servers,
+            CellProxies(cell, peer_credentials(self._paths.keys, cell, MemberId.server(self._id))),
+            lambda client: self.server.core.cell.clients.last_request(client),
+        )
+
     def _list_servers(self) -> dict[int, Address]:
+        """Return no server while this one is cut off, so that a proxy does not count it as a way into the cell."""
+        if any(one.kind is Kind.NO_QUORUM for one in self.server.health.conditions):
+            return {}
         return self._lookup.framed_addresses(self._channel.transport.is_up)
 
     def _on_listening(self) -> None:

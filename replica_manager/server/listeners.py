@@ -17,9 +17,11 @@ from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.intake.kept_sockets import KeptSockets
+from replica_manager.intake.link_admission import ProxyJudge, ProxyLinks
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
@@ -50,20 +52,23 @@ class ServerListeners:
         new_buffer: NewBuffer,
         record: Callable[..., object],
         list_servers: Callable[[], dict[int, Address]],
+        judge: ProxyJudge,
+        last_request: Callable[[ClientId], tuple[int, int]],
     ) -> None:
         """Load the site certificate, if one is configured.
 
-        `record` logs an event. `list_servers` returns the framed addresses of the servers, for proxies.
+        `record` logs an event. `list_servers` returns the framed addresses of the servers, for proxies. `judge` and
+        `last_request` are for the `FramedListener`.
 
         Raises:
             CertificateUnusable: the certificate or its key cannot be used.
         """
         self._config = config
         self._record = record
-        is_http = config.service.listen == "http"
+        is_http = config.service.listen == "http" and not config.front.is_enabled
         plain = FrontDoor(new_buffer=new_buffer, spool_bytes_max=config.limits.spool_bytes_max)
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
-        self._list_servers = list_servers
+        self._list_servers, self._judge, self._last_request = list_servers, judge, last_request
 
     async def watch_certificate(self) -> None:
         """Reload the site certificate, if there is one, whenever its files change."""
@@ -87,7 +92,11 @@ class ServerListeners:
         if self._door.forwards_headers:
             untrusted = Untrusted(UntrustedPayloads(port, limit, self._door.new_buffer, heads), self._is_trusted)
         parts = (checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
-        return FramedListener(*parts, untrusted=untrusted, list_servers=self._list_servers)
+        # A proxy with a key has checked each request without privileges, so this process need not parse it as root.
+        links = ProxyLinks(self._judge, ClientPayloads(port), self._config.front.is_enabled)
+        return FramedListener(
+            *parts, untrusted=untrusted, list_servers=self._list_servers, links=links, last_request=self._last_request
+        )
 
     def _is_trusted(self, peer: IpAddress | None) -> bool:
         """Return whether a framed client may report client addresses: it must be local or a trusted proxy."""
@@ -125,6 +134,8 @@ class ClientPorts:
     async def open(self) -> None:
         """Listen for clients. An HTTP cell also opens a port for the framed protocol, if it has an address for it.
 
+        A cell with a front opens only the latter, because its public port would be a way around the front.
+
         If a port cannot be opened, the run ends with that error.
         """
         try:
@@ -133,8 +144,8 @@ class ClientPorts:
             self._lifecycle.end_with(error)
 
     async def _open_listeners(self) -> None:
-        public, framed = public_address(self._config, self._id), framed_address(self._config, self._id)
-        if self._config.service.listen == "framed":
+        public, framed = _main_address(self._config, self._id), framed_address(self._config, self._id)
+        if public == framed:
             await self._open_listener(
                 self._listeners.framed(ClientPayloads(self._port), self._admit_connections(1)), public
             )
@@ -156,8 +167,8 @@ class ClientPorts:
     async def _open_listener(self, listener: HttpListener | FramedListener, address: Address) -> None:
         self._stack.callback(listener.close)
         self._lifecycle.repeat(SWEEP_INTERVAL_S, listener.sweep)
-        is_public = address == public_address(self._config, self._id)
-        with _opening(address, is_public=is_public):
+        is_public = address == _main_address(self._config, self._id)
+        with _opening(address, is_public=address == public_address(self._config, self._id)):
             own = self._sockets.kept.take(listening_address(self._config, MemberId.server(self._id), address), _listen)
         for sock in [own, *(self._published_sockets() if is_public else ())]:
             drop_dead_clients(sock)
@@ -182,13 +193,18 @@ def require_client_ports(config: Config, server_id: int) -> None:
         ProcessError: a port cannot be opened.
     """
     public = public_address(config, server_id)
-    framed = framed_address(config, server_id) if config.service.listen == "http" else None
-    for address in filter(None, (public, framed)):
+    for address in filter(None, dict.fromkeys((_main_address(config, server_id), framed_address(config, server_id)))):
         with _opening(address, is_public=address == public), socket.socket(family_of(address.host)) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if probe.family == socket.AF_INET6:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # as `socket.create_server` does
             probe.bind(listening_address(config, MemberId.server(server_id), address))
+
+
+def _main_address(config: Config, server_id: int) -> Address:
+    """Return the address that must be open for the server to count as listening."""
+    framed = framed_address(config, server_id) if config.front.is_enabled else None
+    return framed or public_address(config, server_id)
 
 
 @contextlib.contextmanager

@@ -15,6 +15,11 @@ def keep_alive(connection: socket.socket, idle_s: int = 30, interval_s: int = 10
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, probes)
 
 
+def watch_server(connection: socket.socket) -> None:
+    """Make a client notice within seconds that the server of an idle `connection` has vanished."""
+    keep_alive(connection, idle_s=2, interval_s=1, probes=3)
+
+
 def family_of(host: str) -> socket.AddressFamily:
     """Return the address family of a socket that listens on `host`."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -40,7 +40,7 @@ NEED_NO_RUNNING_CELL = {
     *("cell check", "doctor", "version", "completion", "init", "state show"),
     *(f"image {name}" for name in ("add", "build", "keygen", "list", "verify")),
     *(f"service {name}" for name in ("check", "get", "migrate", "new", "rehearse", "shell")),
-    *("keys init", "keys issue", "keys operator list"),
+    *("keys init", "keys issue", "keys operator list", "keys proxy add", "keys proxy list"),
 }
 ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy", "certificate keep"}
 HAVE_THEIR_OWN_TESTS = {
@@ -49,6 +49,7 @@ HAVE_THEIR_OWN_TESTS = {
     *("outbox list", "outbox retry", "outbox delete"),  # these need a wrapped service
     *("cell reconfigure", "keys refresh"),  # these need `pbft` or `rebft`
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
+    "keys proxy revoke",
 }
 ALTERNATIVES = {
     "cell up": "spare deploy",

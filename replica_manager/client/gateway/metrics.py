@@ -1,10 +1,6 @@
 """The Prometheus metrics of one gateway. The servers report the size of the outbox."""
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, start_http_server
-
-from replica_manager.protocol.addresses import Address
-from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.system.tcp import port_failure
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 
 class GatewayMetrics:
@@ -23,10 +19,3 @@ class GatewayMetrics:
         self.send_seconds = Histogram(
             "spare_gateway_send_seconds", "Duration of those attempts.", ("rule", "kind"), registry=own
         )
-
-    def serve(self, address: Address) -> None:
-        """Serve `/metrics` from a thread until the process ends. Raises `ProcessError` if the address is unusable."""
-        try:
-            start_http_server(address.port, address.host, self.registry)
-        except OSError as error:
-            raise ProcessError(*port_failure(address.text, error)) from error

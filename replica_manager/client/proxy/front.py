@@ -24,6 +24,7 @@ from replica_manager.system.tcp import admit_connections, drop_dead_clients
 
 if TYPE_CHECKING:
     from replica_manager.client.gateway.shell import Gateway
+    from replica_manager.client.proxy.monitor import ProxyMonitor, ProxyState
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
@@ -77,9 +78,16 @@ class ProxyFront:
 
     port: CountingPort
 
-    def __init__(self, door: FrontDoor, tell: Callable[[str], None], hooks: GatewayHooks | None) -> None:
+    def __init__(
+        self,
+        door: FrontDoor,
+        tell: Callable[[str], None],
+        hooks: GatewayHooks | None,
+        monitor: "ProxyMonitor | None" = None,
+    ) -> None:
         """`tell` receives log lines for the operator."""
-        self._hooks = hooks
+        self._hooks, self._monitor = hooks, monitor
+        self._on_ordered = monitor.on_ordered if monitor and monitor.access_log else None
         self._gateway: Gateway | None = None
         self._failure = ""
         self._log = tell
@@ -106,6 +114,18 @@ class ProxyFront:
         self.listener = HttpListener(
             self._entrance, request_bytes_max, self._connections_max, self._on_rejected, monotonic_ms, self._door
         )
+        self.listener.observer = self._monitor
+
+    def _links(self) -> tuple[int, str]:
+        """Return the number of connected servers, and why requests cannot be answered through them, if that is so."""
+        raise NotImplementedError
+
+    def _state(self) -> "ProxyState":
+        from replica_manager.client.proxy.monitor import ProxyState
+
+        count, problem = self._links()
+        problem = "the proxy is stopping" if self._ended.is_set() else problem
+        return ProxyState(problem, count, len(self.listener.connections), self._entrance.open_count)
 
     @property
     def _entrance(self) -> CountingPort:
@@ -121,13 +141,17 @@ class ProxyFront:
         """Serve on bound sockets and run `work` until a signal arrives, then finish the pending requests."""
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self._on_signal)
+        places = " and ".join(self._place(*one) for one in sockets.items())
+        if self._monitor is not None:
+            status_listener = self._monitor.attach(self._door, self._state)
+            if self._monitor.listening is not None:
+                sockets = {**sockets, status_listener: self._monitor.listening}
         tasks = [self._loop.create_task(one) for one in (self._sweep(*sockets), self._watch_certificate(), *work)]
         servers = []
         try:
             for listener, listening in sockets.items():
                 drop_dead_clients(listening)
                 servers.append(await self._loop.create_server(listener.connection, sock=listening, backlog=BACKLOG))
-            places = " and ".join(self._place(*one) for one in sockets.items())
             self._log(status := f"listening {places}" if places else "running without a listener")
             with ServiceManager().reporting(lambda: status):
                 await self._ended.wait()
@@ -217,6 +241,8 @@ class ProxyFront:
     def _log_suppressed(self) -> None:
         for kind, count in self._rate.take_suppressed(_now_us()):
             self._log(f"{count} more log lines of the kind `{kind}` were suppressed")
+        if self._monitor is not None and (count := self._monitor.take_dropped_count()):
+            self._log(f"{count} lines of the access log were dropped, because standard output did not take them")
 
     def _summary(self) -> str:
         counts = self._entrance.counts

@@ -4,14 +4,19 @@ import random
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
-from replica_manager.client.failover_client import FailoverClient
+from replica_manager.client.failover_client import Dial, FailoverClient
 from replica_manager.client.failover_values import FailoverSettings
 from replica_manager.client.proxy.front import GatewayHooks, Listener, ProxyFront
+from replica_manager.client.proxy.link import dial_plain
 from replica_manager.client.proxy.port import LargeUploads, ProxyPort
 from replica_manager.client.proxy.server_finder import ServerFinder
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.protocol.addresses import Address
+
+if TYPE_CHECKING:
+    from replica_manager.client.proxy.monitor import ProxyMonitor
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +33,8 @@ class ProxySettings:
     finder: ServerFinder | None = None
     """Follows servers that move. Without it, `addresses` are fixed."""
     gateway: GatewayHooks | None = None
+    dial: Dial = dial_plain
+    monitor: "ProxyMonitor | None" = None
 
 
 class FailoverProxy(ProxyFront):
@@ -37,14 +44,16 @@ class FailoverProxy(ProxyFront):
 
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
         """Create the proxy. `tell` receives log lines for the operator."""
-        super().__init__(settings.door, tell, settings.gateway)
-        self._finder = settings.finder
+        super().__init__(settings.door, tell, settings.gateway, settings.monitor)
+        self._finder, self._server_count = settings.finder, len(settings.addresses)
         self._client = FailoverClient(
             settings.addresses,
             settings.failover,
             generator=random.Random(),
             on_note=self._on_note,
             new_buffer=self._door.new_buffer,
+            dial=settings.dial,
+            on_ordered=self._on_ordered,
         )
         sender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
         self.port = ProxyPort(sender, self._loop.call_soon)
@@ -57,6 +66,12 @@ class FailoverProxy(ProxyFront):
         async with self._client:
             following = [] if self._finder is None else [self._finder.follow(self._client)]
             await self._serve(sockets, *following)
+
+    def _links(self) -> tuple[int, str]:
+        connected = set(filter(self._client.is_connected, range(self._server_count)))
+        if self._finder is not None and connected and connected <= self._finder.useless:
+            return len(connected), "every connected server is silent, or cut off from the other members"
+        return len(connected), "" if connected else "no server is connected"
 
     def _summary(self) -> str:
         return f"{super()._summary()}; {self._client.core.repeated} retries, {self.port.opened} client ids"

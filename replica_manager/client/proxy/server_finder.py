@@ -15,7 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from replica_manager.client.failover_client import FailoverClient
+from replica_manager.client.failover_client import Dial, FailoverClient
+from replica_manager.client.proxy.link import dial_plain
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import framed_address
 from replica_manager.config.schema import Config
@@ -44,13 +45,15 @@ class _Moved(msgspec.Struct, frozen=True):
 class ServerFinder:
     """The addresses of one cell's servers, as a proxy knows them."""
 
-    def __init__(self, config: Config, memory: Path, tell: Callable[[str], None]) -> None:
+    def __init__(self, config: Config, memory: Path, tell: Callable[[str], None], dial: Dial = dial_plain) -> None:
         """Start from `config` and from the learned addresses in the file `memory`. `tell` receives log lines."""
         self._path, self._watch, self._memory, self._tell = config.path, FileWatch(config), memory, tell
-        self._configured = _framed_addresses(config)
+        self._configured, self._dial = _framed_addresses(config), dial
         self._paused_until_s: dict[int, float] = {}
         self._silent: set[int] = set()
         """The servers that have not answered the last question. The connection to a lost host stays open."""
+        self.useless: set[int] = set()
+        """The connected servers that were silent or cut off when last asked, by their index in `addresses`."""
         self._moved: dict[int, _Moved] = {}
         with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
             self._moved = msgspec.json.decode(memory.read_bytes(), type=dict[int, _Moved])
@@ -78,10 +81,20 @@ class ServerFinder:
                 self._take_file(_framed_addresses(config), client)
             connected = [server for index, server in enumerate(self._configured) if client.is_connected(index)]
             self._paused_until_s = {one: at_s for one, at_s in self._paused_until_s.items() if one in connected}
-            if self._silent or len(connected) < len(self._configured) or time.monotonic() - asked_s >= ASK_S:
+            self.useless = {index for index in self.useless if client.is_connected(index)}
+            if (
+                self._silent
+                or self.useless
+                or len(connected) < len(self._configured)
+                or time.monotonic() - asked_s >= ASK_S
+            ):
                 asked_s, self._silent = time.monotonic(), set()
                 for server in connected:
-                    self._take_report(server, await self._ask(server), client)
+                    self._take_report(server, report := await self._ask(server), client)
+                    index = list(self._configured).index(server)
+                    self.useless.discard(index)
+                    if not report and time.monotonic() >= self._paused_until_s.get(server, 0):
+                        self.useless.add(index)
             if self._moved != self._saved:
                 await self._save()
 
@@ -104,7 +117,7 @@ class ServerFinder:
             return {}
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
-                return await list_servers(self.addresses[server])
+                return await list_servers(self.addresses[server], self._dial)
         except (ConnectionResetError, EOFError, ValueError):
             self._paused_until_s[server] = time.monotonic() + OLD_RELEASE_PAUSE_S
         except OSError:
@@ -133,16 +146,16 @@ class ServerFinder:
             self._tell(f"{self._memory} cannot be written: {error.strerror}; update {self._path} before a restart")
 
 
-async def list_servers(address: Address) -> dict[int, Address]:
+async def list_servers(address: Address, dial: Dial = dial_plain) -> dict[int, Address]:
     """Ask the server at `address` where the servers of its cell are.
 
     Raises:
         OSError, EOFError: the connection failed or was closed.
         ValueError: the reply is not a list of valid addresses.
     """
-    reader, writer = await asyncio.open_connection(*address)
-    with closing(writer):
-        writer.write(encode(ListServers()))
+    reader = asyncio.StreamReader()
+    with closing(await dial(asyncio.StreamReaderProtocol(reader), address)) as transport:
+        transport.write(encode(ListServers()))
         size = int.from_bytes(await reader.readexactly(LENGTH_BYTES))
         if size > LIST_BYTES_MAX:
             raise ValueError(f"a list of {size} bytes exceeds the limit of {LIST_BYTES_MAX} bytes")

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from replica_manager.client.proxy.front import GatewayHooks, Listener, ProxyFront
 from replica_manager.client.proxy.voting_ports import FramedClients, VotingPort
@@ -25,6 +26,9 @@ from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
 from replica_manager.system.clock import monotonic_ms
+
+if TYPE_CHECKING:
+    from replica_manager.client.proxy.monitor import ProxyMonitor
 
 LOOK_S = 1.0
 """The interval between two looks at the configuration file, for servers that were added or have moved."""
@@ -45,6 +49,7 @@ class VotingProxySettings:
     keys: Path | None = None
     """The key directory, if it is not the cell's."""
     gateway: GatewayHooks | None = None
+    monitor: "ProxyMonitor | None" = None
 
 
 class VotingProxy(ProxyFront):
@@ -59,10 +64,10 @@ class VotingProxy(ProxyFront):
             SigningFileError, CertificateUnusable: a key file is missing or damaged.
         """
         self._settings, config = settings, settings.config
-        super().__init__(FrontDoor.of(config), tell, settings.gateway)
+        super().__init__(FrontDoor.of(config), tell, settings.gateway, settings.monitor)
         voting = settings_of(config, settings.deadline_ms, settings.requests_max)
         self._client = VotingClient.of(
-            config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys
+            config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys, self._on_ordered
         )
         self.port = VotingPort(self._client.submit, self._loop.call_soon, self._door.spool_bytes_max)
 
@@ -95,6 +100,12 @@ class VotingProxy(ProxyFront):
             self._client.look_for_key()
             if config := await asyncio.to_thread(watch.read_if_changed):
                 self._client.move(client_ports(config))
+
+    def _links(self) -> tuple[int, str]:
+        count, needed = len(self._client.core.connected), self._client.membership.f + 1
+        if not self._client.core.is_member:
+            return count, "the cell does not admit this proxy's key"
+        return count, "" if count >= needed else f"fewer than {needed} servers are connected"
 
     def _is_busy(self) -> bool:
         return super()._is_busy() or self.port.open_count > 0

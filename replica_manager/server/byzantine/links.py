@@ -16,10 +16,11 @@ from agreement.identifiers import MemberId
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
-from replica_manager.byzantine.client_messages import ToClient, ToServer
+from replica_manager.byzantine.client_messages import Ordered, Reply, ToClient, ToServer
 from replica_manager.byzantine.link_proof import (
     UNPROVEN_FRAME_BYTES_MAX,
     VERSION_2,
+    WITH_SEQUENCES,
     Admission,
     LinkProof,
     admission,
@@ -49,10 +50,12 @@ class _Session(PeerLink):
         super().__init__(context, is_dialer=is_dialer, accept=cast(Callable[[str], MemberId], None), frame_bytes_max=0)
         self.plain = self._plain
         self.identity, self.binding, self.reads_version_2 = "", b"", False
+        self.wants_sequences = False
 
     def _greet(self) -> None:
         self.identity, self.binding = peer_identity(self._tls), self._tls.get_channel_binding() or b""
-        self.reads_version_2 = self._tls.selected_alpn_protocol() == VERSION_2
+        self.reads_version_2 = self._tls.selected_alpn_protocol() in (VERSION_2, WITH_SEQUENCES)
+        self.wants_sequences = self._tls.selected_alpn_protocol() == WITH_SEQUENCES
         self.is_open = True
 
     def _take_frames(self) -> list[bytes]:
@@ -236,10 +239,17 @@ class Links:
         else:
             (self.counters if name in _SERVER_IDS else self.client_counters).dropped_frame_count += 1
 
-    def reply(self, client: str, message: ToClient) -> None:
+    def reply(
+        self, client: str, message: ToClient, sequence_of: Callable[[bytes], int | None] = lambda _: None
+    ) -> None:
         """Like `send`. Servers submit requests too, but read the results from their logs, and would refuse a reply."""
-        if client not in _SERVER_IDS:
-            self.send(client, message)
+        if client in _SERVER_IDS:
+            return
+        link = self._named.get(client)
+        is_wanted = link is not None and link.session.wants_sequences
+        if is_wanted and isinstance(message, Reply) and message.results and (sequence := sequence_of(message.request)):
+            self.send(client, Ordered(message.request, sequence))
+        self.send(client, message)
 
     def _post(self, link: Link, message: object) -> None:
         if not link.session.reads_version_2 and (message := in_version_1(message)) is None:

@@ -203,7 +203,7 @@ class ByzantineServer:
             mark_served(CellPaths.of(self.config).state_dir)
             self._has_answered = True
         for client, reply in output.replies:
-            links.reply(client, reply)
+            links.reply(client, reply, self.core.sequence_of)
         links.flush()
 
     def _run_domains(self, output: Output) -> None:

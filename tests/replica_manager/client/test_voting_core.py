@@ -11,7 +11,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR, Membership, Server
 from agreement.pbft.messages import Command, Handover, Request
-from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded
+from replica_manager.byzantine.client_messages import Ordered, Recall, Reply, Result, Submit, Superseded
 from replica_manager.client.voting_core import NEVER, Action, Decided, Noted, Send, VotingCore, VotingSettings
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, handover_of, key_of, membership_of
@@ -381,3 +381,15 @@ def test_the_body_of_a_server_that_stands_in_for_the_replier_is_used() -> None:
     client.answer([1], request, whole(b"A"))
     client.answer([2], request, digest(b"A"))
     assert client.take(Decided) == [Decided(0, Outcome.ANSWERED, b"A")]
+
+
+@pytest.mark.parametrize(("claims", "sequences"), [({0: 70, 1: 70, 3: 9}, [70, 71]), ({0: 70, 3: 9}, [None, None])])
+def test_a_sequence_number_is_reported_only_if_enough_servers_name_it(
+    claims: dict[int, int], sequences: list[int | None]
+) -> None:
+    client = Driver()
+    request = client.submit(b"a", b"b")
+    for server, sequence in claims.items():
+        client.core.receive(server, Ordered(request.digest, sequence), 0)
+    client.answer((0, 3), request, whole(b"x"), whole(b"y"))
+    assert [one.sequence for one in client.take(Decided)] == sequences
