@@ -205,9 +205,7 @@ def _join_on_host(config: "Config", server: int, options: "Options", limit_s: fl
     from replica_manager.protocol.control_errors import AccessDenied, ControlError, ProcessError
 
     member = MemberId.server(server)
-    by_hand = (
-        f"start it on its host: systemctl start {HostNames.of(config).member_unit(member).removesuffix('.service')}"
-    )
+    by_hand = f"start it on its host: systemctl start spare-server@{HostNames.of(config).member_instance(member)}"
     status = ask_status(config, member)
     if isinstance(status, ControlError):
         if is_local(config, member):

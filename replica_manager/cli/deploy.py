@@ -6,7 +6,7 @@ import shutil
 import sys
 import textwrap
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     from replica_manager.hosts.deployment import Options
 
 _FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
+_LOGIN_OPTIONS = (
+    click.option("--ssh-user", default="", metavar="USER", help="Log in as root, or as a user who may use sudo."),
+    click.option("--ssh-config", type=_FILE, help="SSH configuration file.  [default: ~/.ssh/config]"),
+    click.option("--ask-sudo-password", "asks_sudo_password", is_flag=True, help="Prompt for the sudo password."),
+)
 _HOST_OPTIONS = (
     click.option(
         "--package", type=_FILE, help="SPARE's Debian package.  [default: the newest in dist/ or next to the cell file]"
@@ -31,17 +36,15 @@ _HOST_OPTIONS = (
         type=click.Path(path_type=Path, file_okay=False),
         help="Image catalog to copy.  [default: image_dir]",
     ),
-    click.option("--ssh-user", default="", metavar="USER", help="Log in as root, or as a user who may use sudo."),
-    click.option("--ssh-config", type=_FILE, help="SSH configuration file.  [default: ~/.ssh/config]"),
-    click.option("--ask-sudo-password", "asks_sudo_password", is_flag=True, help="Prompt for the sudo password."),
+    *_LOGIN_OPTIONS,
     click.option(
         "--wait", "wait_s", type=click.IntRange(min=1), help="Seconds to wait at each step.  [default: twice boot_ms]"
     ),
 )
 
 
-def host_options(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the options for reaching hosts, and pass them to the command as `options`."""
+def host_options(function: Callable[..., int], offered: Sequence[Any] = _HOST_OPTIONS) -> Callable[..., int]:
+    """Add the options for reaching hosts and deploying to them, and pass them to the command as `options`."""
 
     @functools.wraps(function)
     def collect(*arguments: Any, **values: Any) -> int:
@@ -49,11 +52,17 @@ def host_options(function: Callable[..., int]) -> Callable[..., int]:
 
         if values["asks_sudo_password"]:
             stop_heartbeat()  # Ansible prompts on the terminal, and does not say when it has the answer
-        own = [values.pop(name) for name in ("package", "images", "ssh_user", "ssh_config", "asks_sudo_password")]
-        options = Options(*own, timeout_s=values.pop("wait_s") or 0)  # type: ignore[misc]
+        names = ("package", "images", "ssh_user", "ssh_config", "asks_sudo_password")
+        own = {name: values.pop(name) for name in names if name in values}
+        options = Options(**own, timeout_s=values.pop("wait_s", None) or 0)
         return function(*arguments, options=options, **values)
 
-    return functools.reduce(lambda command, option: option(command), reversed(_HOST_OPTIONS), collect)
+    return functools.reduce(lambda command, option: option(command), reversed(offered), collect)
+
+
+def login_options(function: Callable[..., int]) -> Callable[..., int]:
+    """Like `host_options`, for a command that installs nothing."""
+    return host_options(function, _LOGIN_OPTIONS)
 
 
 def wrapped_progress() -> Callable[[str], None]:

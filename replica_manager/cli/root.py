@@ -63,6 +63,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
     "Manage members, keys and data": {
         "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
         "witness": _Lazy(".run", "witness", "Run or replace a witness."),
+        "undeploy": _Lazy(".undeploy", "undeploy", "Remove a cell from its hosts."),
         "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
         "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
         "keys": _Lazy(".keys", "keys", "Create and renew keys and certificates."),

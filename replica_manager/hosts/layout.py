@@ -22,12 +22,11 @@ from replica_manager.config.syntax import parse
 from replica_manager.hosts.cell_file import DATA_DIRECTORY, sections
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Request
-from replica_manager.hosts.names import HostNames
+from replica_manager.hosts.names import RUNTIME_DIRECTORY, HostNames
 from replica_manager.hosts.settings import is_fencing
 from replica_manager.hosts.sharing import host_files
 from replica_manager.protocol.addresses import parse_address
 
-RUNTIME_DIRECTORY = "/run/spare"
 DRIVER_PACKAGES = {
     "libvirt": ("qemu-system-x86", "qemu-utils", "libvirt-daemon-system"),
     "lxc": ("libvirt-daemon-system", "libvirt-daemon-driver-lxc"),
@@ -149,7 +148,7 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
     unit = names.member_unit(member)
     return {
         "unit": unit,
-        "run_prefix": f"{RUNTIME_DIRECTORY}/{kind}-{names.member_instance(member)}",
+        "run_prefix": names.run_prefix(member),
         "state": str(paths.state(kind, member.number)),
         "storage": section.storage if isinstance(section, ServerSection) else [],
         "socket": str(paths.runtime(kind, member.number) / "control.sock"),

@@ -11,6 +11,7 @@ from agreement.identifiers import MemberId
 from replica_manager.config.schema import Config
 
 DATA_DIRECTORY = "/var/lib/spare"
+RUNTIME_DIRECTORY = "/run/spare"
 CELL_VARIABLE = "SPARE_CELL_NAME"
 ETC = Path("/etc/spare")
 CELLS = ETC / "cells"
@@ -113,3 +114,7 @@ class HostNames:
     def member_unit(self, member: MemberId) -> str:
         """Return the unit of a server or witness."""
         return f"spare-{'server' if member.is_server else 'witness'}@{self.member_instance(member)}.service"
+
+    def run_prefix(self, member: MemberId) -> str:
+        """Return the path, without a suffix, of the files that a member's unit uses when it starts."""
+        return f"{RUNTIME_DIRECTORY}/{'server' if member.is_server else 'witness'}-{self.member_instance(member)}"

@@ -82,6 +82,15 @@ def run_certificate_tasks(
     _play("certificate.yml", {"front": (host.name, host)}, values, request, options, report)
 
 
+def run_removal(
+    hosts: Mapping[str, Host], layouts: Mapping[str, Any], request: Request, options: Options, report: Report
+) -> bool:
+    """Remove a cell from `hosts`, as their `layouts` say. Return whether that took a step; raises as `run_role`."""
+    targets = {f"host-{number}": pair for number, pair in enumerate(hosts.items())}
+    values = {"removals": {alias: layouts[name] for alias, (name, _) in targets.items()}}
+    return _play("removal.yml", targets, values, request, options, report).has_lines
+
+
 def _play(
     playbook: str, hosts: _Hosts, values: Mapping[str, Any], request: Request, options: Options, report: Report
 ) -> "_Progress":
@@ -145,6 +154,10 @@ def _arguments(
 
 def _literal(value: Any) -> Any:
     """Keep Ansible from evaluating templates in a path or in the cell file."""
+    if isinstance(value, dict) and "__ansible_unsafe" not in value:
+        return {key: _literal(one) for key, one in value.items()}
+    if isinstance(value, list):
+        return [*map(_literal, value)]
     return {"__ansible_unsafe": value} if isinstance(value, str) and value else value
 
 

@@ -45,7 +45,7 @@ NEED_NO_RUNNING_CELL = {
 ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy", "certificate keep"}
 HAVE_THEIR_OWN_TESTS = {
     *("image approve", "image revoke"),  # approvals need a driver that boots images
-    *("deploy", "server replace", "witness replace"),  # these need SSH
+    *("deploy", "undeploy", "server replace", "witness replace"),  # these need SSH
     *("outbox list", "outbox retry", "outbox delete"),  # these need a wrapped service
     *("cell reconfigure", "keys refresh"),  # these need `pbft` or `rebft`
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),

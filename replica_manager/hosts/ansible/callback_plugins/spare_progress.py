@@ -34,7 +34,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         if not ignore_errors:
             values = next((one for one in values.get("results", ()) if one.get("failed")), values)
             cause = values.get("progress") or values.get("msg") or "the cause is hidden, because it may contain a key"
-            is_own = task.action in ("spare_host", "spare_controller", "spare_certificate")
+            is_own = task.action.startswith("spare_")
             error = cause if is_own else f"cannot {task.name[0].lower()}{task.name[1:]}: {cause}"
             is_waiting = bool(task.until)
             if values.get("waiting"):

@@ -34,7 +34,8 @@ WORKS = """
     image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,
     keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
     keys proxy add, keys proxy list, keys proxy revoke,
-    server join, server replace, server run, service dump, service import, state export, state import, status, topology
+    server join, server replace, server run, service dump, service import, state export, state import, status, topology,
+    undeploy
 """
 USES_NO_CELL = """
     certificate keep,

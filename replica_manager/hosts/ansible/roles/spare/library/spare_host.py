@@ -355,7 +355,8 @@ def prepare(layout: Any, names: list[str]) -> dict[str, Any]:
 def start(layout: Any, names: list[str], *, is_bootstrap: bool = False) -> dict[str, Any]:
     """Start and enable members. Options for a bootstrap apply to this one start."""
     for name in names:
-        member, once = layout["members"][name], Path(f"{layout['members'][name]['run_prefix']}.once")
+        member = layout["members"][name]
+        once = Path(f"{member['run_prefix']}.once")
         allow_writes(member)
         RUN.mkdir(mode=0o700, exist_ok=True)
         once.unlink(missing_ok=True)
