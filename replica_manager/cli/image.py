@@ -1,4 +1,4 @@
-"""`spare image build|list|verify|prune`. The other commands of this group are in the `image_*` modules."""
+"""`spare image build|list|verify|outdated|prune`. The other commands of this group are in the `image_*` modules."""
 
 import contextlib
 import shutil
@@ -151,6 +151,31 @@ def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) 
     if not wanted:
         click.echo(f"no images in {catalog.directory}", err=True)
     return ExitCode.ERROR if failed else ExitCode.OK
+
+
+@image.command()
+@click.argument("images", nargs=-1)
+@click.option("--security", "is_security_only", is_flag=True, help="Consider only security updates.")
+@directory_option
+@config_option
+@output_option
+@click.pass_obj
+def outdated(
+    settings: Settings, images: tuple[str, ...], is_security_only: bool, directory: Path | None, output: str
+) -> int:
+    """List the Debian packages of images that have updates.
+
+    Without IMAGES, checks those that the cell runs, or else the newest one of each name. Fetches the package lists of
+    this machine's Debian mirrors. The exit code is 3 if there is an update.
+    """
+    from replica_manager.cli.image_outdated import default_images, show_updates
+
+    catalog = _catalog(settings, directory)
+    has_cell = directory is None and (settings.config_path is not None or Path(DEFAULT_FILE).exists())
+    names = images or default_images(catalog, settings.load() if has_cell else None)
+    chosen = [catalog.resolve(name, is_fault_injection_allowed=True) for name in names]
+    has_updates = show_updates(chosen, is_security_only=is_security_only, is_json=output == "json")
+    return ExitCode.DEGRADED if has_updates else ExitCode.OK
 
 
 class ProgressLine:

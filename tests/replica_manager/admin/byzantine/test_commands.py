@@ -38,7 +38,7 @@ WORKS = """
     undeploy
 """
 USES_NO_CELL = """
-    certificate keep,
+    certificate keep, image outdated,
     completion, doctor, image build, image keygen, init, service check, service get, service migrate, service new,
     service rehearse, service shell, state show, version
 """
