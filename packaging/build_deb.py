@@ -168,6 +168,7 @@ def _add_integration(tree: Tree, epoch: int) -> None:
     shared = HERE / "systemd/site-certificate.conf"
     tree.write(f"lib/systemd/system/spare-haproxy@.service.d/{shared.name}", shared.read_text())
     (tree.root / "etc/spare/proxy-keys").mkdir(parents=True, mode=0o700)
+    (tree.root / "etc/spare/proxy-keys/https").mkdir()
     for shell, name in COMPLETIONS.items():
         tree.write(name, tree.python("-m", "replica_manager", "completion", shell))
     date = time.strftime("%Y-%m-%d", time.gmtime(epoch))

@@ -205,6 +205,28 @@ groups:
           summary: 'A certificate of {{ $labels.instance }} expires within three weeks.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#certificate_expires'
 
+      # With ACME, a certificate is renewed when a third of its lifetime is left.
+      - alert: SpareSiteCertificateExpires
+        expr: |
+          spare_site_certificate_expiry_timestamp_seconds - time() < clamp_max(
+            (spare_site_certificate_expiry_timestamp_seconds - spare_site_certificate_start_timestamp_seconds) / 4,
+            21 * 86400
+          )
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The HTTPS certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#site_certificate'
+
+      # With two front hosts, a failed order has been repeated once by then.
+      - alert: SpareSiteCertificateFailing
+        expr: spare_site_certificate_failing == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} cannot get or use a new HTTPS certificate.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#site_certificate'
+
       - alert: SpareClockWrong
         expr: max by (cell, kind) (spare_conditions{kind=~"clock_skew|clock_jumped|service_time_ahead"}) > 0
         for: 1m

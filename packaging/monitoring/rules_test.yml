@@ -238,6 +238,41 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareCertificateExpires"}', value: 1}
 
+  - name: a site's certificate of 90 days has 20 left
+    interval: 1m
+    input_series:
+      - {series: 'spare_site_certificate_start_timestamp_seconds{cell="shop", instance="a"}', values: '-6048000x70'}
+      - {series: 'spare_site_certificate_expiry_timestamp_seconds{cell="shop", instance="a"}', values: '1728000x70'}
+      - {series: 'spare_site_certificate_failing{cell="shop", instance="a"}', values: '0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="SpareSiteCertificateExpires"}', value: 1}
+
+  - name: a site's certificate of one day has eight hours left, and is about to be renewed
+    interval: 1m
+    input_series:
+      - {series: 'spare_site_certificate_start_timestamp_seconds{cell="shop", instance="a"}', values: '-57600x70'}
+      - {series: 'spare_site_certificate_expiry_timestamp_seconds{cell="shop", instance="a"}', values: '28800x70'}
+      - {series: 'spare_site_certificate_failing{cell="shop", instance="a"}', values: '0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m}
+
+  - name: the renewal of a site's certificate fails
+    interval: 1m
+    input_series:
+      - {series: 'spare_site_certificate_start_timestamp_seconds{cell="shop", instance="a"}', values: '-5184000x70'}
+      - {series: 'spare_site_certificate_expiry_timestamp_seconds{cell="shop", instance="a"}', values: '2592000x70'}
+      - {series: 'spare_site_certificate_failing{cell="shop", instance="a"}', values: '1x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 59m}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="SpareSiteCertificateFailing"}', value: 1}
+
   - name: a disk fills
     interval: 1m
     input_series:

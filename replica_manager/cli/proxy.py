@@ -111,6 +111,12 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 )
 @click.option("--metrics-listen", metavar="ADDRESS:PORT", help="Serve /metrics and /healthz here.")
 @click.option(
+    "--certificate-status",
+    type=click.Path(dir_okay=False, path_type=Path),
+    hidden=True,
+    help="On a front host: the status of HAProxy's certificate, for /metrics.",
+)
+@click.option(
     "--access-log",
     type=click.Choice(["combined", "json", "off"]),
     default="off",
@@ -143,6 +149,7 @@ def proxy(
     user: str | None = None,
     access_log: str = "off",
     link_key: Path | None = None,
+    certificate_status: Path | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -168,9 +175,8 @@ def proxy(
     *addresses, metrics = _addresses(listen, framed_listen, metrics_listen)
     config = _with_http_options(settings.load(), has_access_log=bool(log_format), **http_options)
     deadline_ms, state_dir = round(_deadline_s(config, deadline_s) * 1000), state_dir or _default_state_dir()
-    options = _Options(
-        addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, metrics, log_format
-    )
+    monitoring = (metrics, log_format, certificate_status)
+    options = _Options(addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, *monitoring)
     is_plain = not any((gateway, framed_listen, inside, metrics, log_format, link_key, *http_options.values()))
     if is_plain and _is_gateway_at(config, listen):
         _wait_beside_gateway(config)
@@ -207,6 +213,7 @@ class _Options(NamedTuple):
     gateway: _GatewayOptions | None
     metrics_address: "Address | None"
     access_format: str | None
+    certificate_status: Path | None
 
 
 def _gateway_options(outside: str | None, user: str | None) -> _GatewayOptions | None:
@@ -288,7 +295,7 @@ def _monitored(options: _Options) -> "Iterator[tuple[ProxyMonitor | None, Callab
             # Under systemd, both streams are one socket. Once the access log has filled it, a message would block too.
             if os.path.sameopenfile(STDOUT, STDERR):
                 tell = progress(functools.partial(log.writer.write, is_urgent=True))
-        yield ProxyMonitor(log, listening), tell
+        yield ProxyMonitor(log, listening, options.certificate_status), tell
 
 
 def _gateway(

@@ -174,9 +174,7 @@ class Certificates:
         run_certificate_tasks(host, layout, text, self._request, self._options, take)
         try:
             status = msgspec.json.decode(found[-1], type=CertificateStatus) if found else None
-            for time_s in (status.expires_s, status.next_order_s or 0) if status else ():
-                utc_text(time_s)
-        except (msgspec.DecodeError, ValueError, OverflowError, OSError) as error:
+        except msgspec.DecodeError as error:
             raise DeployError(f"{host.name} has a damaged certificate status: {error}", "check the host") from error
         return bool(lines), status
 

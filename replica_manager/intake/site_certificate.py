@@ -10,10 +10,12 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
+from replica_manager.intake.certificate_status import CertificateStatus
 from replica_manager.system.errors import CertificateUnusable
 
 LOOK_INTERVAL_S = 1.0
 
+_PERMISSION_HINT = "let this process's user read the file; for the unit spare-proxy, see docs/tasks/run-the-proxy.md"
 _Stamp = tuple[int, int, int] | None
 
 
@@ -28,7 +30,12 @@ class SiteCertificate:
         """
         self.files = (certificate, key)
         self._read = self._seen = self._stamps()
-        self.context, self.expires = _load(certificate, key)
+        self.context, self._starts, self.expires = _load(certificate, key)
+        self._error = ""
+
+    def status(self) -> CertificateStatus:
+        """Describe the certificate that new connections get, which is not the one in the files if that was refused."""
+        return CertificateStatus(int(self._starts.timestamp()), int(self.expires.timestamp()), self._error)
 
     def _stamps(self) -> list[_Stamp]:
         return [_stamp_of(file) for file in self.files]
@@ -45,10 +52,14 @@ class SiteCertificate:
         if self._seen != former or self._seen == self._read:
             return False
         self._read = self._seen
-        context, expires = _load(*self.files)
-        if expires <= datetime.now(UTC) < self.expires:
-            raise CertificateUnusable(self.files[0], f"it expired at {expires:%Y-%m-%d %H:%M} UTC")
-        self.context, self.expires = context, expires
+        try:
+            context, starts, expires = _load(*self.files)
+            if expires <= datetime.now(UTC) < self.expires:
+                raise CertificateUnusable(self.files[0], f"it expired at {expires:%Y-%m-%d %H:%M} UTC")
+        except CertificateUnusable as error:
+            self._error = str(error)
+            raise
+        self.context, self._starts, self.expires, self._error = context, starts, expires, ""
         return True
 
     async def watch(self, on_reloaded: Callable[[str], object], on_refused: Callable[[str], object]) -> None:
@@ -70,16 +81,16 @@ def _stamp_of(file: Path) -> _Stamp:
     return status.st_ino, status.st_size, status.st_ctime_ns
 
 
-def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
+def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datetime]:
     from cryptography import x509  # imported late: it uses megabytes of memory, and only HTTPS needs it
 
     def refuse_passphrase() -> bytes:
         raise CertificateUnusable(key, "the key is encrypted")
 
     try:
-        expires = x509.load_pem_x509_certificate(certificate.read_bytes()).not_valid_after_utc
+        leaf = x509.load_pem_x509_certificate(certificate.read_bytes())
     except OSError as error:
-        raise CertificateUnusable(certificate, error.strerror or str(error)) from error
+        raise _unreadable(certificate, error) from error
     except (ValueError, x509.InvalidVersion) as error:
         raise CertificateUnusable(certificate, "it contains no certificate in PEM format") from error
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -92,5 +103,12 @@ def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime]:
         detail = error.reason or "no key in PEM format, or an incomplete chain"
         raise CertificateUnusable(key, f"it contains no usable key for {certificate} ({detail})") from error
     except OSError as error:
-        raise CertificateUnusable(key, error.strerror or str(error)) from error
-    return context, expires
+        raise _unreadable(key, error) from error
+    return context, leaf.not_valid_before_utc, leaf.not_valid_after_utc
+
+
+def _unreadable(file: Path, error: OSError) -> CertificateUnusable:
+    unusable = CertificateUnusable(file, error.strerror or str(error))
+    is_forbidden = isinstance(error, PermissionError)
+    unusable.hint = _PERMISSION_HINT if is_forbidden else "check the path, and that the file exists on this machine"
+    return unusable

@@ -251,6 +251,7 @@ class ServerAssembly:
             fencing=lambda: self._fencing,
             importing=lambda: None if self._import is None else self._import.report(),
             outage=lambda: None if self._outage is None else self._outage.report(),
+            site_certificate=self._listeners.certificate_status,
         )
 
     def _on_prefix(self, record: RequestRecord) -> None:

@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import framed_address, public_address
@@ -69,6 +70,13 @@ class ServerListeners:
         plain = FrontDoor(new_buffer=new_buffer, spool_bytes_max=config.limits.spool_bytes_max)
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
         self._list_servers, self._judge, self._last_request = list_servers, judge, last_request
+
+    def certificate_status(self) -> dict[str, Any] | None:
+        """Describe the site certificate for the status, if there is one."""
+        if self._door.certificate is None:
+            return None
+        status = self._door.certificate.status()
+        return {"starts_s": status.starts_s, "expires_s": status.expires_s, "error": status.error}
 
     async def watch_certificate(self) -> None:
         """Reload the site certificate, if there is one, whenever its files change."""

@@ -78,6 +78,8 @@ class ServerHooks:
     """Returns the progress of a state import, for the status."""
     outage: Callable[[], dict[str, Any] | None]
     """Returns why this server cannot serve and which command helps, for the status."""
+    site_certificate: Callable[[], dict[str, Any] | None]
+    """Returns the `CertificateStatus` of the HTTPS certificate, for the status."""
 
 
 class ReplicaServer:

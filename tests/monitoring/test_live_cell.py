@@ -18,6 +18,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from replica_manager.client.gateway.metrics import GatewayMetrics
+from replica_manager.intake.certificate_status import CertificateStatus, certificate_metrics
 from replica_manager.intake.forwarding import _KEPT_OF_PROXY
 from replica_manager.lab.cell import kill_and_wait, wait_until
 from replica_manager.lab.loopback_ports import free_port
@@ -95,6 +96,8 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(cell: Web
     assert last['spare_request_duration_seconds_count{cell="shop",instance="s0"}'] == answered
     assert last['spare_recoveries_ended_total{cell="shop",instance="s1",outcome="complete"}'] == 1
     used = re.findall(r"\bspare_\w+", " ".join([*panel_queries(), *(rule["expr"] for rule in alert_rules())]))
+    of_https = {sample.name for family in certificate_metrics(CertificateStatus(0, 1)) for sample in family.samples}
+    used = [name for name in used if name not in of_https]  # test_front_door_cell.py scrapes a cell that has them
     of_gateways = {sample.name for family in GatewayMetrics().registry.collect() for sample in family.samples}
     assert set(used) - {name.partition("{")[0] for name in last} - of_gateways <= {"spare_last_alarm_age_seconds"}
 

@@ -10,12 +10,14 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
+from pathlib import Path
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from replica_manager.client.proxy.access_log import Access, AccessFormat
+from replica_manager.intake.certificate_status import certificate_metrics, read_status
 from replica_manager.intake.forwarding import ForwardedHeaders, Origin
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
@@ -52,9 +54,14 @@ class AccessLog(NamedTuple):
 class ProxyMonitor:
     """The `RequestObserver` of a proxy's HTTP listener. No label of a metric contains a client's text."""
 
-    def __init__(self, access_log: AccessLog | None, listening: socket.socket | None) -> None:
-        """`listening` is the bound socket for `/metrics` and `/healthz`."""
-        self.access_log, self.listening = access_log, listening
+    def __init__(
+        self, access_log: AccessLog | None, listening: socket.socket | None, certificate_status: Path | None = None
+    ) -> None:
+        """`listening` is the bound socket for `/metrics` and `/healthz`.
+
+        `certificate_status` is the file that describes the certificate of an HAProxy in front of this proxy.
+        """
+        self.access_log, self.listening, self._certificate_status = access_log, listening, certificate_status
         self.link_expires: datetime.datetime | None = None
         self.registry = own = CollectorRegistry()
         self._requests = Counter(
@@ -130,6 +137,10 @@ class ProxyMonitor:
         if self.access_log is not None:
             dropped = self.access_log.writer.dropped_count
             yield CounterMetricFamily("spare_proxy_access_log_dropped", "Lines that could not be written.", dropped)
+        if self._door.certificate is not None:
+            yield from certificate_metrics(self._door.certificate.status())
+        elif self._certificate_status is not None:
+            yield from certificate_metrics(read_status(self._certificate_status))
         if self.link_expires is not None:
             name, expires_s = "spare_proxy_link_certificate_expiry_timestamp_seconds", self.link_expires.timestamp()
             yield GaugeMetricFamily(name, "When the certificate in --link-key, or its authority, expires.", expires_s)

@@ -176,6 +176,7 @@ class ServerHandlers:
             "clock": self._clocks.report() if self._clocks else None,
             "export": server.exports.report(),
             "import": server.hooks.importing(),
+            "site_certificate": server.hooks.site_certificate(),
             "outage": server.hooks.outage(),
             "drills": None if self._drill_report is None else self._drill_report(),
             "silent_servers": self._silent_servers(),

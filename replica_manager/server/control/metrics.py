@@ -16,6 +16,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from replica_manager.intake.certificate_status import CertificateStatus, certificate_metrics
 from replica_manager.protocol.health import Kind
 
 SERVER_STATES = ("starting", "serving", "degraded", "not_serving", "returning", "restarting", "learning")
@@ -169,6 +170,8 @@ class StatusCollector(Collector):
         )
         yield from _tallies(status)
         yield _conditions(status.get("conditions", ()))
+        site = status.get("site_certificate")
+        yield from certificate_metrics(CertificateStatus(**site) if site else None)
         yield _emulation(status.get("emulation_reason"))
         domains = [
             ((str(domain.get("domain", "")), str(domain.get("server", ""))), domain)

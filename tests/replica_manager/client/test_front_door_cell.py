@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 from replica_manager.config.paths import CellPaths
-from replica_manager.protocol.addresses import Address
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.addresses import Address, parse_address
 from tests.replica_manager.client.web_cell import TIMEOUT_S, WebCell, restarted_server, spare_proxy, web_cell
 from tests.replica_manager.intake.certificates import issue
 
@@ -103,13 +104,25 @@ def events_of(cell: WebCell, server: int) -> str:
     return CellPaths.of(cell.config).event_file(server).read_text()
 
 
+def certificate_gauges(admin_address: str) -> tuple[int, float]:
+    """Return the days that the certificate in use has left, and whether its replacement is failing."""
+    with closing(http.client.HTTPConnection(*parse_address(admin_address), timeout=TIMEOUT_S)) as connection:
+        connection.request("GET", "/metrics")
+        found = dict(
+            re.findall(r"(?m)^spare_site_certificate_([a-z]+)\w* (.+)$", connection.getresponse().read().decode())
+        )
+    return round((float(found["expiry"]) - time.time()) / 86400), float(found["failing"])
+
+
 def test_uploads_arrive_over_https_with_the_address_of_their_client(tmp_path: Path) -> None:
     tls = issue(tmp_path)
     files = f'tls_certificate = "{tmp_path}/site.crt"\ntls_key = "{tmp_path}/site.key"'
+    metrics = f"127.0.0.1:{free_port()}"
     with (
         upload_cell("best-effort", f"[http]\nforwarded_headers = true\n{files}") as cell,
-        spare_proxy(cell.file) as proxy,
+        spare_proxy(cell.file, "--metrics-listen", metrics) as proxy,
     ):
+        scraped = (cell.config.server[1].admin_address, metrics)
         addresses = (cell.http_address(1), proxy.address)
         for seed, address in enumerate(addresses):
             upload(address, seed, 5, tls)
@@ -120,9 +133,11 @@ def test_uploads_arrive_over_https_with_the_address_of_their_client(tmp_path: Pa
         (tmp_path / "site.key").write_text("damaged")
         until(lambda: "site_certificate_refused" in events_of(cell, 1) and "former certificate stays" in proxy.lines)
         assert [get(address, "/", tls) for address in addresses] == [b"/0 /1"] * 2
-        renewed = issue(tmp_path)
+        assert list(map(certificate_gauges, scraped)) == [(30, 1)] * 2
+        renewed = issue(tmp_path, days=50)
         until(lambda: "site_certificate_loaded" in events_of(cell, 1) and "new certificate" in proxy.lines)
         assert [get(address, "/", renewed) for address in addresses] == [b"/0 /1"] * 2
+        assert list(map(certificate_gauges, scraped)) == [(50, 0)] * 2
 
 
 @pytest.mark.long

@@ -63,6 +63,7 @@ class OneServer:
             fencing=lambda: None,
             importing=lambda: None,
             outage=lambda: None,
+            site_certificate=lambda: None,
         )
         monitor, log = HealthMonitor(core, 4_000, 5_000), LogCompactor(20_000, 1 << 28)
         monitor.is_listening = True
