@@ -23,6 +23,8 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 
 LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser", "long")
 """What `make check` leaves out."""
+LONG_TIMEOUT_S = 1800
+"""For a long test without a timeout of its own. Some compute for minutes, and share two processors with others."""
 LONGEST = "test_cell_simulation.py"
 """Minutes of one processor without any waiting: best beside the tests that wait most, and never last."""
 
@@ -32,6 +34,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Mark the listed long tests.  Put files with slow tests first, so that no worker is idle at the end."""
     slow_items = [item for item in items if any(item.get_closest_marker(marker) for marker in LONG_MARKERS)]
     mark_long(config, slow_items)
+    for item in items:
+        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
     long_files = {item.path for item in slow_items}
     items.sort(key=lambda item: (item.path.name != LONGEST, item.path not in long_files))
 
