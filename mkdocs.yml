@@ -45,6 +45,7 @@ nav:
       - Set up a cell:
           - install.md
           - byzantine.md
+          - tasks/one-address.md
           - front-door.md
           - tasks/run-the-proxy.md
           - tasks/set-up-monitoring.md

@@ -32,6 +32,20 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
 )
 @click.option("--expose-metrics", is_flag=True, help="Serve /metrics and /healthz to other machines, without a login.")
 @number_option("--slot", click.IntRange(0, 20), default=0, help="Cells on the same hosts need different slots.")
+@click.option(
+    "--domain",
+    "domains",
+    metavar="NAME",
+    multiple=True,
+    help="Serve the site over HTTPS under this DNS name, with certificates from Let's Encrypt. May be repeated.",
+)
+@click.option("--address", metavar="IP", default="", help="Unused address that moves between the front hosts.")
+@click.option(
+    "--front-hosts",
+    metavar="[USER@]HOST,...",
+    multiple=True,
+    help="Hosts that accept browsers; required with pbft and rebft.  [default: the servers' hosts]",
+)
 def init(
     directory: Path,
     service: str,
@@ -40,11 +54,14 @@ def init(
     expose_metrics: bool,
     mode: str = "spare",
     slot: int = 0,
+    domains: tuple[str, ...] = (),
+    address: str = "",
+    front_hosts: tuple[str, ...] = (),
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
     from replica_manager.hosts.errors import DeployError
-    from replica_manager.hosts.new_cell import create_cell
+    from replica_manager.hosts.new_cell import NewFront, create_cell
 
     words = " ".join(hosts).replace(",", " ").split()
     if hosts and not words:
@@ -53,9 +70,21 @@ def init(
         raise click.UsageError("--expose-metrics needs --hosts")
     if slot and not hosts:
         raise click.UsageError("--slot needs --hosts")
+    if domains and not hosts:
+        raise click.UsageError("--domain needs --hosts")
+    if (address or front_hosts) and not domains:
+        raise click.UsageError("--address and --front-hosts need --domain")
+    fronts = [Host.parse(word) for word in " ".join(front_hosts).replace(",", " ").split()]
+    if domains and mode != "spare" and not fronts:
+        raise click.UsageError(f"--mode {mode} needs --front-hosts: two hosts that run no server")
+    front = NewFront([name.lower().removesuffix(".") for name in domains], address, fronts) if domains else None
     members = [Host.parse(word) for word in words]
-    for path in create_cell(directory, service, driver, members, expose_metrics, mode, slot):
+    for path in create_cell(directory, service, driver, members, expose_metrics, mode, slot, front):
         click.echo(f"created {path}")
+    if front:
+        target = address or "the front hosts, or to your load balancer"
+        click.echo(f"\nPoint the DNS records of {', '.join(front.domains)} to {target}.")
+        click.echo("Deploying accepts the terms of service of Let's Encrypt; see [front] in the cell file.")
     build = f"spare image build {'.' if service in template_names() else service}"
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")
     click.echo("\nNext, as root:" if not hosts else "\nNext (building the image needs root):")

@@ -117,6 +117,15 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     help="On a front host: the status of HAProxy's certificate, for /metrics.",
 )
 @click.option(
+    "--drain-s",
+    type=click.FloatRange(0, 3600),
+    default=0,
+    help=(
+        "After SIGTERM, fail /healthz but keep serving for up to this many seconds, until a load balancer has stopped "
+        "sending requests."
+    ),
+)
+@click.option(
     "--access-log",
     type=click.Choice(["combined", "json", "off"]),
     default="off",
@@ -150,6 +159,7 @@ def proxy(
     access_log: str = "off",
     link_key: Path | None = None,
     certificate_status: Path | None = None,
+    drain_s: float = 0,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -173,9 +183,11 @@ def proxy(
         raise click.UsageError("Missing option '--listen'.")
     gateway, log_format = _gateway_options(outside, user), None if access_log == "off" else access_log
     *addresses, metrics = _addresses(listen, framed_listen, metrics_listen)
+    if drain_s and metrics is None:
+        raise click.UsageError("--drain-s needs --metrics-listen, where the load balancer checks /healthz")
     config = _with_http_options(settings.load(), has_access_log=bool(log_format), **http_options)
     deadline_ms, state_dir = round(_deadline_s(config, deadline_s) * 1000), state_dir or _default_state_dir()
-    monitoring = (metrics, log_format, certificate_status)
+    monitoring = (metrics, log_format, certificate_status, drain_s)
     options = _Options(addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, *monitoring)
     is_plain = not any((gateway, framed_listen, inside, metrics, log_format, link_key, *http_options.values()))
     if is_plain and _is_gateway_at(config, listen):
@@ -214,6 +226,7 @@ class _Options(NamedTuple):
     metrics_address: "Address | None"
     access_format: str | None
     certificate_status: Path | None
+    drain_s: float
 
 
 def _gateway_options(outside: str | None, user: str | None) -> _GatewayOptions | None:
@@ -295,7 +308,7 @@ def _monitored(options: _Options) -> "Iterator[tuple[ProxyMonitor | None, Callab
             # Under systemd, both streams are one socket. Once the access log has filled it, a message would block too.
             if os.path.sameopenfile(STDOUT, STDERR):
                 tell = progress(functools.partial(log.writer.write, is_urgent=True))
-        yield ProxyMonitor(log, listening, options.certificate_status), tell
+        yield ProxyMonitor(log, listening, options.certificate_status, options.drain_s), tell
 
 
 def _gateway(

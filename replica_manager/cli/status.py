@@ -14,6 +14,7 @@ from replica_manager.cli.streams import end_with_reader, stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.admin.cell_view import CellView
+    from replica_manager.hosts.front_status import FrontStatus
 
 REDRAW_S = 2.0
 INTERVAL = click.FloatRange(min=0.1)
@@ -92,12 +93,27 @@ def replicas(settings: Settings, output: str, is_all: bool = False) -> int:
 
 
 def _show_status(view: "CellView", output: str, is_all: bool, *, indent: int | None) -> None:
-    from replica_manager.cli.views import status_document, status_tables
+    from replica_manager.cli.views import status_document
 
     if output == "json":
-        print_json(status_document(view), indent=indent)
+        front = _front(view)
+        print_json({**status_document(view), **({"front": front.document()} if front else {})}, indent=indent)
     else:
-        console().print(status_tables(view, is_all=is_all))
+        console().print(_tables(view, is_all))
+
+
+def _tables(view: "CellView", is_all: bool) -> Any:
+    from replica_manager.cli.views import status_tables
+
+    return status_tables(view, is_all=is_all, front_lines=front.lines() if (front := _front(view)) else ())
+
+
+def _front(view: "CellView") -> "FrontStatus | None":
+    if not view.config.front.is_enabled:
+        return None
+    from replica_manager.hosts.front_status import look_at_front
+
+    return look_at_front(view.config)
 
 
 def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
@@ -110,11 +126,9 @@ def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
             time.sleep(interval_s)
     from rich.live import Live
 
-    from replica_manager.cli.views import status_tables
-
-    with Live(status_tables(take(), is_all=is_all), console=console(), auto_refresh=False, screen=True) as live:
+    with Live(_tables(take(), is_all), console=console(), auto_refresh=False, screen=True) as live:
         while True:
-            live.update(status_tables(take(), is_all=is_all), refresh=True)
+            live.update(_tables(take(), is_all), refresh=True)
             time.sleep(interval_s)
 
 

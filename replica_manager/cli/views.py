@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from replica_manager.admin.backups.ages import backup_ages
@@ -61,7 +61,7 @@ def _server_document(view: CellView, server: int) -> dict[str, Any]:
     return {"server": server, "state": view.state_of(server), **reason}
 
 
-def status_tables(view: CellView, *, is_all: bool = False) -> Any:
+def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence[str] = ()) -> Any:
     """Return the status as rich tables; with `is_all`, including retired domains."""
     from rich.console import Group
     from rich.text import Text
@@ -82,7 +82,7 @@ def status_tables(view: CellView, *, is_all: bool = False) -> Any:
         parts.append(paragraph(f"outbox: {outbox['waiting']} waiting, {outbox['failed']} failed, {used}"))
     if view.answers and (backups := backup_ages(view, time.time()).text):
         parts.append(paragraph(backups))
-    parts += [Text(), server_table(view)]
+    parts += [*map(paragraph, front_lines), Text(), server_table(view)]
     if view.answers:
         parts += [Text(), domain_table(view, is_all=is_all)]
     older = [] if is_all else _conviction_lines(view)[:-CONVICTIONS_SHOWN]

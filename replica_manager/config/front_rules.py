@@ -32,11 +32,27 @@ def check_front(config: Config, report: Report) -> None:
         report.error(_key("domains"), "a name is listed twice")
     if front.http_port == front.https_port:
         report.error(_key("http_port"), f"{front.http_port} is also the port for HTTPS", uses=(_key("https_port"),))
+    if len(front.hosts) == 1:
+        report.error(_key("hosts"), "a front on one host would not survive that host", "list at least two")
+    _check_servers(config, report)
     _check_address(front, report)
     _check_certificate(front, report)
     for path in (("gateway", "hosts"), ("gateway", "address"), ("gateway", "admin_address")):
         if report.is_given(path):
             report.error(path, "the proxies of the front are the cell's gateways", "remove this key, and see [front]")
+
+
+def _check_servers(config: Config, report: Report) -> None:
+    listen: KeyPath = ("service", "listen")
+    if config.service.listen != "http":
+        report.error(("front",), "a front needs a service that speaks HTTP", 'write listen = "http" in [service]',
+                     uses=(listen,))  # fmt: skip
+    elif not config.cell.is_byzantine and config.server and not any(one.framed_address for one in config.server):
+        message = "the proxies of the front connect to each server's `framed_address`"
+        report.error(("server", 0, "framed_address"), message, "give each server one, with port 7701 for example")
+    if config.http.tls_certificate:
+        message = "has no effect with a front, which has its own certificate"
+        report.warning(("http", "tls_certificate"), message, "move it to `certificate` in [front]")
 
 
 def _check_address(front: FrontSection, report: Report) -> None:

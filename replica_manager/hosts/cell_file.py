@@ -114,7 +114,7 @@ def spread(text: str, hosts: Sequence[Host], exposes_metrics: bool = False, slot
     text += "\n# A witness runs no domain, so a small host is enough." if hosts[count:] else ""
     for number, host in enumerate(hosts[count:]):
         text += _section("witness", number, host, {"private": PRIVATE_PORT}, exposes_metrics, own)
-    _require_valid(text)
+    require_valid(text)
     return text
 
 
@@ -154,7 +154,7 @@ def move_member(text: str, member: MemberId, host: Host, private: str = "", publ
         else:
             table.pop("ssh", None)
     moved = tomlkit.dumps(document)
-    _require_valid(moved)
+    require_valid(moved)
     return moved
 
 
@@ -180,11 +180,13 @@ def _section(kind: str, number: int, host: Host, ports: dict[str, int], exposes_
     return "\n" + "".join(f"{line}\n" for line in lines)
 
 
-def _require_valid(text: str) -> None:
+def require_valid(text: str) -> Config:
+    """Return the configuration in `text`. Raises `DeployError` with its first error."""
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".toml") as file:
         file.write(text)
         file.flush()
-        _, report = examine(Path(file.name))
+        config, report = examine(Path(file.name))
     for finding in report.in_file_order():
         if finding.severity == "error":
             raise DeployError(f"the cell file would be invalid: {finding.message}", finding.suggestion)
+    return config

@@ -21,6 +21,8 @@ CELL_UNITS: tuple[str, ...] = (
     # One entry per template, with `{}` for the cell's name. `spare undeploy` stops them in this order.
     "spare-certificate@{}.timer",
     "spare-certificate@{}.service",
+    "spare-keepalived@{}.service",
+    "spare-haproxy@{}.service",
     "spare-gateway@{}.service",
 )
 CELL_DIRECTORIES: tuple[str, ...] = (

@@ -1,14 +1,18 @@
 """Creates the directory of a new cell, for a sample image or a service template."""
 
+import json
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from images.services.schema import template_names
 from replica_manager.admin.services.description_check import CELL_FILE
 from replica_manager.admin.services.new_site import cell_name, create_site
-from replica_manager.hosts.cell_file import Host, spread
+from replica_manager.hosts.cell_file import Host, require_valid, spread
 from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.gateways import client_name, gateway_hosts
 
 _CELL = """\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
@@ -28,6 +32,23 @@ listen = "http"
 # The time at which the auctions in the image begin.
 clock_start_us = 1700000000000000
 """
+LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
+_FRONT = """
+# Browsers connect here; see docs/tasks/one-address.md.
+[front]
+domains = {domains}
+{address}{hosts}# `spare deploy` gets the certificates from Let's Encrypt, and so accepts its terms of service:
+# https://letsencrypt.org/repository/. To use your own files, set `certificate` and `key` instead.
+acme_directory = "{directory}"
+"""
+
+
+class NewFront(NamedTuple):
+    """The options of `spare init` for [front]."""
+
+    domains: Sequence[str]
+    address: str = ""
+    hosts: Sequence[Host] = ()
 
 
 def create_cell(
@@ -38,6 +59,7 @@ def create_cell(
     exposes_metrics: bool = False,
     mode: str = "spare",
     slot: int = 0,
+    front: NewFront | None = None,
 ) -> Sequence[Path]:
     """Write a cell file, and the files of a service template. Return the new files.
 
@@ -49,6 +71,7 @@ def create_cell(
         exposes_metrics: whether other machines can reach the members' `admin_address`.
         mode: `spare`, `pbft` or `rebft`.
         slot: the cell's slot on the hosts.
+        front: the site's names and address, if it gets a front.
 
     Raises:
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
@@ -59,10 +82,11 @@ def create_cell(
         if mode != "spare":
             text = text.replace("two servers and a witness", "four servers", 1)
             text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
-        return spread(text, hosts, exposes_metrics, slot) if hosts else text
+        text = spread(text, hosts, exposes_metrics, slot) if hosts else text
+        return _with_front(text, front) if front else text
 
     if service in template_names():
-        return create_site(directory, service, driver, place).files
+        return create_site(directory, service, driver, place, f"https://{front.domains[0]}" if front else "").files
     text = _CELL.format(
         cell=cell_name(directory, service),
         image=service,
@@ -77,3 +101,22 @@ def create_cell(
     with path.open("x", encoding="utf-8") as file:
         file.write(text)
     return (path,)
+
+
+def _with_front(text: str, front: NewFront) -> str:
+    """Add [front] to the text of a cell of hosts."""
+    # The comments of a template describe a cell that clients reach directly.
+    text = re.sub(r"# List the machines that run .*\n(#.*\n)*", "", text)
+    text += _FRONT.format(
+        domains=json.dumps(list(front.domains), ensure_ascii=False),
+        address=f"address = {json.dumps(front.address, ensure_ascii=False)}\n" if front.address else "",
+        hosts=f"hosts = {json.dumps(list(map(str, front.hosts)))}\n" if front.hosts else "",
+        directory=LETS_ENCRYPT,
+    )
+    if '\nmode = "' in text:
+        clients = json.dumps([client_name(number) for number in range(len(front.hosts))])
+        text += f"\n[byzantine]\n# The proxy on each front host has its own key.\nclients = {clients}\n"
+    else:
+        text = text.replace("# Clients connect to public_address", "# The front connects to framed_address")
+    gateway_hosts(require_valid(text))
+    return text

@@ -68,10 +68,14 @@ def run_role(config: Config, request: Request, options: Options, report: Report)
 
 def run_gateway_tasks(
     host: Host, layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
-) -> bool:
-    """Bring the gateway on `host` to the state in `layout`. Return whether that took a step; raises as `run_role`."""
+) -> tuple[bool, object]:
+    """Bring the gateway on `host` to the state in `layout`; raises as `run_role`.
+
+    Return whether that took a step, and the host's last answer.
+    """
     values = {"gateway": {key: _literal(value) for key, value in layout.items()}, "gateway_files": files}
-    return _play("gateway.yml", {"gateway": (host.name, host)}, values, request, options, report).has_lines
+    progress = _play("gateway.yml", {"gateway": (host.name, host)}, values, request, options, report)
+    return progress.has_lines, progress.answer
 
 
 def run_certificate_tasks(
@@ -191,6 +195,7 @@ class _Progress:
         self._shown: dict[str, str] = {}
         self._failures: list[dict[str, Any]] = []
         self.has_steps = False
+        self.answer: object = None
 
     @property
     def has_lines(self) -> bool:
@@ -218,6 +223,8 @@ class _Progress:
         prefix = f"{host}: " if host else ""
         if "error" in event:
             self._failures.append({**event, "error": prefix + event["error"].strip()})
+        elif "answer" in event:
+            self.answer = event["answer"]
         elif "steps" in event:
             self._show_plan(event)
         elif event.get("is_repeated") or self._shown.get(host) != event["line"]:

@@ -17,7 +17,7 @@ __all__ = ["shim_library"]
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 PYTHON = "/usr/lib/spare/current/bin/python3"
-SHOW = "systemctl show --value spare-gateway --property"
+SHOW = "systemctl show --value spare-gateway@shop --property"
 
 
 def relay_on_the_bridge(bed: Bed, directory: Path) -> MailServer:
@@ -71,12 +71,12 @@ def test_a_gateway_and_its_standby_deliver_mail(
         )
         for host in (first, standby):
             assert host.run(f"ps -o uid= -p $({SHOW} MainPID)") != "0"
-            assert host.run(search) == "/etc/spare/gateway/gateway.json"
-            assert host.run("stat -c %U:%a /etc/spare/gateway") == "root:700"
+            assert host.run(search) == "/etc/spare/cells/shop/gateway/gateway.json"
+            assert host.run("stat -c %U:%a /etc/spare/cells/shop/gateway") == "root:700"
         assert [host.run(search) for host in others] == [""] * len(others)
         assert relay.password not in (site.directory / "deploy.log").read_text()
 
-        first.run("systemctl stop spare-gateway")
+        first.run("systemctl stop spare-gateway@shop")
         send_mail(standby, "bob@example.test")
         wait_for("the standby's mail", lambda: len(relay.mails) == 2)
 

@@ -85,13 +85,14 @@ class Cell:
 class Load:
     """Clients on the workstation that write through its proxy and never retry."""
 
-    def __init__(self, desk: Guest, log: Path) -> None:
-        self._desk, self._log = desk, log
+    def __init__(self, desk: Guest | list[str], log: Path) -> None:
+        """`desk` may also be the command line of other clients."""
+        self._command = desk.ssh(f"exec python3 /mnt/{SITE.name} t") if isinstance(desk, Guest) else desk
+        self._log = log
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        command = self._desk.ssh(f"exec python3 /mnt/{SITE.name} t")
-        with self._log.open("wb") as log, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log) as clients:
+        with self._log.open("wb") as log, subprocess.Popen(self._command, stdin=subprocess.PIPE, stdout=log) as clients:
             self.require_progress()
             yield
         assert clients.returncode == 0

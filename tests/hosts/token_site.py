@@ -1,11 +1,13 @@
 """A web service that keeps a list of tokens, and a load for it. Both run in guests, with the installed package.
 
 `POST /TOKEN` appends the token to one of ten lists, so a lost or repeated write shows. `GET /` returns all tokens.
+`GET /head` returns the head of the request, and `PUT /` the size of its body.
 """
 
 import http.client
 import itertools
 import json
+import ssl
 import sys
 import threading
 import time
@@ -22,6 +24,9 @@ CLIENTS = 4
 class TokenSite(KeyValueAdapter):
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         method, target, _ = request.split(b" ", 2)
+        head, _, body = bytes(request).partition(b"\r\n\r\n")
+        if method == b"PUT" or target == b"/head":
+            return Outcome(_reply(b"%d" % len(body) if method == b"PUT" else head), b"")
         if method == b"POST":
             update = super().execute(encode_append(target[-1:], target[1:] + b" "), context).update
             return Outcome(_reply(b"added"), update)
@@ -37,12 +42,16 @@ def create_adapter(arguments: Sequence[str]) -> TokenSite:
     return TokenSite(Path(arguments[0]))
 
 
-def write_until_input_ends(prefix: str) -> None:
-    """Add tokens through the proxy without any retry. Print one JSON line for each request."""
+def write_until_input_ends(prefix: str, front: str = "", authority: str = "") -> None:
+    """Add tokens through the proxy, or the `front` at this address, without any retry. Print one JSON line for each."""
     numbers, is_over, printing = itertools.count(), threading.Event(), threading.Lock()
 
     def write() -> None:
         connection = http.client.HTTPConnection("127.0.0.1", 8080, timeout=120)
+        if front:
+            context = ssl.create_default_context(cafile=authority)
+            context.check_hostname = False
+            connection = http.client.HTTPSConnection(front, timeout=120, context=context)
         while not is_over.wait(0.1):
             token, began_s = f"{prefix}{next(numbers)}", time.monotonic()
             try:
@@ -62,4 +71,4 @@ def write_until_input_ends(prefix: str) -> None:
 
 
 if __name__ == "__main__":
-    write_until_input_ends(sys.argv[1])
+    write_until_input_ends(*sys.argv[1:])

@@ -47,6 +47,12 @@ def authority_certificate(
     return builder.add_extension(uri, critical=False).sign(key, hashes.SHA256())
 
 
+def shared_certificate(name: str, key: ec.EllipticCurvePrivateKey, now: datetime.datetime) -> x509.Certificate:
+    """Return a self-signed certificate for parties that all have `key`, and accept no other."""
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    return _builder(subject, subject, key.public_key(), now, NO_EXPIRY_DAYS).sign(key, hashes.SHA256())
+
+
 def member_certificate(
     member: MemberId,
     key: ec.EllipticCurvePrivateKey,

@@ -76,10 +76,13 @@ class NewSite:
         return f"spare proxy --listen {urlsplit(self.url).netloc}"
 
 
-def create_site(directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str) -> NewSite:
+def create_site(
+    directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str, url: str = ""
+) -> NewSite:
     """Write the shipped description `template`, its files, a cell file and secrets into `directory`.
 
-    `adapt` may change the text of the cell file, which describes a cell on this machine.
+    `adapt` may change the text of the cell file, which describes a cell on this machine. `url` replaces that of the
+    description.
 
     Raises:
         ServiceError: one of these files exists; nothing was written.
@@ -91,6 +94,10 @@ def create_site(directory: Path, template: str, driver: str, adapt: Callable[[st
     cell = _CELL.format(cell=cell_name(directory, template), image=service.name, driver=driver, isolation=isolation)
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
     cell = adapt(cell)
+    if url:
+        contents[directory / DESCRIPTION_FILE] = _with_url(
+            contents[directory / DESCRIPTION_FILE].decode(), url
+        ).encode()
     has_gateway = service.has_rules and "kind" not in tomllib.loads(cell)["cell"]  # hosts have another default
     cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
     contents[directory / CELL_FILE] = cell.encode()
@@ -111,7 +118,13 @@ def create_site(directory: Path, template: str, driver: str, adapt: Callable[[st
     if service.has_rules:
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
-    return NewSite((*contents, *generated), service.url, missing, has_gateway)
+    return NewSite((*contents, *generated), url or service.url, missing, has_gateway)
+
+
+def _with_url(description: str, url: str) -> str:
+    if "url" in tomllib.loads(description):  # top-level keys come first
+        return re.sub(r"(?m)^url = .*", f'url = "{url}"', description, count=1)
+    return re.sub(r"(?m)^name = .*", f'\\g<0>\nurl = "{url}"', description, count=1)
 
 
 def cell_name(directory: Path, fallback: str) -> str:

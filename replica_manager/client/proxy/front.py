@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
 """How long the proxy waits at shutdown for clients to get their last replies. A second signal ends the wait."""
+UNUSED_S = 2.0
+"""With `--drain-s`: after this long without a connection, the load balancer has noticed that the proxy stops."""
 BACKLOG = 1024
 LINES_BURST = 20
 LINES_PER_SECOND = 1.0
@@ -155,6 +157,7 @@ class ProxyFront:
             self._log(status := f"listening {places}" if places else "running without a listener")
             with ServiceManager().reporting(lambda: status):
                 await self._ended.wait()
+                await self._outlast_balancer()
             for server in servers:
                 await close_server(server)
             if self._failure:
@@ -187,6 +190,18 @@ class ProxyFront:
     def _on_signal(self) -> None:
         self._signals += 1
         self._ended.set()
+
+    async def _outlast_balancer(self) -> None:
+        """Keep serving while `/healthz` fails, until the load balancer sends no more requests, or a second signal."""
+        if (monitor := self._monitor) is None or not monitor.drain_s:
+            return
+        self._log("stopping once the load balancer sends no more requests")
+        began_s = busy_s = time.monotonic()
+        while (now_s := time.monotonic()) < began_s + monitor.drain_s and self._signals < 2 and not self._failure:
+            busy_s = now_s if self.listener.connections else max(busy_s, monitor.last_request_s)
+            if now_s - busy_s >= UNUSED_S:
+                return
+            await asyncio.sleep(0.02)
 
     async def _drain(self) -> None:
         """Stop accepting requests, and wait until clients have their replies, `DRAIN_S` passes or a second signal

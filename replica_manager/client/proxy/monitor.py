@@ -55,13 +55,18 @@ class ProxyMonitor:
     """The `RequestObserver` of a proxy's HTTP listener. No label of a metric contains a client's text."""
 
     def __init__(
-        self, access_log: AccessLog | None, listening: socket.socket | None, certificate_status: Path | None = None
+        self,
+        access_log: AccessLog | None,
+        listening: socket.socket | None,
+        certificate_status: Path | None = None,
+        drain_s: float = 0,
     ) -> None:
-        """`listening` is the bound socket for `/metrics` and `/healthz`.
+        """`listening` is the bound socket for `/metrics` and `/healthz`; `drain_s` is the option `--drain-s`.
 
         `certificate_status` is the file that describes the certificate of an HAProxy in front of this proxy.
         """
         self.access_log, self.listening, self._certificate_status = access_log, listening, certificate_status
+        self.drain_s, self.last_request_s = drain_s, 0.0
         self.link_expires: datetime.datetime | None = None
         self.registry = own = CollectorRegistry()
         self._requests = Counter(
@@ -96,6 +101,7 @@ class ProxyMonitor:
     def on_begun(self, request: bytes) -> None:
         """See `RequestObserver.on_begun`."""
         self._open[id(request)] = time.perf_counter(), None
+        self.last_request_s = time.monotonic()
 
     def on_ordered(self, request: bytes, sequence: int) -> None:
         """Note the sequence number of a request. A gateway's own messages are ignored."""

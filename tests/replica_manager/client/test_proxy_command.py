@@ -81,6 +81,7 @@ def test_a_line_that_a_full_disk_refuses_stops_nothing(full_log: TextIO, monkeyp
     [
         (["--listen", "127.0.0.1:1", "--user", "nobody"], "needs --outside"),
         (["--listen", "127.0.0.1:1", "--metrics-listen", "127.0.0.1:1"], "a port of its own"),
+        (["--listen", "127.0.0.1:1", "--drain-s", "5"], "needs --metrics-listen"),
         (["--outside", "dokuwiki", "--metrics-listen", "9100"], "--metrics-listen"),
         (["--outside", "dokuwiki", "--user", "no-such-user"], "--user"),
     ],

@@ -33,12 +33,12 @@ class Desk:
         self.lines: list[str] = []
         monkeypatch.setattr(gateways, "run_gateway_tasks", self._run)
 
-    def _run(self, host: Host, layout: dict[str, Any], files: str, *_: object) -> bool:
+    def _run(self, host: Host, layout: dict[str, Any], files: str, *_: object) -> tuple[bool, None]:
         pairs = (word.split(":") for word in files.split())
-        self.runs.append((host.name, layout, {name: base64.b64decode(content) for name, content in pairs}))
+        self.runs.append((host.name, layout, {Path(name).name: base64.b64decode(content) for name, content in pairs}))
         if host.name in self.failures:
             raise self.failures[host.name]
-        return True
+        return True, None
 
     def gateways(self, lines: str = "") -> gateways.Gateways:
         self.file.write_text(f'{self.text}\n[gateway]\nservice = "gateway.json"\n{lines}')

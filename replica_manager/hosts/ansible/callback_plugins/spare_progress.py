@@ -8,7 +8,7 @@ from ansible.plugins.callback import CallbackBase
 
 
 class CallbackModule(CallbackBase):  # type: ignore[misc]
-    """Writes `{"line"}` for progress, and `{"error", "hint"}` for a failure."""
+    """Writes `{"line"}` for progress, `{"answer"}` for what a host reports, and `{"error", "hint"}` for a failure."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
@@ -25,6 +25,8 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         line = values.get("progress") or (values.get("changed") and task.vars.get("spare_done"))
         if line:
             _write(result, line=line)
+        if "answer" in values:
+            _write(result, answer=values["answer"])
 
     v2_runner_retry = v2_runner_on_ok
 

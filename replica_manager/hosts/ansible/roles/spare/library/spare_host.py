@@ -5,8 +5,11 @@ from the planner. `replica_manager.hosts.facts` describes the result of `inspect
 """
 
 import base64
+import contextlib
 import fcntl
 import hashlib
+import http.client
+import ipaddress
 import json
 import os
 import re
@@ -24,8 +27,11 @@ FIRST_CELL_FILE, CELLS = Path("/etc/spare/cell.toml"), Path("/etc/spare/cells")
 PROGRAM = Path("/usr/lib/spare")
 RELEASE, PINS = PROGRAM / "current", PROGRAM / "cells"
 RUN = Path("/run/spare")
-GATEWAY_UNIT = "spare-gateway.service"
-GATEWAY_FILES, GATEWAY_DEFAULTS = Path("/etc/spare/gateway"), Path("/etc/default/spare-gateway")
+GATEWAY_UNITS = {"keepalived": "keepalived", "haproxy": "HAProxy", "gateway": "the proxy"}
+"""The title of each template that the host of a gateway may run, in the order in which they stop."""
+HEALTHY_S = 60.0
+ELECTION_S = 7.0
+"""The time from the start of keepalived until it has taken the address, or found its holder."""
 ATTEMPT_S = 5.0
 LEAVE_S = 180.0
 RESTARTS_MAX = 2
@@ -472,54 +478,176 @@ def gap_of(status: Any, goal: str) -> str:
     return "tolerates too few faults" if status.get("faults_tolerated_now", status["f"]) < status["f"] else ""
 
 
-def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
-    """Report what the gateway needs to reach the state in `layout`; `progress` is empty if it needs nothing.
+def gateway_unit(layout: Any, template: str) -> tuple[str, Path, Path]:
+    """Return a unit's name, its directory, and the file with the digests of what it has last read from there."""
+    directory = CELLS / layout["cell"] / template
+    return f"spare-{template}@{layout['cell']}.service", directory, directory.with_suffix(".deployed")
 
-    It is judged by what its process started with, so that an interrupted deployment is completed by the next one.
-    """
-    unit = unit_state(GATEWAY_UNIT)
-    pid, action = int(unit["MainPID"]), layout["action"]
-    if action != "start":
-        is_due = unit["ActiveState"] not in ("inactive", "failed") or (action == "remove" and GATEWAY_FILES.exists())
-        return {"needs_package": False, "progress": f"plan: {action} the gateway" if is_due else ""}
-    needs_package = bool(layout["package"]) and build_of(layout) != layout["build"]
-    if not layout["package"] and not installed(PACKAGE):
+
+def gateway_steps(layout: Any, *, is_new_release: bool = False) -> list[tuple[str, str]]:
+    """Return a verb and a template for each step that the host needs to reach the state in `layout`."""
+    ends, starts = [], []
+    for template in (one for one in GATEWAY_UNITS if one in layout["unwanted"]):
+        name, directory, _ = gateway_unit(layout, template)
+        verb = "stop" if layout["action"] == "stop" else "remove"
+        if unit_state(name)["ActiveState"] not in ("inactive", "failed") or (verb == "remove" and directory.exists()):
+            ends.append((verb, template))
+    for template in (one for one in reversed(GATEWAY_UNITS) if one in layout["digests"]):
+        name, _, stamp = gateway_unit(layout, template)
+        unit, deployed, digests = unit_state(name), read(stamp).split(), layout["digests"][template]
+        is_current = not is_new_release and f"{release_of(layout)}/" in read(Path(f"/proc/{unit['MainPID']}/cmdline"))
+        if unit["ActiveState"] != "active":
+            starts.append(("start", template))
+        elif deployed[:1] != digests[:1] or (template == "gateway" and not is_current):
+            starts.append(("restart", template))
+        elif deployed != digests or unit.get("UnitFileState") != "enabled":
+            starts.append(("restart" if template == "gateway" else "reload", template))
+    # HAProxy must know the other hosts before it has to do without its proxy.
+    return ends + sorted(starts, key=lambda step: step != ("reload", "haproxy"))
+
+
+def gateway_title(layout: Any, template: str) -> str:
+    """Return what a progress line calls a unit."""
+    return "the gateway" if template == "gateway" and not layout["front"] else GATEWAY_UNITS[template]
+
+
+def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
+    """Report what the host needs to reach the state in `layout`; `progress` is empty if it needs nothing."""
+    is_start = layout["action"] == "start"
+    needs_package = is_start and bool(layout["package"]) and build_of(layout) != layout["build"]
+    if is_start and not layout["package"] and not installed(PACKAGE):
         raise Failure("the gateway needs the package, and none was found", "run `make deb`, or pass --package FILE")
-    process = read(Path(f"/proc/{pid}/cmdline")) + read(Path(f"/proc/{pid}/environ"))
-    is_current = f"{release_of(layout)}/" in process and f"DEPLOYED={layout['digest']}" in process
-    is_due = needs_package or not is_current or unit.get("UnitFileState") != "enabled"
-    step = f"plan: {'install the package, ' * needs_package}{'restart' if pid else 'start'} the gateway"
-    return {"needs_package": needs_package, "progress": step if is_due else ""}
+    missing = [name for name in layout["packages"] if not installed(name)]
+    installs = [f"install {name}" for name in (*["the package"] * needs_package, *missing)]
+    steps = [
+        f"{verb} {gateway_title(layout, one)}" for verb, one in gateway_steps(layout, is_new_release=needs_package)
+    ]
+    progress = f"plan: {', '.join(installs + steps)}" if installs or steps else ""
+    return {"needs_package": needs_package, "missing": missing, "progress": progress, **front_place(layout)}
 
 
 def change_gateway(layout: Any, text: str) -> dict[str, Any]:
-    """Start, stop or remove the gateway. `text` has a word `NAME:CONTENT` for each of its files, in Base64."""
-    if layout["action"] != "start":
-        command = ("stop",) if layout["action"] == "stop" else ("disable", "--now")
-        require("the gateway did not stop", "see the host's journal", "systemctl", *command, GATEWAY_UNIT)
-        if layout["action"] == "stop":
-            return done("stopped the gateway")
-        GATEWAY_DEFAULTS.unlink(missing_ok=True)
-        shutil.rmtree(GATEWAY_FILES, ignore_errors=not GATEWAY_FILES.exists())
-        return done("removed the gateway and its secrets")
-    pairs = (word.split(":") for word in text.split())
-    files = {GATEWAY_FILES / name: base64.b64decode(content) for name, content in pairs}
-    files[GATEWAY_DEFAULTS] = f"ARGUMENTS={layout['arguments']}\nDEPLOYED={layout['digest']}\n".encode()
-    os.umask(0o077)
-    GATEWAY_FILES.mkdir(exist_ok=True)
-    for path, content in files.items():
-        with (staged := path.with_name(f".{path.name}.new")).open("wb") as file:
+    """Carry out `gateway_steps`. `text` has a word `TEMPLATE/NAME:CONTENT` for each file, in Base64."""
+    files = {name: base64.b64decode(content) for name, content in (word.split(":") for word in (text or "").split())}
+    steps = gateway_steps(layout)
+    for verb, template in steps:
+        (unit, directory, stamp), title = gateway_unit(layout, template), gateway_title(layout, template)
+        if verb in ("stop", "remove"):
+            command = ("stop",) if verb == "stop" else ("disable", "--now")
+            require(f"{title} did not stop", "see the host's journal", "systemctl", *command, unit)
+            if verb == "remove":
+                stamp.unlink(missing_ok=True)
+                shutil.rmtree(directory, ignore_errors=not directory.exists())
+            continue
+        # If the deployment ends early, the next one repeats this step, even if the cell file is changed back.
+        stage(stamp, layout["digests"][template][0] if verb == "reload" else "").replace(stamp)
+        own = {Path(name).name: content for name, content in files.items() if name.startswith(f"{template}/")}
+        write_directory(directory, own, layout["public"])
+        if run("systemctl", "reload" if verb == "reload" else "restart", unit).returncode:
+            raise failure_of(title, {"unit": unit}, f"did not {verb}")
+        require(f"{unit} cannot be enabled", "", "systemctl", "enable", unit)
+        if layout["front"]:
+            await_front(layout, verb, template)
+        stage(stamp, " ".join(layout["digests"][template])).replace(stamp)
+    os.sync()
+    past = {"stop": "stopped", "remove": "removed"}
+    lines = [f"{past.get(verb, f'{verb}ed')} {gateway_title(layout, template)}" for verb, template in steps]
+    return {**done(", ".join(lines)), **front_place(layout)}
+
+
+def write_directory(directory: Path, files: dict[str, bytes], public: list[str]) -> None:
+    """Make `directory` contain exactly these files. Only root can read those whose names are not in `public`."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    directory.chmod(0o755 if files.keys() & public else 0o700)
+    for name, content in files.items():
+        staged, mode = directory / f".{name}.new", 0o644 if name in public else 0o600
+        with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            os.fchmod(file.fileno(), mode)
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        staged.replace(path)
-    for path in set(entries(GATEWAY_FILES)) - files.keys():
-        path.unlink()
-    if run("systemctl", "restart", GATEWAY_UNIT).returncode:
-        raise failure_of("the gateway", {"unit": GATEWAY_UNIT}, "did not start")
-    require(f"{GATEWAY_UNIT} cannot be enabled", "", "systemctl", "enable", GATEWAY_UNIT)
-    os.sync()
-    return done("started the gateway")
+        staged.replace(directory / name)
+    for path in entries(directory):
+        if path.name not in files:
+            path.unlink()
+
+
+def await_front(layout: Any, verb: str, template: str) -> None:
+    """Wait until a unit of a front does its job, so that the next host may rely on it."""
+    if template == "keepalived":
+        time.sleep(ELECTION_S if verb != "reload" else 1)
+        return
+    # A failed reload leaves the former HAProxy running, so it has to name its configuration.
+    (host, port), expected = layout["front"]["checks"][template]
+    deadline_s = time.monotonic() + (HEALTHY_S if template == "gateway" else 10)
+    while expected not in (answer := fetch(host, port)):
+        if time.monotonic() > deadline_s:
+            unit, title = gateway_unit(layout, template)[0], gateway_title(layout, template)
+            raise failure_of(title, {"unit": unit}, f"is not ready ({answer.strip()})")
+        time.sleep(0.2)
+    time.sleep(1.5)  # the interval of the other hosts' checks
+
+
+def fetch(host: str, port: int) -> str:
+    """Return the body of the reply to `GET /healthz`, or why there is none."""
+    try:
+        with contextlib.closing(http.client.HTTPConnection(host, port, timeout=5)) as connection:
+            connection.request("GET", "/healthz")
+            return connection.getresponse().read(4096).decode(errors="replace")
+    except (OSError, http.client.HTTPException) as error:
+        return str(error)
+
+
+def front_place(layout: Any) -> dict[str, Any]:
+    """Return the `answer` that `replica_manager.hosts.front_files.Place` describes, if the host is a front."""
+    if not (front := layout["front"]):
+        return {}
+    for path in CELLS.glob("*/keepalived/keepalived.conf"):
+        cell, lines = path.parts[-3], {line.strip() for line in read(path).splitlines()}
+        if cell != layout["cell"] and (taken := sorted(lines & front["claims"].keys())):
+            raise Failure(
+                f"the cell {cell} has {taken[0]} too", f"set another `{front['claims'][taken[0]]}` in [front]"
+            )
+    place: dict[str, Any]
+    place = floating_place(front) if front["address"] else {"address": source_address(front["servers"])}
+    for key, template in (("runs_proxy", "gateway"), ("runs_keepalived", "keepalived")):
+        place[key] = unit_state(gateway_unit(layout, template)[0])["ActiveState"] == "active"
+    return {"answer": {**place, "has_ipv6": os.path.exists("/proc/net/if_inet6")}}
+
+
+def floating_place(front: Any) -> dict[str, Any]:
+    """Return the interface for the floating address, the host's own address there, and whether it holds the former."""
+    floating = ipaddress.ip_address(front["address"])
+    if not shutil.which("ip"):
+        raise Failure("the command `ip` is missing", "install the package iproute2")
+    found = [
+        (link["ifname"], ipaddress.ip_interface(f"{one['local']}/{one['prefixlen']}"))
+        for link in json.loads(run("ip", "-json", f"-{floating.version}", "address").stdout)
+        for one in link.get("addr_info", ())
+        if one.get("scope") == "global" and not one.get("temporary")
+    ]
+    held = [one for _, one in found if one.ip == floating]
+    if any(one.network.num_addresses > 1 for one in held):
+        raise Failure(f"{floating} is this host's own address", "`address` in [front] must be one that no machine has")
+    own = [(name, one) for name, one in found if one.ip != floating and front["interface"] in ("", name)]
+    near = [(name, one) for name, one in own if floating in one.network]
+    if not (suitable := near or (own if front["interface"] else [])):
+        cause = f"{front['interface']} has no IPv{floating.version} address" if front["interface"] else ""
+        hint = "correct `address` in [front], or name the network interface in `interface`"
+        raise Failure(cause or f"no interface is in the network of {floating}", hint)
+    return {"interface": suitable[0][0], "address": str(suitable[0][1].ip), "holds_address": bool(held)}
+
+
+def source_address(servers: list[str]) -> str:
+    """Return the address from which this host reaches the servers. Connecting a UDP socket sends nothing."""
+    for server in servers:
+        with contextlib.suppress(OSError):
+            family, kind, _, _, address = socket.getaddrinfo(server, 9, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as probe:
+                probe.connect(address)
+                if not ipaddress.ip_address(own := str(probe.getsockname()[0])).is_loopback:
+                    return own
+    raise Failure("it has no route to any server", "check the servers' `private_address`, and this host's network")
 
 
 def titles(names: list[str]) -> str:

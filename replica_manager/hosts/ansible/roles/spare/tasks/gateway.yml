@@ -18,9 +18,9 @@
       vars:
         spare_plan: "{{ spare_gateway }}"
         spare_own: "{{ spare_gateway }}"
-        spare_installs_release: true
-        spare_other_packages: []
-      when: spare_found.needs_package and not ansible_check_mode
+        spare_installs_release: "{{ spare_found.needs_package }}"
+        spare_other_packages: "{{ spare_found.missing }}"
+      when: (spare_found.needs_package or spare_found.missing | length > 0) and not ansible_check_mode
 
     # The module hides `text`, which has the secrets, from the logs of both machines.
     - name: Change the gateway
