@@ -215,7 +215,7 @@ def _handshake(
         hint = "check that the keys belong to this cell; if the certificate has expired, run `spare keys renew`"
         raise AccessDenied(f"the certificate of {place} is not trusted: {error.verify_message}", hint) from error
     except OSError as error:
-        hint = "check that it runs and that no firewall blocks the port; release 0.1.0 has no management port"
+        hint = "check that it runs and that no firewall blocks the port"
         raise Unreachable(f"{place} cannot be reached: {error.strerror or error}", hint) from error
 
 
