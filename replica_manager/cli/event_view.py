@@ -37,7 +37,7 @@ _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _DURATION = re.compile(r"(\d{1,9}(?:\.\d+)?)([smhdw])")
 
 
-def parse_since(text: str, now: datetime) -> int:
+def parse_since(text: str, now: datetime, option: str = "--since") -> int:
     """Return the microseconds since 1970 for a duration before `now`, a date and time, or the last such time of day.
 
     Raises:
@@ -52,7 +52,7 @@ def parse_since(text: str, now: datetime) -> int:
         today = datetime.combine(now.date(), time_of_day.fromisoformat(text if text[1] != ":" else f"0{text}"))
         return round((today if today.timestamp() <= now.timestamp() else today - timedelta(days=1)).timestamp() * 1e6)
     expected = "a duration such as 15m or 1h30m, or a time such as 14:30 or '2025-03-01 14:30'"
-    raise click.BadParameter(f"{text!r} is not {expected}", param_hint="--since")
+    raise click.BadParameter(f"{text!r} is not {expected}", param_hint=option)
 
 
 @dataclass(slots=True)

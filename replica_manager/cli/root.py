@@ -39,6 +39,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "deploy": _Lazy(".deploy", "deploy", "Install, upgrade or reconfigure a cell of hosts."),
         "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
         "events": _Lazy(".history", "events", "Show the event log, or follow it with -f."),
+        "logs": _Lazy(".logs", "logs", "Show the output of the service, the members and the front."),
         "explain": _Lazy(".history", "explain", "Show the votes on one request."),
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),

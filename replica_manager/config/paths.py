@@ -50,6 +50,10 @@ class CellPaths:
         """Return the disk image that is mounted on the member's state directory if `state_disk_mib` is set."""
         return self.state_dir / f"{kind[0]}{member}.ext4"
 
+    def pause_mark(self, server: int) -> Path:
+        """Return the file that keeps a server paused. It is not in the server's state, so a bootstrap leaves it."""
+        return self.state_dir / f".spare-paused-s{server}"
+
     def control_socket(self, server: int) -> Path:
         """Return the socket on which the server accepts operator commands."""
         return self.runtime("server", server) / "control.sock"
@@ -61,6 +65,11 @@ class CellPaths:
     def hypervisor_root(self, server: int) -> Path:
         """Return the root of the server's private libvirt: `qemu:///embed`, or a libvirtd for containers."""
         return self.runtime("server", server) / HYPERVISOR_DIRECTORY
+
+    @property
+    def log_directory(self) -> Path:
+        """The directory of the event files, the audit logs, and the output of processes and domains."""
+        return self.state_dir / "log"
 
     def log(self, kind: MemberKind, member: int) -> Path:
         """Return the file that receives the member's standard output and standard error."""

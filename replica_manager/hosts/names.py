@@ -24,6 +24,7 @@ CELL_UNITS: tuple[str, ...] = (
     "spare-keepalived@{}.service",
     "spare-haproxy@{}.service",
     "spare-gateway@{}.service",
+    "spare-logs@{}.service",
 )
 CELL_DIRECTORIES: tuple[str, ...] = (
     # What these units keep outside of `HostNames.directory`. `spare undeploy` deletes it, so it must not be data.
@@ -31,6 +32,8 @@ CELL_DIRECTORIES: tuple[str, ...] = (
     "/var/lib/spare-haproxy/{}",
     "/var/lib/private/spare-gateway/{}",
     "/var/lib/spare-gateway/{}",
+    "/var/lib/private/spare-logs/{}",
+    "/var/lib/spare-logs/{}",
 )
 
 

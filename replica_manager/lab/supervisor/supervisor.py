@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from replica_manager.admin.logs.collected_file import CollectedFile
+from replica_manager.admin.logs.collector import POLL_S
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
@@ -221,11 +223,21 @@ async def keep(config: Config) -> int:
         for number in (signal.SIGINT, *end_signals()):
             asyncio.get_running_loop().add_signal_handler(number, supervisor.stop)
         renewing = asyncio.create_task(keep_renewed(config, report))
+        collecting = asyncio.create_task(keep_collected(config))
         try:
             await supervisor.run()
         finally:
             renewing.cancel()
+            collecting.cancel()
     return 0
+
+
+async def keep_collected(config: Config) -> None:
+    """Collect the log that `spare logs` shows. On hosts, the unit `spare-logs@` does that."""
+    collected = CollectedFile(CellPaths.of(config).log_directory)
+    while True:
+        await asyncio.sleep(POLL_S)
+        await asyncio.to_thread(collected.collect)
 
 
 # -- renewal of certificates; on hosts, a timer runs `spare keys renew` --------------------------------------
