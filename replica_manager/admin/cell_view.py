@@ -231,7 +231,8 @@ class ConfirmedView(CellView):
     @property
     def state(self) -> str:
         """The confirmed state."""
-        return self.verdict.state
+        is_paused = any(one.kind == Kind.INTAKE_PAUSED for one in self.verdict.conditions)
+        return "not_serving" if is_paused and self.verdict.state in SERVES else self.verdict.state
 
     @property
     def faults_tolerated_now(self) -> int | None:

@@ -51,7 +51,6 @@ INSTEAD: Mapping[str, str] = {
     "image roll --halt": "interrupt the roll-out, and roll out the former image",
     "resolve --through": "only one request can be stuck at a time, so resolve that one",
     "service run": "no single server may give the service a command, so use the service's own pages",
-    "service upgrade": "stop the proxies, and use `spare state export`, `spare service migrate` and `spare restore`",
 }
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from replica_manager.cli.cell import checked_config, down, up
+from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
 from replica_manager.cli.output import inert, progress
@@ -16,6 +17,7 @@ from replica_manager.cli.questions import confirm_plan
 if TYPE_CHECKING:
     from replica_manager.admin.services.moving import Commands, Mover, Target
     from replica_manager.config.schema import Config
+    from replica_manager.hosts.deployment import Options
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -211,47 +213,151 @@ def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", imag
     type=_DIRECTORY,
     help="Directory for the old and new state files.  [default: upgrades/ next to the configuration file]",
 )
+@click.option("--cancel", is_flag=True, help="On hosts: give up an interrupted upgrade, and accept requests again.")
+@host_options
 @config_option
 @plan_options
 @click.pass_context
-def upgrade(context: click.Context, commands: "Commands", keep_in: Path | None, yes: bool, dry_run: bool) -> int:
-    """Upgrade a running one-machine cell and migrate its data.
+def upgrade(
+    context: click.Context,
+    commands: "Commands",
+    keep_in: Path | None,
+    cancel: bool,
+    options: "Options",
+    yes: bool,
+    dry_run: bool,
+) -> int:
+    """Upgrade a running cell and migrate its data.
 
-    The cell moves to the configured image, which you must build first. Clients get 503 while the state is exported and
-    migrated. If that fails, the cell resumes serving unchanged. Otherwise it restarts with the migrated state. The old
-    state is kept as a file.
+    The cell moves to the configured image, which you must build first. Clients are refused while the state is exported
+    and migrated. If that fails, the cell resumes serving unchanged. Otherwise it restarts with the migrated state. The
+    old state is kept as a file. On hosts, run the command again after an interruption.
 
     Without --run, the management command `migrate` runs if the description has one.
     """
-    from replica_manager.admin.export import export_state
-    from replica_manager.admin.services.loading import running_images
     from replica_manager.lab.paused_cell import paused, require_still_paused
 
-    config = _one_machine(context.obj, "use `spare state export` and `spare service migrate`")
-    old_images, mover = running_images(config), _mover(config)
-    commands = commands or mover.default_commands()
-    mover.require_commands(commands)
-    _require_gateway(config)
-    stem = (keep_in or context.obj.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    old, new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
-    plan = [
-        f"refuse new requests, and export the state to {old}",
-        f"run {', '.join(command[0] for command in commands) or 'no command'} on a copy, with {mover.image_id}",
-        f"stop the cell, delete its logs and disks, and start it with {new}",
-    ]
+    if (config := context.obj.load()).cell.kind != "one-machine":
+        if cancel:
+            return _cancel_on_hosts(config, yes=yes, dry_run=dry_run)
+        return _upgrade_on_hosts(config, commands, keep_in, options, yes=yes, dry_run=dry_run)
+    if cancel:
+        raise click.UsageError("--cancel applies only to hosts; on one machine, the pause ends with the command")
+    config = checked_config(context.obj.path)
+    migration = _Migration(config, commands, keep_in)
+    last_step = f"stop the cell, delete its logs and disks, and start it with {migration.new}"
+    if not confirm_plan([*migration.plan(), last_step], yes=yes, dry_run=dry_run):
+        return ExitCode.OK
+    with paused(config):
+        digest = migration.run()
+        require_still_paused(config)
+        _show_way_back(config, migration.former_image, "spare cell down && spare state import --fresh", migration.old)
+        context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
+    return _start(context, migration.new, digest, fresh=True, yes=True)
+
+
+class _Migration:
+    """The export and migration of a running cell's state. The constructor refuses what would fail later."""
+
+    def __init__(self, config: "Config", commands: "Commands", keep_in: Path | None) -> None:
+        from replica_manager.admin.fault_model import fault_model
+        from replica_manager.admin.services.cell_gateway import confirmed_images
+        from replica_manager.admin.services.loading import running_images
+
+        running = running_images(config)
+        self.former_image = [*(confirmed_images(config) if fault_model(config.cell).liars_max else ()), *running][0]
+        self._config, self._mover = config, _mover(config)
+        self.image = self._mover.image_id
+        self._commands = commands or self._mover.default_commands()
+        self._mover.require_commands(self._commands)
+        _require_gateway(config)
+        stem = (keep_in or config.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        self.old, self.new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
+
+    def plan(self) -> list[str]:
+        return [
+            f"refuse new requests, and export the state to {self.old}",
+            f"run {', '.join(command[0] for command in self._commands) or 'no command'} on a copy, with {self.image}",
+        ]
+
+    def run(self) -> str:
+        """Write both state files, and return the digest of the new one. The cell must be paused."""
+        from replica_manager.admin.export import export_state
+
+        self.old.parent.mkdir(0o700, parents=True, exist_ok=True)
+        export_state(self._config, self.old, progress())
+        digest = self._mover.migrate(self.old, self._commands, _target(self._config, self.new))
+        _require_importable(self._config, self.new, digest)
+        return digest
+
+
+def _show_way_back(config: "Config", image: str, command: str, state: Path) -> None:
+    """Call this before the cell is stopped, so that the operator has the text even if a later step is interrupted."""
+    click.echo(f'To go back, set image = "{inert(image)}" under [service] in {config.path}, and run:')
+    click.echo(f"  {command} {shlex.quote(str(state))}")
+
+
+def _upgrade_on_hosts(
+    config: "Config", commands: "Commands", keep_in: Path | None, options: "Options", *, yes: bool, dry_run: bool
+) -> int:
+    from replica_manager.hosts import service_upgrade
+    from replica_manager.hosts.deployment import deploy
+    from replica_manager.hosts.errors import DeployError
+    from replica_manager.lab.import_state import confirm_import
+
+    report, here = wrapped_progress(), _with_catalog(config, options)
+    found = service_upgrade.unfinished_upgrade(config)
+    if found is None:
+        migration = _Migration(here, commands, keep_in)
+        plan = [f"copy {migration.image} to the servers, and apply the cell file", *migration.plan()]
+        plan.append(f"stop the cell, set its logs and disks aside, and start it with {migration.new}")
+    elif found.is_restored:
+        plan = [f"finish the upgrade to {found.image}: accept requests again"]
+    else:
+        if (image := _mover(here).image_id) != found.image:
+            message = f"the upgrade to {found.image} is unfinished, but the cell file selects {image}"
+            raise DeployError(message, f'set image = "{found.image}" under [service], or add --cancel')
+        _require_importable(here, Path(found.after), found.digest)
+        plan = [f"finish the upgrade to {found.image}: stop the cell, and start it with {found.after}"]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
-    stem.parent.mkdir(0o700, parents=True, exist_ok=True)
-    with paused(config):
-        export_state(config, old, progress())
-        digest = mover.migrate(old, commands, _target(config, new))
-        _require_importable(config, new, digest)
-        require_still_paused(config)
-        # Print this now, so that the operator has it even if a later step is interrupted.
-        click.echo(f'To go back, set image = "{old_images[0]}" under [service] in {context.obj.path}, and run:')
-        click.echo(f"  spare cell down && spare state import --fresh {shlex.quote(str(old))}")
-        context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
-    return _start(context, new, digest, fresh=True, yes=True)
+    if found is None:
+
+        def migrate(pause_id: str) -> service_upgrade.Upgrade:
+            files = str(migration.old), str(migration.new)
+            return service_upgrade.Upgrade(pause_id, migration.image, migration.former_image, *files, migration.run())
+
+        deploy(config, options, report)  # whatever is slow or may be refused comes before the pause
+        found = service_upgrade.begin(config, migrate, report)
+    _show_way_back(config, found.former_image, "spare restore --fresh", Path(found.before))
+    try:
+        service_upgrade.finish(config, options, found, lambda state: confirm_import(config, state, report), report)
+    except BaseException:
+        report(f"warning: {service_upgrade.STILL_PAUSED}")
+        raise
+    click.echo(f"cell {config.cell.name} is serving with {found.image}")
+    return ExitCode.OK
+
+
+def _cancel_on_hosts(config: "Config", *, yes: bool, dry_run: bool) -> int:
+    from replica_manager.hosts.service_upgrade import cancel
+
+    if confirm_plan(
+        ["accept requests again, with the image and state that the cell has now"], yes=yes, dry_run=dry_run
+    ):
+        click.echo("the upgrade is canceled" if cancel(config) else "no upgrade was unfinished")
+    return ExitCode.OK
+
+
+def _with_catalog(config: "Config", options: "Options") -> "Config":
+    """Return the configuration with the catalog from which a deployment copies the images."""
+    from msgspec.structs import replace
+
+    from replica_manager.hosts.facts import Request
+    from replica_manager.hosts.workstation import catalog_directory
+
+    catalog = catalog_directory(Request(str(config.path), images=str(options.images or "")), config)
+    return replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog)))
 
 
 def _one_machine(settings: Settings, alternative: str) -> "Config":

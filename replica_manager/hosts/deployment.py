@@ -35,6 +35,7 @@ def deploy(
     imported: ImportedState | None = None,
     discard_state: bool = False,
     dry_run: bool = False,
+    pause_id: str = "",
 ) -> bool:
     """Make the hosts run the cell in `config`, and wait until it serves. Return whether there was anything to do.
 
@@ -45,6 +46,7 @@ def deploy(
         imported: a verified state file with its digest, from which to bootstrap.
         discard_state: set any existing state aside, and bootstrap again.
         dry_run: only report the plan.
+        pause_id: refuse unless every server is paused under this id.
 
     Raises:
         DeployError: the deployment was refused, or a step failed.
@@ -53,7 +55,7 @@ def deploy(
     _deployable_text(config)
     gateways = Gateways(config, _request(config, options, dry_run=dry_run), options, report)
     gateways.check()
-    has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, **state)
+    has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, pause_id=pause_id, **state)
     has_membership = fault_model(config.cell).has_membership
     if has_membership and dry_run:
         report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")
@@ -61,7 +63,7 @@ def deploy(
         erase_server_keys(config, key_directory(config))
         has_steps |= _admit(config, options, report)
         if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
-            _run(config, options, report)
+            _run(config, options, report, pause_id=pause_id)
     return gateways.deploy() or has_steps
 
 

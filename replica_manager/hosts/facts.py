@@ -37,6 +37,7 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """With `replace`: the new content of the cell file, which is written once the checks have passed."""
     dry_run: bool = False
     left_out: list[str] = []
+    pause_id: str = ""
 
 
 class MemberFacts(msgspec.Struct, frozen=True):
@@ -61,6 +62,8 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """What its private address resolves to on the host."""
     address_error: str = ""
     """Why the host cannot listen on that address."""
+    pause_id: str = ""
+    """Set while `spare service upgrade` keeps the server from answering clients."""
 
 
 class HostFacts(msgspec.Struct, frozen=True):

@@ -134,6 +134,8 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     is_installed = any(one.package for one in plan.hosts.values()) or any(one.package for one in plan.turns)
     if is_installed and supplies.package and not survey.request.package:
         plan.notes.append(f"the package is {supplies.package.path}")
+    if not survey.request.pause_id and survey.is_confirmed(bool(survey.of(one).pause_id) for one in survey.members):
+        plan.notes.append("clients are refused until `spare service upgrade` is finished, or canceled with --cancel")
     if supplies.is_description_newer:
         plan.notes.append("service.toml is newer than its image; run `spare image build .`, and deploy again")
     if survey.model.liars_max:

@@ -94,6 +94,7 @@ def check(survey: Survey) -> None:
         return
     for member in survey.members:
         _check_member(survey, member)
+        _check_pause(survey, member)
     if needs_bootstrap(survey):
         _check_bootstrap(survey)
         return
@@ -158,6 +159,13 @@ def _check_member(survey: Survey, member: MemberId) -> None:
     ):
         message = f"on {name}, {address} resolves to {found.address}, which other hosts cannot reach"
         raise DeployError(message, f"correct /etc/hosts there, or {hint}")
+
+
+def _check_pause(survey: Survey, member: MemberId) -> None:
+    """An upgrade may replace the state only if no client was answered since its export; see `service_upgrade`."""
+    if member.is_server and survey.request.pause_id not in ("", survey.of(member).pause_id):
+        message = f"{title(member)} is no longer paused, so the cell may have writes that the migrated state lacks"
+        raise DeployError(message, "run `spare service upgrade --cancel`, and then upgrade again")
 
 
 def _check_bootstrap(survey: Survey) -> None:

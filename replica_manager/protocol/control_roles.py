@@ -55,7 +55,7 @@ RULES: Final = {
     "leave": Rule(ADMIN),
     "note_backup": Rule(ADMIN),
     "outbox": Rule(ADMIN, ("action", "ids")),  # even to list: a subject or a webhook's URL may hold a secret
-    "pause": Rule(ADMIN),
+    **dict.fromkeys(("pause", "keep_pause", "drain_pause", "end_pause"), Rule(ADMIN, ("id",))),
     "prune": Rule(ADMIN, ("paths", "force")),
     "recover": Rule(ADMIN, ("kind", "image")),
     "resolve": Rule(ADMIN, ("sequence", "action")),

@@ -170,6 +170,7 @@ class ServerAssembly:
             self._server_hooks(),
             audit=self._audit,
             recorder=self._recorder,
+            pause_mark=self._paths.pause_mark(self._id),
         )
         self._ports = ClientPorts(
             self._config,

@@ -1,13 +1,17 @@
 """Pauses the intake of a server, so that an export contains every request that a client saw succeed.
 
-A pause ends with its connection to the control socket, so a killed command never leaves a cell paused.
+`hold` pauses until its connection to the control socket ends, so a killed command never leaves a cell paused. That is
+not enough on hosts, where a connection may break or a host may reboot unnoticed. A pause that `keep` has begun is on
+disk, and lasts until `end`.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 from typing import Any, Final
 
 from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.system.durable_files import remove_mark, replace_file
 
 DRAIN_TIMEOUT_S: Final = 120.0
 _POLL_S: Final = 0.02
@@ -16,16 +20,27 @@ _POLL_S: Final = 0.02
 class IntakePause:
     """While `is_paused`, the server refuses new requests as unavailable."""
 
-    def __init__(self, waiting_count: Callable[[], int], record: Callable[[str], object]) -> None:
-        """`waiting_count` returns the number of admitted requests without an outcome; `record` logs an event."""
+    def __init__(self, waiting_count: Callable[[], int], record: Callable[[str], object], mark: Path) -> None:
+        """Begin paused if the file `mark` exists.
+
+        `waiting_count` returns the number of admitted requests without an outcome; `record` logs an event.
+        """
         self._waiting_count = waiting_count
         self._record = record
         self._holder_count = 0
+        self._mark = mark
+        self._kept_id = mark.read_text(errors="replace") if mark.exists() else None
+        self.is_drained = self.is_paused
+        """Whether the operator may rely on this server to acknowledge nothing more."""
+
+    def handlers(self) -> dict[str, Callable[[dict[str, Any]], Any]]:
+        """Return the control methods."""
+        return {"pause": self.hold, "keep_pause": self.keep, "drain_pause": self.drain, "end_pause": self.end}
 
     @property
     def is_paused(self) -> bool:
-        """Whether any connection holds a pause."""
-        return self._holder_count > 0
+        """Whether a pause is kept, or any connection holds one."""
+        return self._holder_count > 0 or self._kept_id is not None
 
     async def hold(self, _parameters: dict[str, Any]) -> AsyncIterator[dict[str, bool]]:
         """Pause until the control client disconnects. Yield one item once every admitted request has an outcome.
@@ -38,15 +53,46 @@ class IntakePause:
         try:
             if not was_paused:
                 self._record("intake_paused")
-            await self._drain()
+            await self.drain({})
             yield {"was_paused": was_paused}
             await asyncio.Event().wait()
         finally:
             self._holder_count -= 1
-            if not self.is_paused:
-                self._record("intake_resumed")
+            self._note_end()
 
-    async def _drain(self) -> None:
+    def keep(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Pause durably, under the name `id`. This takes the place of a pause that is kept under another name."""
+        pause_id = parameters.get("id")
+        if not (isinstance(pause_id, str) and pause_id.isascii() and pause_id.isalnum() and len(pause_id) <= 64):
+            raise RequestRefused("bad_request", "the parameter id must be up to 64 letters and digits")
+        try:
+            replace_file(self._mark, pause_id.encode())
+        except OSError as error:
+            raise RequestRefused("failed", f"{self._mark} cannot be written: {error.strerror}") from error
+        if not self.is_paused:
+            self._record("intake_paused")
+        self._kept_id = pause_id
+        return {}
+
+    def end(self, parameters: dict[str, Any]) -> dict[str, bool]:
+        """End the kept pause if its name is `id`. Without that parameter, end any."""
+        if self._kept_id is None or parameters.get("id", self._kept_id) != self._kept_id:
+            return {"has_ended": False}
+        try:
+            remove_mark(self._mark)  # first, because a mark asserts that nothing was acknowledged since it was written
+        except OSError as error:
+            raise RequestRefused("failed", f"{self._mark} cannot be removed: {error.strerror}") from error
+        self._kept_id = None
+        self._note_end()
+        return {"has_ended": True}
+
+    def _note_end(self) -> None:
+        if not self.is_paused:
+            self.is_drained = False
+            self._record("intake_resumed")
+
+    async def drain(self, _parameters: dict[str, Any]) -> dict[str, Any]:
+        """Wait until every admitted request has an outcome. Raises `RequestRefused` after `DRAIN_TIMEOUT_S`."""
         try:
             async with asyncio.timeout(DRAIN_TIMEOUT_S):
                 while self._waiting_count():
@@ -54,3 +100,5 @@ class IntakePause:
         except TimeoutError:
             message = f"{self._waiting_count()} requests are still open after {DRAIN_TIMEOUT_S:.0f} s"
             raise RequestRefused("failed", message, "see spare status") from None
+        self.is_drained = self.is_paused
+        return {}

@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from agreement.changes import ServerLeft
@@ -102,6 +103,7 @@ class ReplicaServer:
         *,
         audit: AuditLog | None,
         recorder: Recorder | None,
+        pause_mark: Path,
     ) -> None:
         """Wrap `core`. Call `attach` and then `begin` to start it."""
         self.core, self.events, self.clocks, self.monitor, self.hooks = core, events, clocks, monitor, hooks
@@ -115,7 +117,7 @@ class ReplicaServer:
         self._resolutions: dict[int, asyncio.Future[str]] = {}
         self._checkpoints = Checkpoints(core, self._touch, events.record)
         self._refresh_started_ms: dict[DomainId, int] = {}
-        self.pause = IntakePause(lambda: core.waiting_count, events.record)
+        self.pause = IntakePause(lambda: core.waiting_count, events.record, pause_mark)
         self.tally = tally
         self.service_watch = ServiceWatch(events.record, self.halt_roll_out)
         self._is_halted = False

@@ -46,6 +46,7 @@ ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cel
 HAVE_THEIR_OWN_TESTS = {
     *("image approve", "image revoke"),  # approvals need a driver that boots images
     *("deploy", "undeploy", "server replace", "witness replace"),  # these need SSH
+    *("logs", "service upgrade"),  # these too
     *("outbox list", "outbox retry", "outbox delete"),  # these need a wrapped service
     *("cell reconfigure", "keys refresh"),  # these need `pbft` or `rebft`
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
@@ -56,7 +57,6 @@ ALTERNATIVES = {
     "cell down": "spare deploy --stop",
     "state import FILE": "spare restore",
     "service import --sql FILE": "--to",
-    "service upgrade": "spare service migrate",
 }
 """Commands for one-machine cells, and what their error recommends."""
 

@@ -89,7 +89,7 @@ def _change(
     current, view = current_membership(config), look_at_servers(config)
     if not dry_run:
         _erase_retired(config, current)  # an earlier command may have ended before its epoch began
-    if view.verdict is None or view.state not in SERVES:
+    if view.verdict is None or view.verdict.state not in SERVES:
         raise ControlUnavailable(f"cell {config.cell.name} is not confirmed to serve", "see `spare status`")
     keyless = {server for server, answer in view.answers.items() if answer["needs_key"]} & current.weights.keys()
     claimants = set() if wanted is None else keyless

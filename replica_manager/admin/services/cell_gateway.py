@@ -35,13 +35,13 @@ def configured_gateway(
     if section.service:
         return open_gateway(config.path.parent / section.service, catalog)
     configured = boot_image(config, server.id, server.image)
-    names = _images(config) if is_running and configured.manifest.has_generic_adapter else []
+    names = confirmed_images(config) if is_running and configured.manifest.has_generic_adapter else []
     images = [catalog.resolve(name, is_fault_injection_allowed=True) for name in names] or [configured]
     found = [gateway_of_cell(config.path, image, catalog, warn) for image in images]
     return found[0] if all(found) else None
 
 
-def _images(config: Config) -> list[str]:
+def confirmed_images(config: Config) -> list[str]:
     """Return the images of the cell's domains, without those that only servers which may lie report."""
     counts = Counter(
         image

@@ -47,6 +47,7 @@ async def open_endpoints(
     handlers: dict[str, Handler] = {
         **{name: getattr(methods, name) for name in Methods.NAMES},
         **image_handlers(config, server.id),
+        **server.pause.handlers(),
         "status": lambda _: source.status(),
         "events": events_handler(server.events),
         "read_log": read_log_handler(CellPaths.of(config), own),

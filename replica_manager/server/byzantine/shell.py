@@ -25,6 +25,7 @@ from replica_manager.server.byzantine.links import Links
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
 from replica_manager.server.domains.service_watch import UNAPPLIED_FILE, ServiceWatch
+from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
@@ -73,6 +74,7 @@ class ByzantineServer:
         self.booting = Booting(config, self.id, self.domains, log, self.record)
         self.worker = StorageWorker(log.storage, self._on_written, on_storage_failure)
         keys.attach(self.worker)
+        self.pause = IntakePause(self._waiting_count, self.record, CellPaths.of(config).pause_mark(self.id))
         self.service = ""
         """The name of the service, as the newest domain reports it."""
         self.split_count = 0
@@ -119,6 +121,8 @@ class ByzantineServer:
 
     def on_client_message(self, client: str, message: ToServer) -> None:
         """See `LinkHandler`."""
+        if self.pause.is_paused:
+            return  # the client repeats its message
         if objection := self.core.on_client(client, message, monotonic_ms()):
             self.links.shut_out(client, objection)
 
@@ -202,7 +206,8 @@ class ByzantineServer:
         if output.replies and not self._has_answered:
             mark_served(CellPaths.of(self.config).state_dir)
             self._has_answered = True
-        for client, reply in output.replies:
+        # A faulty server could still have a client's request ordered, after the export for which this one is paused.
+        for client, reply in () if self.pause.is_drained else output.replies:
             links.reply(client, reply, self.core.sequence_of)
         links.flush()
 
@@ -221,6 +226,10 @@ class ByzantineServer:
         if self.state_import is not None and self.awaits_import:
             return self.state_import.connect(*arguments)
         return self._connect(*arguments)
+
+    def _waiting_count(self) -> int:
+        status = self.core.status()
+        return status.has_pending + max(0, status.delivered_slot - status.executed_slot)
 
     def _background_weight(self) -> float:
         weights = self.config.hypervisor

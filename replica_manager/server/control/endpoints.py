@@ -151,7 +151,7 @@ class ServerHandlers:
             "export": self._server.exports.export,
             "note_backup": self._backups.note,
             "send_state": self._server.exports.send,
-            "pause": self._server.pause.hold,
+            **self._server.pause.handlers(),
             "stop": self.stop,
             "events": events_handler(self._server.events),
         }

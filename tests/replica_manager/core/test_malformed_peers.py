@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -68,7 +69,10 @@ class OneServer:
         monitor, log = HealthMonitor(core, 4_000, 5_000), LogCompactor(20_000, 1 << 28)
         monitor.is_listening = True
         self.server = server = ReplicaServer(
-            core, self.events, Tally(bool), SystemClock(), NoClocks(), monitor, log, hooks, audit=audit, recorder=None
+            *(core, self.events, Tally(bool), SystemClock(), NoClocks(), monitor, log, hooks),
+            audit=audit,
+            recorder=None,
+            pause_mark=Path("/nonexistent"),
         )
         handler = ChannelHandler(server.on_peer_messages, server.on_peer_up, server.on_peer_down, server.on_peer_event)
         self.channel: PeerChannel[PeerMessage] = PeerChannel(

@@ -30,11 +30,12 @@ from tests.replica_manager.admin.byzantine.fake_servers import (
 WORKS = """
     backup, cell check, cell down, cell keep, cell reconfigure, cell supervise, cell up, checkpoint, clock accept,
     dashboard, deploy, disks list, disks prune, events, explain, history, image add, image approve, image history,
-    image list, image prune, outbox delete, outbox list, outbox retry,
+    image list, image prune, logs, outbox delete, outbox list, outbox retry,
     image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,
     keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
     keys proxy add, keys proxy list, keys proxy revoke,
-    server join, server replace, server run, service dump, service import, state export, state import, status, topology,
+    server join, server replace, server run, service dump, service import, service upgrade,
+    state export, state import, status, topology,
     undeploy
 """
 USES_NO_CELL = """

@@ -11,7 +11,7 @@ from ansible import constants
 from ansible.plugins.action import ActionBase
 from ansible.utils.display import Display
 
-_TEXTS = ("cell_file", "action", "member", "package", "images", "state_file", "state_digest", "cell_text")
+_TEXTS = ("cell_file", "action", "member", "package", "images", "state_file", "state_digest", "cell_text", "pause_id")
 
 
 class ActionModule(ActionBase):  # type: ignore[misc]

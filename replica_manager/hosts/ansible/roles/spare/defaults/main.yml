@@ -19,6 +19,8 @@ spare_state_file: ""
 spare_state_digest: ""
 # Set the existing state aside and bootstrap again. This applies to every run: never put it in an inventory.
 spare_discard_state: false
+# Set by `spare service upgrade`: refuse unless every server is paused under this id.
+spare_pause_id: ""
 # With pbft and rebft: up to f hosts that are not touched, provided that the others serve.
 spare_left_out: []
 # Limit of each wait for the cell, in seconds. 0 means twice `boot_ms`.

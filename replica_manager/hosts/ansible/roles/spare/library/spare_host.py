@@ -106,8 +106,14 @@ def ask(path: str, method: str, **params: Any) -> Any:
 
 
 def ask_status(path: str) -> Any:
-    """Return the status from a control socket; None if there is no answer."""
-    return ask(path, "status").get("result")
+    """Return the status from a control socket; None if there is no answer. A pause of the intake is ignored."""
+    status = ask(path, "status").get("result")
+    problems = [one for one in (status or {}).get("conditions", ()) if one["effect"] != "warning"]
+    if [one["kind"] for one in problems if one["effect"] == "not_serving"] != ["intake_paused"]:
+        return status
+    gaps = [one for one in problems if one["effect"] == "degraded"]
+    state = {"state": "degraded"} if gaps else {"state": "serving", "faults_tolerated_now": status["f"]}
+    return {**status, **state, "conditions": gaps}
 
 
 def installed(package: str, field: str = "Version") -> str:
@@ -205,6 +211,7 @@ def inspect_member(member: Any, release: Path) -> dict[str, Any]:
         "is_current_build": pid > 0 and f"{release}/" in read(Path(f"/proc/{pid}/cmdline")),
         "cell_text": read(Path(f"{member['run_prefix']}.toml")) if pid else "",
         "status": ask_status(member["socket"]),
+        "pause_id": read(Path(member["pause_mark"])) if member["pause_mark"] else "",
         "foreign_unit": next(filter(os.path.isfile, overrides), ""),
     }
     try:
@@ -360,6 +367,9 @@ def prepare(layout: Any, names: list[str]) -> dict[str, Any]:
 
 def start(layout: Any, names: list[str], *, is_bootstrap: bool = False) -> dict[str, Any]:
     """Start and enable members. Options for a bootstrap apply to this one start."""
+    # The log forwarder follows the members to a new release. They run without it, as when an operator has masked it.
+    for verb in ("enable", "restart"):
+        run("systemctl", verb, layout["log_unit"])
     for name in names:
         member = layout["members"][name]
         once = Path(f"{member['run_prefix']}.once")
