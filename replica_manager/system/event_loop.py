@@ -75,8 +75,14 @@ def _is_of_one_socket(error: BaseException, context: Mapping[str, Any]) -> bool:
     """Whether this is an operating system error on one connection, which leaves the process's state intact.
 
     uvloop reports timeouts and resets this way, and both event loops report a lack of descriptors in `accept` too.
+    After a cancelled handshake, uvloop's TLS layer may write to the closed socket, and reports a `RuntimeError`.
     """
-    return isinstance(error, OSError) and not any(key in context for key in _OURS)
+    if any(key in context for key in _OURS):
+        return False
+    if isinstance(error, RuntimeError) and "transport" in context:
+        files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+        return bool(files) and all(file.startswith("uvloop/") for file in files)
+    return isinstance(error, OSError)
 
 
 def raise_failure(task: asyncio.Future[Any]) -> None:

@@ -1,12 +1,20 @@
 """An uncaught exception ends the process; a failed socket ends only its connection."""
 
 import asyncio
+import datetime
+import socket
+import ssl
 import sys
+import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, TextIO
 
 import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
+from replica_manager.admin.pki.certificates import authority_certificate
 from replica_manager.system import event_loop
 from replica_manager.system.event_loop import end_on_failure, raise_failure
 
@@ -117,6 +125,31 @@ def test_an_error_on_one_socket_does_not_end_the_process() -> None:
     process = asyncio.run(scenario())
     assert process.reasons == []
     assert [kind for kind, _ in process.events] == ["connection_failed"]
+
+
+@LOOPS
+def test_giving_up_a_tls_handshake_does_not_end_the_process(run: Callable[[Any], Process], tmp_path: Path) -> None:
+    """The process stalls after its first message, beyond its timeout. uvloop then answers on the closed socket."""
+    key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
+    certificate = authority_certificate("shop", key, datetime.datetime.now(datetime.UTC)).public_bytes(pem)
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (tmp_path / "both.pem").write_bytes(certificate + secret)
+    serving, asking = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    serving.load_cert_chain(tmp_path / "both.pem")
+    asking.check_hostname, asking.verify_mode = False, ssl.CERT_NONE
+
+    async def scenario() -> Process:
+        process, loop, (near, far) = Process(), asyncio.get_running_loop(), socket.socketpair()
+        peer = loop.run_in_executor(None, lambda: serving.wrap_socket(far, server_side=True).close())
+        dial = asyncio.create_task(loop.create_connection(asyncio.Protocol, sock=near, ssl=asking, server_hostname=""))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        time.sleep(0.1)
+        dial.cancel()
+        await asyncio.gather(dial, peer, return_exceptions=True)
+        return process
+
+    assert run(scenario()).reasons == []
 
 
 def test_an_operating_error_in_our_own_callback_is_a_failure() -> None:
