@@ -8,6 +8,7 @@ import email.utils
 import gzip
 import hashlib
 import os
+import platform
 import re
 import shutil
 import string
@@ -185,7 +186,8 @@ def _add_documents(tree: Tree, bundled: list[metadata.Distribution], version: st
             tree.write(DOCUMENTS / path.relative_to(ROOT / "docs"), path.read_bytes())
     tree.write(f"{DOCUMENTS}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
     maintainer = email.message_from_string((HERE / "debian/control").read_text())["Maintainer"]
-    entry = f"{DISTRIBUTION} ({version}) bookworm; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
+    suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "unstable")
+    entry = f"{DISTRIBUTION} ({version}) {suite}; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
     tree.write(f"{DOCUMENTS}/changelog.gz", f"{entry} -- {maintainer}  {email.utils.formatdate(epoch)}\n")
     notices = [(HERE / "debian/copyright").read_text(), *map(_notice, bundled)]
     tree.write(f"{DOCUMENTS}/copyright", "\n".join(notices))

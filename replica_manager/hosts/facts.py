@@ -73,6 +73,8 @@ class HostFacts(msgspec.Struct, frozen=True):
     """Why the host could not be inspected. If this is set, nothing else is known."""
     architecture: str = ""
     """Debian's name; empty on another system."""
+    python: str = ""
+    """Such as `3.11`; empty unless Debian's package is installed."""
     version: str = ""
     """Of the package; empty unless it is completely installed."""
     build: str = ""
@@ -119,6 +121,8 @@ class Package(msgspec.Struct, frozen=True):
     architecture: str
     can_share_hosts: bool = True
     """Whether its units know slots, and its program the releases of cells."""
+    python: str = ""
+    """The version of Python that it was built for, such as `3.11`. Each Debian release has another one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,7 +118,7 @@ def _check_reach(survey: Survey) -> None:
 def _check_owner(survey: Survey, name: str) -> None:
     host, own = survey.hosts[name], survey.config.cell.name
     if not host.architecture:
-        raise DeployError(f"{name} does not run Debian with systemd", "use Debian 12")
+        raise DeployError(f"{name} does not run Debian with systemd", "use Debian 12 or 13")
     installed, file = survey.configs.get(host.cell_text), survey.names.cell_file
     if installed is not None and installed.cell.name != own:
         raise DeployError(f"slot 0 on {name} belongs to the cell {installed.cell.name}", free_slot_hint(host.claims))

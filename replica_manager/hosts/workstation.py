@@ -1,6 +1,7 @@
 """Finds the package, images and files on the workstation, and builds missing images."""
 
 import io
+import re
 import stat
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
@@ -68,7 +69,8 @@ def read_package(path: Path) -> Package:
         cause = error.strerror if isinstance(error, OSError) else error
         raise DeployError(f"{path} cannot be deployed: {cause}", "build the package with `make deb`") from error
     version, build, architecture = fields["Version"], fields.get("Spare-Build", ""), fields["Architecture"]
-    return Package(str(path.resolve()), version, build, architecture, "Spare-Slots" in fields)
+    python = "".join(re.findall(r"^python3 \(>= ([\d.]+)\)", fields.get("Depends", "")))
+    return Package(str(path.resolve()), version, build, architecture, "Spare-Slots" in fields, python)
 
 
 def catalog_directory(request: Request, config: Config) -> Path:

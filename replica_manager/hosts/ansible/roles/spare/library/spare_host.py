@@ -153,6 +153,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
     claims = [path for path in entries(Path(layout["claims_file"]).parent) if path.suffix == ".json"]
     host = {
         "architecture": run("dpkg", "--print-architecture").stdout.strip(),
+        "python": ".".join(installed("python3").split(".")[:2]),
         "version": installed(PACKAGE),
         "build": build_of(layout),
         "missing_packages": [name for name in layout["packages"] if not installed(name)],
