@@ -77,6 +77,7 @@ nav:
       - Watch and repair:
           - runbook.md
           - dashboard.md
+          - access-log.md
           - tasks/maintain-a-server.md
           - tasks/replace-a-host.md
           - tasks/free-disk-space.md

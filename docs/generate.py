@@ -101,7 +101,9 @@ Each member serves its metrics at `/metrics` on its `admin_address`. Prometheus 
 Metrics whose names end in `_total` are counters, except for the deprecated `spare_log_write_ms_p50_total`.
 
 A server also exports its internal counters, which are not listed here. `spare status -o json` shows them under \
-`counters`. The counter `NAME` becomes the metric `spare_NAME_total`."""
+`counters`. The counter `NAME` becomes the metric `spare_NAME_total`.
+
+The proxy has [metrics of its own](../access-log.md#metrics)."""
 
 
 def configuration() -> Iterator[str]:

@@ -198,7 +198,9 @@ groups:
 
       # Certificates are renewed 30 days ahead.
       - alert: SpareCertificateExpires
-        expr: spare_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        expr: |
+          (spare_certificate_expiry_timestamp_seconds or spare_proxy_link_certificate_expiry_timestamp_seconds)
+            - time() < 21 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:

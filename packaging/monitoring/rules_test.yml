@@ -273,6 +273,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareSiteCertificateFailing"}', value: 1}
 
+  - name: the certificate of a proxy's link has 20 days left
+    interval: 1m
+    input_series:
+      - series: 'spare_proxy_link_certificate_expiry_timestamp_seconds{cell="shop", instance="p"}'
+        values: '1728000x70'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="SpareCertificateExpires"}', value: 1}
+
   - name: a disk fills
     interval: 1m
     input_series:

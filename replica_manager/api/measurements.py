@@ -1,7 +1,7 @@
 """Turns the cumulative counters in the members' status into rates, latency quantiles and the CPU saving. No I/O."""
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -28,6 +28,9 @@ class Reading(NamedTuple):
     status: Mapping[str, Any]
 
 
+_Count = Callable[[Reading], float]
+
+
 class _Usage(NamedTuple):
     """CPU use in cores."""
 
@@ -50,13 +53,11 @@ class Meter:
         """Take the latest reading of every member that responds, and return the traffic since the earlier ones."""
         self._windows = {member: self._extended(member, reading) for member, reading in readings.items()}
         spans = self._server_spans()
-        rate = sum(_answered_per_s(first, last) for first, last in spans) if spans else None
+        rate = sum(_per_s(span, _answered) for span in spans) if spans else None
+        errors = sum(_per_s(span, _refused_or_failed) for span in spans) if spans else None
         if self._confirmations:
-            rates = [
-                (last.status["delivered"] - first.status["delivered"]) / (last.at_s - first.at_s)
-                for first, last in spans
-            ]
-            rate = next((max(0.0, one) for one in sorted(rates, reverse=True)[self._confirmations - 1 :]), None)
+            rate = self._confirmed_per_s(spans, lambda reading: reading.status["delivered"])
+            errors = self._confirmed_per_s(spans, _failed_operations)
         self._usage.append(self._measure_usage(rate or 0.0) if len(spans) == self._server_count else None)
         buckets = _latency_buckets(spans)
         return Sample(
@@ -64,6 +65,12 @@ class Meter:
             requests_per_s=None if rate is None else round(rate, 2),
             latency_p50_ms=_quantile_ms(buckets, 0.5),
             latency_p99_ms=_quantile_ms(buckets, 0.99),
+            errors_per_s=None if errors is None else round(errors, 2),
+        )
+
+    def _confirmed_per_s(self, spans: Sequence[tuple[Reading, Reading]], count: _Count) -> float | None:
+        return next(
+            iter(sorted((_per_s(span, count) for span in spans), reverse=True)[self._confirmations - 1 :]), None
         )
 
     def cores(self) -> dict[str, float]:
@@ -118,8 +125,17 @@ def _answered(reading: Reading) -> float:
     return float(reading.status.get("counters", {}).get("answered", 0))
 
 
-def _answered_per_s(first: Reading, last: Reading) -> float:
-    return (_answered(last) - _answered(first)) / (last.at_s - first.at_s)
+def _refused_or_failed(reading: Reading) -> float:
+    return float(sum(reading.status.get("requests", {}).get(outcome, 0) for outcome in ("refused", "failed")))
+
+
+def _failed_operations(reading: Reading) -> float:
+    return float(reading.status.get("counters", {}).get("failed_operations", 0))
+
+
+def _per_s(span: tuple[Reading, Reading], count: _Count) -> float:
+    first, last = span
+    return max(0.0, count(last) - count(first)) / (last.at_s - first.at_s)
 
 
 def _has_restarted(earlier: Reading, later: Reading) -> bool:

@@ -70,6 +70,15 @@ class Domain(Model):
     waiting_updates: int | None
 
 
+class Disk(Model):
+    """The file system of one of a member's directories."""
+
+    use: str
+    """`state_dir`, or `storage_N` for a directory in `storage`."""
+    free_bytes: int
+    size_bytes: int
+
+
 class Witness(Model):
     """A member that votes in the agreement only while a server is silent."""
 
@@ -79,6 +88,9 @@ class Witness(Model):
     """As in `spare status`."""
     problem: str
     """Why it did not respond; empty if it did."""
+    own_state: str = ""
+    """Like `state`, but `serving` if only other members degrade the cell, and `maintenance` during planned work."""
+    disks: list[Disk] = []
 
 
 class Server(Witness):
@@ -146,6 +158,20 @@ class Outbox(Model):
     bytes_max: int
 
 
+class Backup(Model):
+    """The ages of the cell's backups, in seconds. Null means that the servers know of none."""
+
+    interval_s: int
+    """0 if the cell file schedules no backups."""
+    age_s: float | None
+    is_overdue: bool
+    restore_test_age_s: float | None
+    archive_interval_s: int
+    """0 if updates are not archived."""
+    archive_age_s: float | None
+    """The repository has every write that is older than this."""
+
+
 class Cell(Model):
     """The cell at one moment."""
 
@@ -173,6 +199,8 @@ class Cell(Model):
     """Null if the service does not use it, or too few servers report it."""
     maintenance: list[str] = []
     """The planned absences of members, each as a sentence. The cell is `degraded` meanwhile."""
+    backup: Backup | None = None
+    """Null if too few servers respond."""
 
 
 class Sample(Model):
@@ -183,6 +211,8 @@ class Sample(Model):
     latency_p50_ms: float | None
     """From arrival at a server to the reply, interpolated within a histogram bucket."""
     latency_p99_ms: float | None
+    errors_per_s: float | None = None
+    """The requests that the cell refused or failed. An error page of the service itself counts as a reply."""
 
 
 class Event(Model):

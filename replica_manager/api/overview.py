@@ -1,19 +1,23 @@
 """Describes a view of the cell for people: what it guarantees, its members, and the work in progress. No I/O."""
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
 
+from replica_manager.admin.backups.ages import backup_ages
 from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
 from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.trusted import merged_recovery, roll_out_text
 from replica_manager.api.models import (
+    Backup,
     Cell,
     Condition,
     Confirmed,
     CpuSaving,
+    Disk,
     Domain,
     Guarantee,
     Outbox,
@@ -23,10 +27,14 @@ from replica_manager.api.models import (
     Witness,
 )
 from replica_manager.protocol.drills import DrillState
-from replica_manager.protocol.health import SERVES, Effect
+from replica_manager.protocol.health import SERVES, Effect, Kind
 from replica_manager.protocol.identifiers import generation_of, server_of
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
 from replica_manager.records.events.wording import renewal_text, step_text
+
+_ABOUT_OTHERS = (Kind.SERVER_MISSING, Kind.WITNESS_MISSING, Kind.MAINTENANCE, Kind.REQUEST_UNDECIDED)
+_ABOUT_THE_NAMED = (Kind.LINK_MISSING, Kind.REPLICA_MISSING)
+"""Conditions that every server reports. They say nothing about the reporting server, unless they name it."""
 
 
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
@@ -50,6 +58,8 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
                 host=one.host,
                 state=view.witnesses.get(one.id, UNKNOWN),
                 problem=masked_text(str(view.witness_errors.get(one.id, ""))),
+                own_state=_own_state(view, f"witness {one.id}", view.witnesses.get(one.id, UNKNOWN), {}),
+                disks=_disks(view.witness_answers.get(one.id, {})),
             )
             for one in config.witness
         ],
@@ -58,11 +68,31 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         confirmed=Confirmed(**{key: facts[key] for key in Confirmed.model_fields}) if facts else None,
         outbox=Outbox(**outbox) if (outbox := view.outbox) else None,
         maintenance=list(map(masked_text, view.maintenance)),
+        backup=_backup(view, at_us / 1e6),
     )
 
 
 def guarantee(view: CellView) -> Guarantee:
-    """Say what clients can rely on now. It never claims more than the servers report."""
+    """Say what clients can rely on now, and name a drill or maintenance. Claim no more than the servers report."""
+    plain = _plain_guarantee(view)
+    if drills := [f"{one['kind']} on {one['domain']}" for one in _running_drills(view)]:
+        cause, remark = "Drill", f"A drill is running: {', '.join(drills)}."
+    elif view.is_in_maintenance:
+        cause, remark = "Maintenance", "This is planned work."
+    else:
+        return plain
+    headline = f"{cause}: {plain.headline[0].lower()}{plain.headline[1:]}"
+    return Guarantee(level=plain.level, headline=headline, detail=f"{masked_text(remark)} {plain.detail}")
+
+
+def _running_drills(view: CellView) -> Iterator[Mapping[str, Any]]:
+    for server, answer in sorted(view.answers.items()):
+        drill = (answer.get("drills") or {}).get("latest")
+        if drill and not drill["outcome"] and server_of(drill["domain"]) == server:
+            yield drill
+
+
+def _plain_guarantee(view: CellView) -> Guarantee:
     state, tolerated, f = view.state, view.faults_tolerated_now, view.newest.get("f", view.config.cell.f)
     if state == UNKNOWN or view.is_timeout:
         detail = "The dashboard reaches no server that knows the state of the cell. Clients may still be served."
@@ -124,10 +154,48 @@ def _server(view: CellView, server: int, host: str, cores: Mapping[str, float]) 
         host=host,
         state=view.state_of(server),
         problem=masked_text(str(view.silent.get(server, ""))),
+        own_state=_own_state(view, f"server {server}", view.state_of(server), answer),
+        disks=_disks(answer),
         is_leader=bool(answer.get("is_leader")),
         release=masked_text(answer.get("release") or ""),
         cpu_cores=cores.get(f"s{server}"),
         domains=[_domain(view, row, cores) for row in (*current, *faulty)],
+    )
+
+
+def _own_state(view: CellView, name: str, state: str, answer: Mapping[str, Any]) -> str:
+    """A server calls itself `degraded` whenever the cell is. Return what is true of the member itself."""
+    is_named = re.compile(rf"\b{name}\b").search
+    if state not in (*SERVES, "running", "disagrees") and any(map(is_named, view.maintenance)):
+        return "maintenance"
+    if state != "degraded":
+        return state
+    causes = [one for one in answer.get("conditions", ()) if one["effect"] == Effect.DEGRADED]
+    is_of_others = [
+        one["kind"] in _ABOUT_OTHERS or (one["kind"] in _ABOUT_THE_NAMED and not is_named(one["text"]))
+        for one in causes
+    ]
+    return "serving" if causes and all(is_of_others) else state
+
+
+def _disks(answer: Mapping[str, Any]) -> list[Disk]:
+    return [
+        Disk(use=masked_text(one["use"]), free_bytes=one["free_bytes"], size_bytes=one["size_bytes"])
+        for one in answer.get("disks", ())
+    ]
+
+
+def _backup(view: CellView, now_s: float) -> Backup | None:
+    if len(view.answers) < (view.verdict.needed if view.verdict else 1):
+        return None
+    ages = backup_ages(view, now_s)
+    return Backup(
+        interval_s=ages.interval_s,
+        age_s=ages.backup_age_s,
+        is_overdue=ages.is_overdue,
+        restore_test_age_s=ages.restore_test_age_s,
+        archive_interval_s=ages.archive_interval_s,
+        archive_age_s=ages.archive_age_s,
     )
 
 
@@ -163,13 +231,12 @@ def _tasks(view: CellView) -> Iterator[Task]:
             text = step_text(repair["domain"], repair["step"])
             step = Step(text=text, done=repair.get("parts") or 0, total=repair.get("parts_total") or 0)
             yield Task(title=f"Fresh replica for server {server}", steps=[step])
-        drill = (answer.get("drills") or {}).get("latest")
-        if drill and not drill["outcome"] and server_of(drill["domain"]) == server:
-            steps = [Step(text=line) for line in progress_lines(msgspec.convert(drill, DrillState))]
-            yield Task(title=f"Drill: {drill['kind']} on {drill['domain']}", steps=steps)
         if export := answer.get("export"):
             step = Step(text="writing agreed parts", done=export["parts"], total=export["parts_agreed"] or 0)
             yield Task(title=f"Export on server {server}", steps=[step])
+    for drill in _running_drills(view):
+        steps = [Step(text=line) for line in progress_lines(msgspec.convert(drill, DrillState))]
+        yield Task(title=f"Drill: {drill['kind']} on {drill['domain']}", steps=steps)
     if recovery:
         yield Task(title=f"Recovery {recovery['number']} ({recovery['kind']})", steps=list(_recovery_steps(recovery)))
     if roll_out := view.newest.get("roll_out"):

@@ -421,6 +421,11 @@ class ByzantineCore:
         """Return the result of the request with this digest, for an operator who has no client link."""
         return self._replies.first_result(request)
 
+    @property
+    def failed_count(self) -> int:
+        """See `Replies.failed_count`."""
+        return self._replies.failed_count
+
     def sequence_of(self, request: bytes) -> int | None:
         """See `Replies.sequence_of`."""
         return self._replies.sequence_of(request)

@@ -54,6 +54,8 @@ class Replies:
         self._complete: dict[bytes, _Record] = {}
         self._evictable: deque[_Record] = deque()
         self._size = 0
+        self.failed_count = 0
+        """The operations that have ended without a reply since this server started."""
         self._unlogged: deque[tuple[int, bytes, int, Sequence[Result]]] = deque()
         self._asked: list[tuple[Summary, Container[int] | None]] = []
         self._spent: dict[str, int] = {}
@@ -126,6 +128,8 @@ class Replies:
 
     def _store(self, record: _Record, first: int, results: Sequence[Result]) -> None:
         size = RESULT_OVERHEAD_BYTES * len(results) + sum([len(one.reply) for one in results if one.reply])
+        for one in results:
+            self.failed_count += one.outcome is not Outcome.ANSWERED and one is not LOST
         if any(one is not LOST for one in results):
             self._send(record.summary, first, results, _EVERY if record.is_replier else ())
         if size > RESULT_OVERHEAD_BYTES * len(results) and record.size + size > self._context.settings.reply_bytes_max:

@@ -85,6 +85,14 @@ class Outbox(Struct, frozen=True):
     oldest_us: Number
 
 
+class Disk(Struct, frozen=True):
+    """The file system of one of the server's directories."""
+
+    use: Name
+    free_bytes: Number
+    size_bytes: Number
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """The answer to `status`. Keys that a SPARE server has too mean the same here."""
 
@@ -128,6 +136,7 @@ class Report(Struct, frozen=True, kw_only=True):
     uptime_s: Amount = 0
     counters: Annotated[dict[Name, Amount], Meta(max_length=100)] = {}
     outbox: Outbox | None = None
+    disks: Annotated[tuple[Disk, ...], Meta(max_length=64)] = ()
     last_backup_s: Amount | None = None
     last_restore_test_s: Amount | None = None
     archive_pushed_s: Amount | None = None

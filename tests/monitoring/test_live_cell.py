@@ -17,7 +17,9 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from replica_manager.admin.pki.proxies import ensure_proxy_key
 from replica_manager.client.gateway.metrics import GatewayMetrics
+from replica_manager.config.paths import key_directory
 from replica_manager.intake.certificate_status import CertificateStatus, certificate_metrics
 from replica_manager.intake.forwarding import _KEPT_OF_PROXY
 from replica_manager.lab.cell import kill_and_wait, wait_until
@@ -25,7 +27,7 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.addresses import parse_address
 from tests.monitoring.shipped import MONITORING, alert_rules, panel_queries, promtool, tool
-from tests.replica_manager.client.web_cell import TIMEOUT_S, WebCell, web_cell
+from tests.replica_manager.client.web_cell import TIMEOUT_S, WebCell, spare_proxy, web_cell
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +40,7 @@ ROUNDS_MAX = 12
 
 @pytest.fixture(scope="module")
 def cell() -> Iterator[WebCell]:
-    rest = "[timeouts]\ncrash_ms = 2000\n[backup]\ndirectory = 'backups'"
+    rest = "[timeouts]\ncrash_ms = 2000\n[drills]\nenabled = true\n[backup]\ndirectory = 'backups'"
     with web_cell(rest=rest, witness=f"admin_address = '127.0.0.1:{free_port()}'") as running:
         running.wait_until_whole()
         yield running
@@ -55,6 +57,16 @@ def scrape(cell: WebCell) -> dict[str, str]:
     """Return the text of each member's metrics."""
     addresses = [one.admin_address for one in cell.config.server] + [cell.config.witness[0].admin_address]
     return {member: fetch(address, "/metrics")[1] for member, address in zip(MEMBERS, addresses, strict=True)}
+
+
+@pytest.fixture
+def proxy_scrape(cell: WebCell) -> str:
+    """Return the metrics of a proxy that has a key, and has refused one request."""
+    key, status = ensure_proxy_key(key_directory(cell.config), cell.config.cell.name, "web"), f"127.0.0.1:{free_port()}"
+    with spare_proxy(cell.file, "--link-key", str(key), "--metrics-listen", status, "--access-log", "json") as proxy:
+        wait_until(lambda: fetch(status, "/healthz")[0] == 200, "the proxy is healthy")
+        assert fetch(proxy.address.text, "/", "CONNECT")[0] == 501
+        return fetch(status, "/metrics")[1]
 
 
 def series_of(scrapes: dict[str, str]) -> dict[str, float]:
@@ -77,7 +89,10 @@ def test_promtool_objects_only_to_names_of_the_first_release(cell: WebCell) -> N
     assert fetch(cell.config.witness[0].admin_address, "/healthz")[0] == 200
 
 
-def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(cell: WebCell, tmp_path: Path) -> None:
+def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(
+    cell: WebCell, proxy_scrape: str, tmp_path: Path
+) -> None:
+    assert promtool("check", "metrics", text=proxy_scrape) == (0, "")
     cell.call(0, "note_backup")
     rounds = [series_of(scrape(cell))]
 
@@ -95,6 +110,8 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(cell: Web
     assert last['spare_client_requests_total{cell="shop",instance="s0",outcome="answered"}'] == answered
     assert last['spare_request_duration_seconds_count{cell="shop",instance="s0"}'] == answered
     assert last['spare_recoveries_ended_total{cell="shop",instance="s1",outcome="complete"}'] == 1
+    for one in (*rounds, last):
+        one |= series_of({"proxy": proxy_scrape})
     used = re.findall(r"\bspare_\w+", " ".join([*panel_queries(), *(rule["expr"] for rule in alert_rules())]))
     of_https = {sample.name for family in certificate_metrics(CertificateStatus(0, 1)) for sample in family.samples}
     used = [name for name in used if name not in of_https]  # test_front_door_cell.py scrapes a cell that has them

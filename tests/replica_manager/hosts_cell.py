@@ -74,9 +74,10 @@ class HostsCell:
     def cell_file(self, extra: str, adapter: str) -> str:
         """Return the text of the cell file."""
         text = TEMPLATE.format(python=sys.executable, adapter=adapter) + extra
+        of_server = ("public", "admin", *(["framed"] if 'listen = "http"' in extra else []))
         for index, member in enumerate((S0, S1, W0)):
             text += f"\n[[{'server' if member.is_server else 'witness'}]]\nid = {member.number}\nhost = '{member}'\n"
-            for key in ("private", "management", *(("public", "admin") if member.is_server else ())):
+            for key in ("private", "management", *(of_server if member.is_server else ())):
                 text += f'{key}_address = "127.0.0.{2 + index}:{free_port()}"\n'
         return text
 

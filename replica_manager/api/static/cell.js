@@ -1,14 +1,15 @@
-// The panels that show the cell as it is now: guarantee, members, CPU and activity.
+// The panels that show the cell as it is now: guarantee, members, CPU, storage and activity.
 
 import { h } from "./dom.js";
-import { bytes, count, empty, icon, number, percent, status, time } from "./parts.js";
+import { ago, bytes, count, empty, icon, number, percent, status, time } from "./parts.js";
 
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
   serving: "ok", running: "ok", degraded: "warning", "no answer": "warning",
   not_serving: "critical", "not live": "critical", "wrong clock": "critical", ended: "critical", disagrees: "critical",
 };
-const JOINING = ["starting", "restarting", "returning", "learning"];
+const JOINING = ["starting", "restarting", "returning", "learning", "maintenance"];
+const FREE_SHARE_MIN = 0.1; // as in the alert SpareDiskLow
 const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };
 
 export function guarantee({ level, headline, detail }, conditions) {
@@ -32,7 +33,7 @@ function state(name) {
 function server(one) {
   const facts = [one.host, one.cpu_cores != null && `manager CPU ${percent(one.cpu_cores)}`, one.release && `v${one.release}`];
   return h("article.server", { key: one.id, "aria-label": `Server ${one.id}` },
-    h("header", {}, h("h3", {}, `Server ${one.id}`), one.is_leader && h("span.tag", {}, "leader"), state(one.state)),
+    h("header", {}, h("h3", {}, `Server ${one.id}`), one.is_leader && h("span.tag", {}, "leader"), state(one.own_state)),
     h("p.note", {}, one.problem || facts.filter(Boolean).join(" · ")),
     h("ul.domains", {}, one.domains.map((row) => domain(row, Boolean(one.problem)))));
 }
@@ -62,7 +63,7 @@ const witness = (one) =>
   h("article.witness", { key: one.id, title: one.problem || null },
     h("h3", {}, `Witness ${one.id}`),
     h("span.note", {}, [one.host, "votes only while a server is silent"].filter(Boolean).join(" · ")),
-    state(one.state));
+    state(one.own_state));
 
 export const isByzantine = ({ mode }) => ["pbft", "rebft"].includes(mode);
 
@@ -105,6 +106,37 @@ export const outbox = ({ waiting, failed, used_bytes: used, bytes_max: limit }) 
     h("span", {}, "Space used"), h("span", {}, `${percent(used / (limit || 1))} of ${bytes(limit)}`),
     h("progress", { value: used, max: limit || 1, "aria-label": "Space used" })),
 ];
+
+export const storage = (cell) => [
+  cell.backup && backups(cell.backup),
+  cell.servers.map((one) => disk(`Server ${one.id}`, one.disks)),
+  cell.witnesses.map((one) => disk(`Witness ${one.id}`, one.disks)),
+];
+
+function backups(one) {
+  const isMissing = one.age_s == null;
+  const level = one.is_overdue ? "critical" : !isMissing ? "ok" : one.interval_s ? "warning" : "info";
+  const missing = one.interval_s ? "No backup yet" : "No backup, and none scheduled";
+  const details = [
+    !isMissing && `Test restore: ${ago(one.restore_test_age_s)}`,
+    one.archive_interval_s > 0 && `Updates archived: ${ago(one.archive_age_s)}`,
+  ];
+  return h("div.backup", { key: "backup" },
+    status(level, isMissing ? missing : `Last backup ${ago(one.age_s)}${one.is_overdue ? ", overdue" : ""}`),
+    h("p.note", {}, details.filter(Boolean).join(" · ")));
+}
+
+/** Show the fullest of a member's file systems. */
+function disk(name, disks) {
+  const share = (one) => one.free_bytes / (one.size_bytes || 1);
+  const [fullest] = disks.toSorted((a, b) => share(a) - share(b));
+  if (!fullest) return null;
+  const isLow = share(fullest) < FREE_SHARE_MIN;
+  const free = `${bytes(fullest.free_bytes)} free of ${bytes(fullest.size_bytes)}`;
+  return h(`div.meter.${isLow ? "low" : "own"}`, { key: name },
+    h("span", {}, disks.length > 1 ? `${name}, ${fullest.use}` : name), isLow ? status("critical", free) : h("span", {}, free),
+    h("progress", { value: 1 - share(fullest), max: 1, "aria-label": `Disk space used on ${name}` }));
+}
 
 export function activity(progress, operations) {
   // While the cell itself reports progress, a running operation would only repeat it.

@@ -1,7 +1,7 @@
 // Logs in, polls the API once a second, and draws the page from the latest answers.
 
 import { Refusal, call, forgetToken, hasToken, keepToken, takeTokenFromUrl } from "./api.js";
-import { activity, cpu, guarantee, isByzantine, members, outbox } from "./cell.js";
+import { activity, cpu, guarantee, isByzantine, members, outbox, storage } from "./cell.js";
 import { Chart, linearScale, logarithmicScale } from "./chart.js";
 import { byId, h, render } from "./dom.js";
 import { dispute, isIncident, timeline } from "./incidents.js";
@@ -19,7 +19,10 @@ let data = nothing();
 const view = { range: "5 min", isEveryEvent: true, sequence: null, isConnected: true };
 
 const charts = [
-  new Chart(byId("throughput"), [{ field: "requests_per_s", label: "requests/s", style: "first" }], linearScale),
+  new Chart(byId("throughput"), [
+    { field: "requests_per_s", label: "requests/s", style: "first" },
+    { field: "errors_per_s", label: "errors/s", style: "errors" },
+  ], linearScale),
   new Chart(byId("latency"), [
     { field: "latency_p50_ms", label: "ms median", style: "first" },
     { field: "latency_p99_ms", label: "ms p99", style: "second" },
@@ -116,6 +119,7 @@ function drawPanels(cell, isLive) {
   render(byId("members"), members(cell));
   render(byId("members-note"), cell.votes_needed && `a reply needs ${count(cell.votes_needed, "equal vote")}`);
   render(byId("cpu"), cpu(cell));
+  render(byId("storage"), storage(cell));
   byId("outbox-card").hidden = !cell.outbox;
   render(byId("outbox"), cell.outbox && outbox(cell.outbox));
   for (const element of document.querySelectorAll("[data-trusts]")) {

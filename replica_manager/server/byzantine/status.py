@@ -208,6 +208,7 @@ class StatusSource:
             "slots": status.delivered_slot,
             "view_changes": status.view,
             "contradictions": status.contradictions,
+            "failed_operations": self._core.failed_count,
             "log_writes": storage.batch_count,
             "syncs": storage.sync_count,
             "log_bytes": storage.byte_count,

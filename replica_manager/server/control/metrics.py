@@ -120,6 +120,9 @@ _SERVER_MEASURES = (
         ("last_backup_s",),
     ),
     _Measure("spare_backup_interval_seconds", "Configured time between backups; 0 if none.", ("backup_interval_s",)),
+    _Measure(
+        "spare_drill_running", "Whether a drill is running; only if drills are enabled.", ("drills", "is_running")
+    ),
     _Measure("spare_outbox_waiting", "Mails and webhooks that wait for delivery.", ("outbox", "waiting")),
     _Measure("spare_outbox_failed", "Mails and webhooks that have failed, and need an operator.", ("outbox", "failed")),
     _Measure("spare_outbox_bytes", "Size of the waiting and the failed items.", ("outbox", "used_bytes")),

@@ -59,3 +59,18 @@ def test_a_release_without_histograms_still_has_a_rate() -> None:
     meter = Meter(1)
     samples = [meter.record(at, {SERVERS[0]: Reading(at, {"counters": {"answered": 7 * at}})}) for at in range(2)]
     assert (samples[-1].requests_per_s, samples[-1].latency_p50_ms) == (7, None)
+
+
+def test_errors_add_up_unless_servers_may_lie() -> None:
+    def errors_per_s(meter: Meter, *per_s: int) -> float | None:
+        for second in (0, 1):
+            counts = [one * second for one in per_s]
+            statuses = [
+                {"delivered": 0, "requests": {"refused": one, "failed": one}, "counters": {"failed_operations": one}}
+                for one in counts
+            ]
+            sample = meter.record(0, {MemberId.server(at): Reading(second, one) for at, one in enumerate(statuses)})
+        return sample.errors_per_s
+
+    assert errors_per_s(Meter(2), 1, 2) == 6
+    assert errors_per_s(Meter(4, confirmations=2), 1000, 3, 3, 0) == 3

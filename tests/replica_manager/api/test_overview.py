@@ -65,3 +65,42 @@ def test_a_reason_that_quotes_a_replica_is_escaped_and_masked(config: Config) ->
     (domain,) = describe(CellView(config, {0: {**WHOLE, "domains": [row]}}, {}), 0, {}, None).servers[0].domains
     assert domain.is_proven_faulty
     assert domain.reason.startswith("proven faulty: \\x1b[2J password=[masked")
+
+
+def degraded(kind: str, text: str) -> dict[str, Any]:
+    condition = {"effect": "degraded", "kind": kind, "text": text}
+    return {**WHOLE, "state": "degraded", "faults_tolerated_now": 0, "conditions": [condition]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "states"),
+    [
+        ("server_missing", "server 1 does not answer", ["serving", "no answer"]),
+        ("replica_missing", "server 1 has no clean passive replica", ["serving", "no answer"]),
+        ("replica_missing", "server 0 has no clean passive replica", ["degraded", "no answer"]),
+        ("warm_up_failed", "the warm-up has failed", ["degraded", "no answer"]),
+        ("maintenance", "server 1 is in maintenance", ["serving", "maintenance"]),
+    ],
+)
+def test_a_server_is_labelled_degraded_only_for_its_own_problems(
+    config: Config, kind: str, text: str, states: list[str]
+) -> None:
+    cell = describe(CellView(config, {0: degraded(kind, text)}, {}), 0, {}, None)
+    assert [one.own_state for one in cell.servers] == states
+    assert (cell.state, cell.servers[0].state) == ("degraded", "degraded")
+    assert cell.guarantee.headline.startswith("Maintenance: serving") == (kind == "maintenance")
+
+
+@pytest.mark.parametrize(("outcome", "headline"), [("", "Drill: serving, but"), ("masked", "Serving, but")])
+def test_the_banner_names_a_drill_while_it_runs(config: Config, outcome: str, headline: str) -> None:
+    drills = {"latest": {"kind": "lie", "domain": "s0.g1", "outcome": outcome}}
+    found = guarantee(CellView(config, {0: {**degraded("replica_missing", ""), "drills": drills}}, {}))
+    assert (found.headline.startswith(headline), "lie on s0.g1" in found.detail) == (True, not outcome)
+
+
+def test_disks_and_the_age_of_the_backup(config: Config) -> None:
+    disk = {"use": "state_dir", "free_bytes": 1, "size_bytes": 20}
+    answer = {**WHOLE, "disks": [{**disk, "path": "/state"}], "last_backup_s": 400}
+    cell = describe(CellView(config, {0: answer}, {}), 1000 * 10**6, {}, None).model_dump()
+    assert ([one["disks"] for one in cell["servers"]], cell["backup"]["age_s"]) == ([[disk], []], 600)
+    assert describe(CellView(config, {}, {}), 0, {}, None).backup is None

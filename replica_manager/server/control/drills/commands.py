@@ -51,7 +51,8 @@ class DrillCommands:
     def report(self) -> dict[str, Any]:
         """Return the `drills` entry of the server's status."""
         latest = None if self._latest is None else msgspec.to_builtins(self._latest.state)
-        return {"latest": latest, "domains": [*self._domains, *self._drilled()]}
+        is_running = self._latest is not None and not self._latest.state.outcome
+        return {"latest": latest, "is_running": is_running, "domains": [*self._domains, *self._drilled()]}
 
     def check(self, parameters: dict[str, Any]) -> dict[str, Any]:
         """Check that this server would accept the drill now."""
