@@ -166,8 +166,8 @@ def _add_integration(tree: Tree, epoch: int) -> None:
         tree.write(f"lib/systemd/system/{name}", text)
         if name.endswith(".service") and name != "spare-server@.service":
             tree.write(f"lib/systemd/system/{name}.d/confined.conf", (HERE / "systemd/confined.conf").read_text())
-    shared = HERE / "systemd/site-certificate.conf"
-    tree.write(f"lib/systemd/system/spare-haproxy@.service.d/{shared.name}", shared.read_text())
+    for unit, name in (("haproxy", "site-certificate.conf"), ("keepalived", "script-groups.conf")):
+        tree.write(f"lib/systemd/system/spare-{unit}@.service.d/{name}", (HERE / "systemd" / name).read_text())
     (tree.root / "etc/spare/proxy-keys").mkdir(parents=True, mode=0o700)
     (tree.root / "etc/spare/proxy-keys/https").mkdir()
     for shell, name in COMPLETIONS.items():

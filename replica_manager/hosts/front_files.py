@@ -228,11 +228,11 @@ def keepalived_file(config: Config, own: Place, peers: Sequence[str]) -> str:
     # A packet that a router has forwarded has a lower TTL, so no sender outside the network can claim the address.
     others = "".join(f"\n        {peer} min_ttl 255" for peer in peers)
     text = f"""
+# The scripts run as the unit's own user. `enable_script_security` would need the privilege to change users.
 global_defs {{
     vrrp_version 3
     vrrp_startup_delay 2
     vrrp_garp_master_refresh 60
-    enable_script_security
     max_auto_priority -1
 }}
 
