@@ -34,7 +34,6 @@ ACCOUNT_KEY = "acme-account.key"
 """In the workstation's key directory."""
 STATE, RUNTIME = Path("/var/lib/spare-haproxy"), Path("/run/spare-haproxy")
 """Followed by the cell's name, these are the directories in `packaging/systemd/site-certificate.conf`."""
-_STATUS_MARK = "status "
 Action = Literal["deploy", "renew", "show", "remove"]
 
 
@@ -66,15 +65,15 @@ def status_file(config: Config) -> Path:
     return RUNTIME / config.cell.name / STATUS_FILE
 
 
-def host_files(config: Config, hosts: int, *, is_dry_run: bool = False) -> dict[str, bytes]:
-    """Return the files of each of that many front hosts, by name.
+def host_files(config: Config, *, is_dry_run: bool = False) -> dict[str, bytes]:
+    """Return the files of each front host, by name.
 
     Raises:
         DeployError: a file that the cell file names cannot be read.
     """
     front = config.front
     email = front.acme_email or f"hostmaster@{front.domains[0]}"
-    own = settings.CertificateSettings(front.domains, front.acme_directory, email, hosts)
+    own = settings.CertificateSettings(front.domains, front.acme_directory, email, len(front.hosts or config.server))
     files = {settings.SETTINGS_FILE: msgspec.json.encode(own)}
     if not front.acme_directory:
         return files | {settings.CERTIFICATE_FILE: _read(front.certificate), settings.KEY_FILE: _read(front.key)}
@@ -127,7 +126,7 @@ class Certificates:
         is_changed = False
         for host in hosts:  # in turn, so that no two of them work on the same order
             try:
-                has_steps, status = self.run(host, "deploy", len(hosts))
+                has_steps, status = self.run(host, "deploy")
             except HostUnreachable:
                 self._report(f"warning: {host.name} cannot be reached, so its certificate was not checked")
                 continue
@@ -135,7 +134,7 @@ class Certificates:
             if status and status.error:
                 retry = f"; it tries again after {utc_text(status.next_order_s)}" if status.next_order_s else ""
                 self._report(f"warning: {host.name} {summary(status)}{retry}\n{status.error}")
-            elif status and has_steps:
+            elif status and has_steps and not self._request.dry_run:
                 self._report(f"{host.name}: {summary(status)}")
         return is_changed
 
@@ -143,22 +142,14 @@ class Certificates:
         """Delete the keys on a host that leaves the front. Return whether it had any. Raises as `run`."""
         return self.run(host, "remove")[0]
 
-    def run(self, host: Host, action: Action, hosts: int = 0) -> tuple[bool, CertificateStatus | None]:
-        """Act on one of that many `hosts`. Return whether that took a step, and the host's status, if it has one.
+    def run(self, host: Host, action: Action) -> tuple[bool, CertificateStatus | None]:
+        """Act on one host. Return whether that took a step, and the host's status, if it has one.
 
         Raises:
             DeployError: a file is missing, the host cannot be reached, or a step has failed.
         """
-        config, names, found, lines = self._config, HostNames.of(self._config), [], []
-
-        def take(line: str) -> None:
-            if line.startswith(mark := f"{host.name}: {_STATUS_MARK}"):
-                found.append(line.removeprefix(mark))
-            else:
-                lines.append(line)
-                self._report(line)
-
-        files = host_files(config, hosts, is_dry_run=self._request.dry_run) if action in ("deploy", "renew") else {}
+        config, names = self._config, HostNames.of(self._config)
+        files = host_files(config, is_dry_run=self._request.dry_run) if action in ("deploy", "renew") else {}
         layout = {
             "action": action,
             "cell": names.cell,
@@ -171,12 +162,12 @@ class Certificates:
             "may_downgrade": False,
         }
         text = " ".join(f"{name}:{base64.b64encode(content).decode()}" for name, content in files.items())
-        run_certificate_tasks(host, layout, text, self._request, self._options, take)
+        has_steps, answer = run_certificate_tasks(host, layout, text, self._request, self._options, self._report)
         try:
-            status = msgspec.json.decode(found[-1], type=CertificateStatus) if found else None
+            status = msgspec.json.decode(str(answer), type=CertificateStatus) if answer else None
         except msgspec.DecodeError as error:
             raise DeployError(f"{host.name} has a damaged certificate status: {error}", "check the host") from error
-        return bool(lines), status
+        return has_steps, status
 
 
 def _read(path: str) -> bytes:

@@ -80,10 +80,11 @@ def run_gateway_tasks(
 
 def run_certificate_tasks(
     host: Host, layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
-) -> None:
-    """Act on the site's certificate on `host` as `layout` says; raises as `run_role`."""
+) -> tuple[bool, object]:
+    """Act on the site's certificate on `host` as `layout` says; returns and raises as `run_gateway_tasks`."""
     values = {"certificate": {key: _literal(value) for key, value in layout.items()}, "certificate_files": files}
-    _play("certificate.yml", {"front": (host.name, host)}, values, request, options, report)
+    progress = _play("certificate.yml", {"front": (host.name, host)}, values, request, options, report)
+    return progress.has_lines, progress.answer
 
 
 def run_removal(

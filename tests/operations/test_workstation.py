@@ -46,7 +46,7 @@ ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cel
 HAVE_THEIR_OWN_TESTS = {
     *("image approve", "image revoke"),  # approvals need a driver that boots images
     *("deploy", "undeploy", "server replace", "witness replace"),  # these need SSH
-    *("logs", "service upgrade"),  # these too
+    *("logs", "service upgrade", "certificate status", "certificate renew"),  # these too
     *("outbox list", "outbox retry", "outbox delete"),  # these need a wrapped service
     *("cell reconfigure", "keys refresh"),  # these need `pbft` or `rebft`
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),

@@ -42,7 +42,7 @@ DAY_S = 86400
 
 def config_in(directory: Path, **front: Any) -> Config:
     cell = CellSection("shop", kind="hosts", state_dir=str(directory / "state"))
-    section = FrontSection(**{"domains": DOMAINS, **front})
+    section = FrontSection(**{"domains": DOMAINS, "hosts": ["alpha", "beta"], **front})
     return Config(cell, ServiceSection(), front=section, path=directory / "spare.toml")
 
 
@@ -97,7 +97,7 @@ class Front:
 
     def check(self, request: str = "", later_s: float = 0) -> CertificateStatus:
         """Do what one run of the unit does."""
-        files = host_files(self.config, hosts=2) | {"request": request.encode()}
+        files = host_files(self.config) | {"request": request.encode()}
         keeper = Keeper(files, self.state, self.runtime, lambda: time.time() + later_s, print)
         status = namespaces.call_in(self._lab.name, keeper.run)
         assert read_status(self.runtime / STATUS_FILE) == status

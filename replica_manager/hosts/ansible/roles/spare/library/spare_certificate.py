@@ -1,7 +1,6 @@
 """The Ansible module that gives a front host the files for its HTTPS certificate, and runs the unit that uses them.
 
-`replica_manager.hosts.certificates` supplies `layout`. It reads the host's status from a `progress` that starts with
-`status `.
+`replica_manager.hosts.certificates` supplies `layout`. The `answer` is the host's status: JSON text, or empty.
 """
 
 import base64
@@ -34,10 +33,10 @@ def deployed(directory: Path) -> dict[str, bytes]:
 
 
 def inspect(module: Any, layout: Any, files: dict[str, bytes]) -> dict[str, Any]:
-    """Report the step that the host needs, or else its status."""
+    """Report the host's status, and the step that it needs."""
     directory, action, found = Path(layout["directory"]), layout["action"], status(layout)
     needs_client = bool(files) and layout["has_acme"] and not shutil.which("lego")
-    is_due = action == "renew" or (action == "remove" and directory.exists())
+    is_due = action == "renew" or (action == "remove" and (directory.exists() or os.path.lexists(layout["state"])))
     if action == "deploy":
         questions = (["systemctl", one, layout["timer"]] for one in ("is-enabled", "is-active"))
         is_scheduled = all(module.run_command(question)[0] == 0 for question in questions)
@@ -46,7 +45,7 @@ def inspect(module: Any, layout: Any, files: dict[str, bytes]) -> dict[str, Any]
         is_due = needs_client or not is_scheduled or not is_checked or deployed(directory) != files
     steps = {"deploy": "check the certificate, and replace it if it is due", "renew": "renew the certificate"}
     plan = f"plan: {steps.get(action, 'remove the certificate and its keys')}"
-    return {"needs_client": needs_client, "is_due": is_due, "progress": plan if is_due else found and f"status {found}"}
+    return {"needs_client": needs_client, "is_due": is_due, "progress": plan * is_due, "answer": found}
 
 
 def mtime(directory: Path) -> float:
@@ -62,6 +61,7 @@ def change(module: Any, layout: Any, files: dict[str, bytes]) -> dict[str, Any]:
         module.run_command(["systemctl", "stop", unit])
         for path in (Path(layout["state"]).resolve(), directory):
             shutil.rmtree(path, ignore_errors=not path.exists())
+        Path(layout["state"]).unlink(missing_ok=True)  # systemd's link to the private directory
         return {"changed": True, "progress": "removed the certificate and its keys"}
     if not Path(layout["status"]).parent.exists():
         module.fail_json(msg="HAProxy is not running", hint="run `spare deploy`")
@@ -78,7 +78,7 @@ def change(module: Any, layout: Any, files: dict[str, bytes]) -> dict[str, Any]:
     if not (found := status(layout)) or (is_failed and code != NOT_RENEWED):
         journal = module.run_command(["journalctl", "--output=cat", "--lines=6", f"--unit={unit}"])[1]
         module.fail_json(msg=f"{unit} failed:\n{journal}", hint="see the host's journal")
-    return {"changed": True, "progress": f"status {found}"}
+    return {"changed": True, "answer": found}
 
 
 def write(directory: Path, files: dict[str, bytes]) -> None:
