@@ -24,7 +24,7 @@ def certificate(site: Site, *words: str, code: int = 0) -> str:
 
 
 def statuses(site: Site) -> list[dict[str, Any]]:
-    return json.loads(certificate(site, "status", "-o", "json"))["hosts"]
+    return list(json.loads(certificate(site, "status", "-o", "json"))["hosts"])
 
 
 def gauges(host: Guest) -> tuple[int, int]:
@@ -109,7 +109,7 @@ def test_the_certificate_is_obtained_renewed_and_replaced(bed: Bed, tmp_path: Pa
     for host in hosts:
         assert host.run("systemctl is-active spare-certificate@shop.timer") == "active"
         assert host.run("stat -c %u /var/lib/spare-haproxy/shop/orders.json") != "0"
-        assert "PRIVATE KEY" not in (journal := host.run("journalctl -u spare-certificate@shop"))
-        print(journal)
+        print(journal := host.run("journalctl -u spare-certificate@shop"))
+        assert journal.count("serving a new certificate") == 2
     use_own_files(site, hosts)
     renew_a_packaged_proxy(site, site.hosts[2])

@@ -18,7 +18,8 @@ from urllib.parse import urlsplit
 from replica_manager.hosts.site_certificate.chain import CertificateFailure, Chain
 from replica_manager.hosts.site_certificate.settings import ACCOUNT_FILE, AUTHORITY_FILE, CertificateSettings
 
-ORDER_S_MAX = 150
+ORDER_S_MAX, DOMAIN_S_MAX = 120, 20
+"""The time limit of an order grows with each domain, because lego validates them in turn."""
 COLLISIONS_MAX = 2
 COLLISION_PAUSE_S = (1.0, 5.0)
 REASON_CHARACTERS_MAX = 600
@@ -58,20 +59,21 @@ def _order_once(settings: CertificateSettings, files: Mapping[str, bytes]) -> Ch
             environment["LEGO_CA_CERTIFICATES"] = str(root / AUTHORITY_FILE)
         command = ["lego", f"--path={root}", f"--server={settings.directory}", f"--email={settings.email}"]
         command += ["--accept-tos", "--http", f"--http.webroot={root}", "--key-type=ec256", "--pem"]
-        _run([*command, *(f"--domains={domain}" for domain in settings.domains), "run"], environment)
+        command += [*(f"--domains={domain}" for domain in settings.domains), "run"]
+        _run(command, environment, ORDER_S_MAX + DOMAIN_S_MAX * len(settings.domains))
         pem = b"".join(path.read_bytes() for path in root.glob("certificates/*.pem"))
     return Chain.parse(pem, pem)
 
 
-def _run(command: list[str], environment: Mapping[str, str]) -> None:
+def _run(command: list[str], environment: Mapping[str, str], limit_s: int) -> None:
     try:
         done = subprocess.run(
-            command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=ORDER_S_MAX, check=False
+            command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=limit_s, check=False
         )
     except FileNotFoundError as error:
         raise CertificateFailure("lego is not installed; run `spare deploy`") from error
     except subprocess.TimeoutExpired as error:
-        raise CertificateFailure(f"the order did not end within {ORDER_S_MAX} s") from error
+        raise CertificateFailure(f"the order did not end within {limit_s} s") from error
     if done.returncode:
         last_entry = _TIME.split(done.stderr.decode(errors="replace"))[-1]
         raise CertificateFailure(" ".join(last_entry.split())[:REASON_CHARACTERS_MAX] or "lego was killed")

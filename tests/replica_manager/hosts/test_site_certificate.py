@@ -60,7 +60,8 @@ class Lab:
 
     def pebble(self) -> tuple[Pebble, Config]:
         pebble = self.stack.enter_context(open_pebble(self.directory / "pebble", self.enter, "127.0.0.1", SITE))
-        return pebble, config_in(self.directory, acme_directory=pebble.directory, acme_ca_file=str(pebble.ca_file))
+        acme = {"acme_directory": pebble.directory, "acme_ca_file": str(pebble.ca_file)}
+        return pebble, config_in(self.directory, domains=DOMAINS[-1:], **acme)  # lego waits 5 s for each domain
 
 
 class Front:
@@ -161,7 +162,7 @@ def test_renewals_are_served_at_once_and_close_no_connection(lab: Lab) -> None:
     assert get(connection := front.connect(443, trusting))[0] == 200
     serials += [front.check("renew 1").serial]
     assert (front.check("renew 1").serial, pebble.orders) == (serials[-1], 2), "a request is carried out once"
-    front.config = replace(config, front=replace(config.front, domains=["new.test", *DOMAINS]))
+    front.config = replace(config, front=replace(config.front, domains=DOMAINS))
     serials += [front.check("renew 1").serial]
     assert len(set(serials)) == 3
     assert get(connection)[0] == 200
