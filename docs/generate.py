@@ -15,7 +15,9 @@ from msgspec.structs import FieldInfo
 from docs.diagrams import diagrams
 from replica_manager.cli.root import spare
 from replica_manager.config import schema
+from replica_manager.config.changes import MEMBERSHIP_KEYS, RELOADED, WHOLE_CELL, is_read_by_members
 from replica_manager.config.decode import describe_type, section_fields, section_type
+from replica_manager.hosts.settings import ALL_AT_ONCE, FIXED
 from replica_manager.records.events.catalog import CATALOG
 from replica_manager.server.control.metrics import new_registry
 from replica_manager.server.tally import Tally
@@ -32,6 +34,16 @@ in it is relative to the file's directory. `~/` stands for the home directory, b
 This page shows each key with its default. Unless its entry gives another range, a number must be within these limits:
 
 {ranges}
+
+Each entry ends with what a [change of the key](../tasks/change-a-setting.md) takes:
+
+- *Reload:* the running members apply it.
+- *Restart:* the members are restarted one at a time, while the cell serves.
+- *Reconfigure:* `spare cell reconfigure` applies it.
+- *Stop:* the whole cell must be stopped and started again.
+- *Fixed:* it cannot change once the cell has served, apart from the \
+[exceptions](../tasks/change-a-setting.md#settings-that-need-another-procedure).
+- *Not read by members:* `spare deploy`, or the command that reads the key, applies it when it next runs.
 
 `spare cell check` reports all errors at once, including violations of these rules:
 
@@ -96,7 +108,7 @@ METRICS = """\
 # Metrics
 
 Each member serves its metrics at `/metrics` on its `admin_address`. Prometheus can scrape them there, and \
-[alert on them](../tasks/set-up-monitoring.md). A witness has only the first seven metrics in the list below.
+[alert on them](../tasks/set-up-monitoring.md). A witness has only the first eight metrics in the list below.
 
 Metrics whose names end in `_total` are counters, except for the deprecated `spare_log_write_ms_p50_total`.
 
@@ -115,10 +127,11 @@ def configuration() -> Iterator[str]:
     for field in section_fields(schema.Config):
         if (section := section_type(field)[0]) is not None:
             heading, text = _linked(inspect.getdoc(section) or "").split(": ", 1)
-            yield from (f"## {heading}", text[0].upper() + text[1:], _keys(section))
+            yield from (f"## {heading}", text[0].upper() + text[1:])
+            yield _keys(section, "" if heading.startswith("`[[") else f"{field.name}.")
 
 
-def _keys(section: type[msgspec.Struct]) -> str:
+def _keys(section: type[msgspec.Struct], prefix: str = "") -> str:
     (definition,) = ast.parse(inspect.getsource(section)).body
     assert isinstance(definition, ast.ClassDef)
     meanings = {
@@ -127,7 +140,22 @@ def _keys(section: type[msgspec.Struct]) -> str:
         if isinstance(field, ast.AnnAssign) and isinstance(docstring, ast.Expr)
     }
     fields = [field for field in section_fields(section) if section_type(field)[0] is None]
-    return "\n".join(f"- {_key(field)}: {_linked(meanings[field.name])}" for field in fields)
+    return "\n".join(
+        f"- {_key(field)}: {_linked(meanings[field.name])} *{_when(prefix + field.name)}*" for field in fields
+    )
+
+
+def _when(key: str) -> str:
+    """Return how a change of a key takes effect; the introduction explains the words."""
+    if key in RELOADED:
+        return "Reload."
+    if key in (*FIXED, "cell.name", "cell.kind", "cell.slot", "id", "storage"):
+        return "Fixed."
+    if key in (ALL_AT_ONCE, *WHOLE_CELL):
+        return "Stop."
+    if key in (*MEMBERSHIP_KEYS, "byzantine.checkpoint_slots"):
+        return "Reconfigure."
+    return "Restart." if is_read_by_members(key) else "Not read by members."
 
 
 def _key(field: FieldInfo) -> str:

@@ -119,9 +119,12 @@ class Election:
     def enter_configuration(self, led_before: bool) -> None:
         """Enter a new configuration, which has no leader yet.
 
-        The leader of the previous configuration campaigns at once. The other servers wait for their election timeout.
+        The leader of the previous configuration campaigns at once. If that leader has left, the first server does. The
+        other servers wait for their election timeout. See docs/protocol.md, Q2: a departing leader has a successor.
         """
         context = self._context
+        servers = context.configuration.server_ids
+        is_successor = context.leader is not None and context.leader not in servers and context.own == servers[0]
         self.stand_down()
         self._leader_heard_ms = None
         self._growth = 1.0
@@ -130,7 +133,7 @@ class Election:
             return
         context.role = Role.FOLLOWER if context.is_member else Role.LEARNER
         self.await_leader()
-        if led_before and context.is_member:
+        if (led_before or is_successor) and context.is_member:
             self.campaign()
 
     def hasten(self) -> None:

@@ -176,6 +176,13 @@ class Replica:
         context, settings = self.context, self.context.settings
         context.history.cut(min(slot, context.stable_slot), settings.history_bytes, settings.history_slots)
 
+    def on_leaving(self, server: int, now_ms: int) -> None:
+        """Note that a member, perhaps this one, says that it is about to stop. Nothing then waits for its timeout."""
+        self.context.now_ms = now_ms
+        if self.context.membership.weights.get(server) and not self._forgotten.is_waiting:
+            self._roles.on_leaving(server)
+            self._views.on_leaving(server)
+
     @property
     def pending(self) -> list[Request]:
         """The requests that wait for delivery, oldest first."""

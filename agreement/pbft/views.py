@@ -111,6 +111,12 @@ class Views:
             self._want(self._context.view + 1)
             self.on_status()
 
+    def on_leaving(self, server: int) -> None:
+        """Want the next view if this server leads. By falling silent, it could cause the same a little later (Q5)."""
+        if server == self._context.leader and self._context.is_voter:
+            self._want(self._context.view + 1)
+            self.on_status()
+
     def on_stable(self) -> None:
         """Halve the timeout if the last checkpoint interval has passed without an expiry."""
         context = self._context

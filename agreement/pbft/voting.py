@@ -58,6 +58,11 @@ class Roles:
             self._late = set(late)
         self.on_disturbance(slot)
 
+    def on_leaving(self, server: int) -> None:
+        """Switch before an active server's absence stalls a slot. A passive server cannot cause the switch (Q5)."""
+        if self._passive and server not in self._passive:
+            self.on_stall(self._context.delivered_slot, [server])
+
     def on_disturbance(self, slot: int) -> None:
         """Begin a new calm period, in which all servers are active."""
         self._passive, self._calm_slot = None, slot

@@ -3,6 +3,12 @@
 groups:
   - name: spare
     rules:
+      # A member is in maintenance if most of the members that are up say so. One that lies cannot silence an alert.
+      - record: spare:maintenance
+        expr: |
+          count by (cell, member) (group by (cell, member, instance) (spare_maintenance))
+            > on (cell) group_left count by (cell) (up{job="spare"} == 1) / 2
+
       - alert: SpareCellNotServing
         expr: |
           count by (cell) (up{job="spare"})
@@ -15,7 +21,9 @@ groups:
 
       # A server needs minutes to rejoin if its domains boot slowly.
       - alert: SpareServerNotServing
-        expr: sum without (state) (spare_server_state{state=~"serving|degraded"}) == 0
+        expr: |
+          sum without (state) (spare_server_state{state=~"serving|degraded"}) == 0
+            unless on (cell, instance) (spare_member_info and on (cell, member) spare:maintenance)
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -23,7 +31,9 @@ groups:
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#not_serving'
 
       - alert: SpareMemberDown
-        expr: up{job="spare"} == 0
+        expr: |
+          up{job="spare"} == 0
+            unless on (cell, instance) (last_over_time(spare_member_info[1d]) and on (cell, member) spare:maintenance)
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -32,15 +42,17 @@ groups:
 
       # A process that is killed raises no alarm, and may be back before it counts as down.
       - alert: SpareServerKeepsRestarting
-        expr: resets(spare_manager_cpu_seconds_total[15m]) >= 3
+        expr: resets(spare_manager_cpu_seconds_total[15m]) >= 3 unless spare_planned_start == 1
         labels: {severity: warning}
         annotations:
           summary: 'Server {{ $labels.instance }} has restarted {{ $value }} times in 15 minutes.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#member_keeps_ending'
 
-      # Repairs and rolling restarts normally end sooner.
+      # Repairs normally end sooner. Maintenance counts as soon as something else is missing too.
       - alert: SpareRedundancyReduced
-        expr: max by (cell) (spare_faults_tolerated_now) < max by (cell) (spare_faults_tolerated)
+        expr: |
+          max by (cell) (spare_faults_tolerated_now) < max by (cell) (spare_faults_tolerated)
+            unless on (cell) (spare:maintenance unless on (cell) spare_conditions{kind=~".*_missing"} > 0)
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -22,6 +22,64 @@ tests:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[4h])', eval_time: 4h}
       - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 4h}
 
+  - name: maintenance fires nothing while it lasts, and the ordinary alerts afterwards
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x30'}
+      - {series: 'up{cell="shop", instance="b", job="spare"}', values: '1 0x29'}
+      - {series: 'spare_member_info{cell="shop", instance="b", member="s1"}', values: '1 stale'}
+      - {series: 'spare_maintenance{cell="shop", instance="a", member="s1"}', values: '_ 1x9 stale'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="degraded"}', values: '1x30'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="a"}', values: '1x30'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="a"}', values: '1 0x29'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[10m])', eval_time: 10m}
+      - expr: *firing
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="SpareMemberDown"}', value: 1}
+          - {labels: '{alertname="SpareRedundancyReduced"}', value: 1}
+
+  - name: one server of three claims that the fourth is in maintenance
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x9'}
+      - {series: 'up{cell="shop", instance="b", job="spare"}', values: '1x9'}
+      - {series: 'up{cell="shop", instance="c", job="spare"}', values: '1x9'}
+      - {series: 'up{cell="shop", instance="d", job="spare"}', values: '1 0x8'}
+      - {series: 'spare_member_info{cell="shop", instance="d", member="s3"}', values: '1 stale'}
+      - {series: 'spare_maintenance{cell="shop", instance="a", member="s3"}', values: '1x9'}
+      - {series: 'spare_maintenance{cell="shop", instance="a", member="s3", again="1"}', values: '1x9'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="degraded"}', values: '1x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="SpareMemberDown"}', value: 1}
+
+  - name: a second member is missing during maintenance
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x9'}
+      - {series: 'spare_maintenance{cell="shop", instance="a", member="s1"}', values: '1x9'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="server_missing"}', values: '1x9'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="degraded"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="a"}', values: '2x9'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="a"}', values: '0x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SpareRedundancyReduced"}', value: 1}
+
+  - name: three planned restarts fire nothing
+    interval: 1m
+    input_series:
+      - {series: 'spare_manager_cpu_seconds_total{cell="shop", instance="a"}', values: '9 1 9 1 9 1 9'}
+      - {series: 'spare_planned_start{cell="shop", instance="a"}', values: '0 1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 6m}
+
   - name: no server serves
     interval: 1m
     input_series:

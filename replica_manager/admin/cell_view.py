@@ -29,6 +29,7 @@ from replica_manager.protocol.control_errors import (
 )
 from replica_manager.protocol.health import SERVES, Effect, Kind
 from replica_manager.protocol.identifiers import member_name
+from replica_manager.protocol.maintenance import in_maintenance
 from replica_manager.records.events.wording import without_error_codes
 from replica_manager.records.processes import ProcessRecords, find_supervisor
 from replica_manager.records.replacement import Replacement
@@ -122,7 +123,7 @@ class CellView:
     def is_in_maintenance(self) -> bool:
         """Whether the cell is degraded, and planned work is the only reason."""
         kinds = {one["kind"] for one in self.conditions() if one["effect"] != Effect.WARNING}
-        return self.state == "degraded" and kinds == {Kind.MAINTENANCE}
+        return self.state == "degraded" and kinds - {Kind.STOPPING} == {Kind.MAINTENANCE}
 
     def _reported_conditions(self) -> Iterable[Mapping[str, str]]:
         return (one for answer in self.answers.values() for one in answer.get("conditions", ()))
@@ -260,10 +261,10 @@ def _is_in_quorum(answer: Status) -> bool:
 
 def _reported_state(member: MemberId, answers: Iterable[Status]) -> str:
     """Return `not live` if a server in a quorum reports that `member` has left or is silent, and else `unknown`."""
-    silence = f"{member_name(member)} does not answer"
+    absences = (f"{member_name(member)} does not answer", in_maintenance(member).text)
     for answer in filter(_is_in_quorum, answers):
         left = [MemberId.server(row["server"]) for row in answer.get("servers", ()) if not row.get("live")]
-        if member in left or any(one["text"] == silence for one in answer.get("conditions", ())):
+        if member in left or any(one["text"] in absences for one in answer.get("conditions", ())):
             return NOT_LIVE
     return UNKNOWN
 

@@ -8,6 +8,7 @@ never for the mode. `fault_model` is the one place that looks at it. Where the m
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from replica_manager.config.changes import MEMBERSHIP_KEYS
 from replica_manager.config.schema import CellSection
 
 
@@ -39,7 +40,6 @@ class FaultModel(NamedTuple):
         return bool(self.membership_keys)
 
 
-_MEMBERSHIP_KEYS = frozenset(("cell.mode", "cell.f", "cell.servers", "byzantine.weights", "byzantine.clients"))
 _NO_WITNESSES = "there are no witnesses, so use `spare server`"
 INSTEAD: Mapping[str, str] = {
     "activate": 'the leader chooses the passive servers, so set mode = "pbft" to make all active',
@@ -58,6 +58,6 @@ def fault_model(cell: CellSection) -> FaultModel:
     """Return the fault model of a cell."""
     if cell.is_byzantine:
         return FaultModel(
-            cell.f, 3, has_cell_state=False, has_proxy=True, membership_keys=_MEMBERSHIP_KEYS, refused_commands=INSTEAD
+            cell.f, 3, has_cell_state=False, has_proxy=True, membership_keys=MEMBERSHIP_KEYS, refused_commands=INSTEAD
         )
     return FaultModel(0, 2, has_cell_state=True, has_proxy=False, membership_keys=frozenset(), refused_commands={})

@@ -1,5 +1,6 @@
 """The pure core of a server in the modes `pbft` and `rebft`: the interface of this package."""
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Literal, assert_never
 
@@ -44,6 +45,7 @@ from replica_manager.byzantine.skipping import Skipping
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.reasons import UNREQUESTED, WRAPPER_ERROR
 from replica_manager.protocol.state_digest import StateOrderError
 
@@ -144,6 +146,10 @@ class ByzantineCore:
         """Handle a message. Except for `Handover`, the link must prove that `sender` has its key of this epoch."""
         context, agreement = self.context, self.context.agreement
         context.now_ms = now_ms
+        if isinstance(message, Maintenance):
+            if message.is_on and sender in agreement.peers:
+                self.replica.on_leaving(sender, now_ms)
+            return
         if isinstance(message, _OWN_MESSAGES):
             if sender in agreement.peers:
                 self._dispatch(sender, message)
@@ -403,6 +409,18 @@ class ByzantineCore:
     def handover(self, epoch: int) -> Handover | None:
         """Return the handover that has ended an epoch; None if this server knows of none."""
         return self.epochs.handovers[epoch] if epoch < len(self.epochs.handovers) else None
+
+    def begin_stop(self, now_ms: int) -> None:
+        """Give up the leadership, if this server has it. The caller sends `Maintenance` to the peers."""
+        self.replica.on_leaving(self.own, now_ms)
+
+    def reconfigure(self, settings: Settings) -> None:
+        """Continue with these settings, apart from those that describe how this process started."""
+        former = self.context.settings
+        self.context.settings = dataclasses.replace(
+            settings, is_founder=former.is_founder, trust=former.trust, accepts_loss=former.accepts_loss
+        )
+        self._recovery.restart_schedule()
 
     def recover(self, image: str = "") -> str:
         """Begin to replace the domain, optionally with another image. Return why not, or an empty string."""

@@ -23,6 +23,7 @@ from agreement.pbft.messages import (
     Signature,
 )
 from replica_manager.byzantine.settlement import ResultVote
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.state_digest import PARTS_MAX
 
 DIGEST_BYTES = 32
@@ -160,7 +161,9 @@ class Cosigned(Value, frozen=True, tag=129):
     signature: Signature
 
 
-PeerMessage = Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote | Beacon | Cosigned
+PeerMessage = (
+    Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote | Beacon | Cosigned | Maintenance
+)
 """Everything that one server sends another."""
 
 
@@ -168,4 +171,4 @@ def in_version_1(message: object) -> object | None:
     """Return what a server or client of release 0.2.0 is sent instead of a message; None for nothing."""
     if isinstance(message, Handover):
         return message.unsigned
-    return None if isinstance(message, AskVotes | LastVotes | Beacon | Cosigned) else message
+    return None if isinstance(message, AskVotes | LastVotes | Beacon | Cosigned | Maintenance) else message

@@ -393,6 +393,10 @@ class Recovery:
         elapsed_ms = (context.agreement.wall_us() // 1000 - place * interval_ms // count) % interval_ms
         return elapsed_ms < max(interval_ms // count // TURN_DIVISOR, 2 * context.heartbeat_ms)
 
+    def restart_schedule(self) -> None:
+        """Count the turns anew. Otherwise a changed period would look like a new turn on all servers at once."""
+        self._turns = self._due_turns()
+
     def _due_turns(self) -> tuple[int, ...]:
         """Count this server's turns for each trigger. The servers' turns divide each period evenly."""
         context, settings = self._context, self._context.settings

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from replica_manager.cli.apply import apply
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options, require_servers
 from replica_manager.cli.output import check_summary, console, print_json, progress, table
@@ -178,7 +179,7 @@ def _maintain_running(config: "Config", restart: "Restart", *, dry_run: bool) ->
         return ExitCode.DEGRADED
     if not is_running(config):
         return None
-    click.echo(f"cell {config.cell.name} is already running, with the configuration that it was started with", err=True)
+    click.echo(f"cell {config.cell.name} is already running; `spare cell apply` applies an edited file", err=True)
     if is_supervised:
         ensure_supervisor(CellPaths.of(config), progress())
     _renew_gateway(config, dry_run=dry_run)
@@ -270,6 +271,7 @@ def supervise(runtime_dir: Path) -> int:
 keep = click.Command("keep", callback=supervise.callback, params=supervise.params, help=supervise.help, hidden=True)
 """The name of `supervise` in release 0.1.0."""
 cell.add_command(keep)
+cell.add_command(apply)
 cell.add_command(reconfigure)
 
 

@@ -27,9 +27,13 @@ class _MemberGroup(click.Group):
     """Imports the operator's commands only when they are used, so that a member's process does not load them."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*(("join", "leave") if self.name == "server" else ()), "replace", *super().list_commands(ctx)]
+        return [*(("join", "leave") if self.name == "server" else ()), "reload", "replace", *super().list_commands(ctx)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name == "reload":
+            from replica_manager.cli.apply import reload_command
+
+            return reload_command(str(self.name))
         if cmd_name == "replace":
             from replica_manager.cli.commands import replace_command
 
@@ -101,7 +105,11 @@ def run_server_command(
     import_file: Path | None,
     digest: str,
 ) -> int:
-    """Run one server in the foreground until SIGTERM. `spare cell up` and the systemd units use this command."""
+    """Run one server in the foreground until it is stopped. `spare cell up` and the systemd units use this command.
+
+    On SIGTERM, the server first answers its clients and leaves the cell. SIGINT stops it at once, and SIGHUP reloads
+    the cell file.
+    """
     if (import_file is not None) != bool(digest):
         raise click.UsageError(
             "--import and --digest must be used together: servers with different states would never agree"
@@ -151,7 +159,7 @@ def run_server_command(
 @config_option
 @click.pass_obj
 def run_witness_command(settings: Settings, witness_id: int, bootstrap: bool, accept_loss: bool) -> int:
-    """Run one witness in the foreground until SIGTERM."""
+    """Run one witness in the foreground until SIGTERM. SIGHUP reloads the cell file."""
     stop_heartbeat()
     config = settings.load(suits_every_mode=True)
     if not config.witness:

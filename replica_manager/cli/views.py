@@ -49,6 +49,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "trouble": trouble_lines(view),
         "domains": view.domains(),
         "outbox": view.outbox,
+        "maintenance": view.maintenance,
         "backup": backup_ages(view, time.time())._asdict(),
         **({"confirmed": view.newest, "version": None} if view.verdict else {}),
     }

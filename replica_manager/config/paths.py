@@ -62,6 +62,10 @@ class CellPaths:
         """Return the control socket of a server or witness."""
         return self.runtime("server" if member.is_server else "witness", member.number) / "control.sock"
 
+    def maintenance_mark(self, member: MemberId) -> Path:
+        """Return the file that a member leaves after a planned stop, and that its next process removes."""
+        return self.state("server" if member.is_server else "witness", member.number) / "planned-stop"
+
     def hypervisor_root(self, server: int) -> Path:
         """Return the root of the server's private libvirt: `qemu:///embed`, or a libvirtd for containers."""
         return self.runtime("server", server) / HYPERVISOR_DIRECTORY

@@ -513,7 +513,10 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Time limit for a domain to boot and respond. It is extended on an overloaded host."""
     unanswered_ms: Milliseconds = 5_000
     """A server reports `not_serving` when requests have waited this long and none was answered. The next reply ends
-    that state. Set it above the service's slowest normal request."""
+    that state. Set it above the service's slowest normal request. A server that is stopping also waits this long for
+    its open requests, but at most a minute."""
+    maintenance_ms: Milliseconds = 600_000
+    """How long a member may be away after a planned stop, until it serves again, before its absence raises alarms."""
 
 
 class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

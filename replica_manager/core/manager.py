@@ -127,6 +127,16 @@ class ManagerCore:
         self._progress_at_ms = now_ms + settings.progress_ms
         self._sync_at_ms = now_ms + settings.sync_ms
 
+    def reconfigure(self, settings: CoreSettings) -> None:
+        """Continue with these settings. They may differ only in what `config.changes.RELOADED` lists."""
+        parts = self.parts
+        self.settings = parts.settings = settings
+        parts.recovery.reconfigure(settings.recovery)
+        parts.need.reconfigure(settings.repair)
+        parts.booting.reconfigure(settings.repair)
+        for feed in self.feeds.values():
+            feed.reconfigure(settings.feed)
+
     # -- clients -----------------------------------------------------------------------------------------------
 
     def open_client(self, sink: ReplySink, token: int, random: bytes) -> None:

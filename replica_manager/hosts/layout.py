@@ -156,6 +156,7 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
         "pause_mark": str(paths.pause_mark(member.number)) if member.is_server else "",
         "address": parse_address(section.private_address).host,
         "bootstrap_arguments": shlex.join(["--bootstrap", *(imports if member.is_server else ())]),
+        "is_replacement": request.action == "replace" and member_name(member) == request.member,
         "is_fenced_if_silent": member.is_server and is_fencing(config),
         "confined_unit": names.periodic_unit("renew") if member.is_server else unit,
         "writable": "" if paths.state_dir.is_relative_to(DATA_DIRECTORY) else config.cell.state_dir,

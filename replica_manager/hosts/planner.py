@@ -15,12 +15,13 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.verdict import ERROR_LENGTH_MAX
+from replica_manager.config.changes import RELOADED, changed_keys, restart_keys
 from replica_manager.config.key_files import member_name
 from replica_manager.hosts.cell_file import title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Supplies, Survey
 from replica_manager.hosts.safety import check, listens_everywhere, needs_bootstrap, unreachable_error
-from replica_manager.hosts.settings import is_fencing, restart_keys
+from replica_manager.hosts.settings import is_fencing
 
 
 class Work(msgspec.Struct):
@@ -38,6 +39,8 @@ class Work(msgspec.Struct):
     boot_images: list[str] = []
     """With a bootstrap: images to make the newest of their names, so that all servers boot what the workstation has."""
     start: list[str] = []
+    reload: list[str] = []
+    """Members that apply the changed cell file without a restart, after all turns."""
     enable: list[str] = []
     timers: list[str] = []
     unmark: bool = False
@@ -219,6 +222,7 @@ def _plan_member(survey: Survey, plan: Plan, member: MemberId) -> bool:
             plan.notes.append(f"{note} its IPv4 addresses; to use only one, write that one in the cell file")
         return False
     work.enable += [] if found.is_enabled else [name]
+    work.reload += [name] if not is_stale and _reloaded_keys(survey, member) else []
     return is_stale
 
 
@@ -228,7 +232,23 @@ def _stale_reason(survey: Survey, work: Work, member: MemberId) -> str:
         return "new release"
     if found.cell_text not in survey.configs:
         return "unknown configuration"
-    return ", ".join(restart_keys(survey.configs[found.cell_text], survey.config, member))
+    keys = restart_keys(survey.configs[found.cell_text], survey.config, member)
+    if not _can_reload(survey, member):
+        keys += [key for key in _changed_keys(survey, member) if key in RELOADED and not key.startswith("backup.")]
+    return ", ".join(sorted(keys))
+
+
+def _can_reload(survey: Survey, member: MemberId) -> bool:
+    """Release 0.2.0 cannot reload, and reports no maintenance."""
+    return "maintenance" in (survey.of(member).status or ())
+
+
+def _changed_keys(survey: Survey, member: MemberId) -> list[str]:
+    return changed_keys(survey.configs[survey.of(member).cell_text], survey.config, member)
+
+
+def _reloaded_keys(survey: Survey, member: MemberId) -> list[str]:
+    return _changed_keys(survey, member) if _can_reload(survey, member) else []
 
 
 def _plan_turns(survey: Survey, plan: Plan, waiting: Sequence[MemberId]) -> None:
@@ -265,6 +285,9 @@ def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
         parts = [release] * turn.package + [f"write {survey.names.cell_file}"] * turn.cell_file
         parts.append(f"restart {turn.member.replace('-', ' ')} ({turn.reason})")
         yield f"{turn.host}, once redundancy is whole: {', '.join(parts)}"
+    for member in survey.members:
+        if member_name(member) in plan.hosts[name := survey.host_of(member)].reload:
+            yield f"{name}: reload {title(member)} ({', '.join(_reloaded_keys(survey, member))})"
 
 
 def _describe_work(survey: Survey, plan: Plan, work: Work, release: str) -> Iterator[str]:

@@ -17,7 +17,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.domains.disks import foreign_owner, mark_of
-from replica_manager.system.processes import ProcessIdentity, end_all, wait_until_ended
+from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
 
 TIMEOUT_S = 30.0
 """Time for a server to stop its domains and close its log before it is killed."""
@@ -84,8 +84,14 @@ def take_down(
     identities = list(records)
     # A gateway needs the servers to finish its calls. Without them, a payment in flight would be abandoned.
     gateway = [one for one, record in records.items() if record.kind == "proxy" and paths.gateway_settings.exists()]
-    for group in (gateway, identities):
-        end_all(group, patience_s, lambda pid: report(f"process {pid} did not exit in {patience_s:g} s and was killed"))
+
+    def on_kill(pid: int) -> None:
+        report(f"process {pid} did not exit in {patience_s:g} s and was killed")
+
+    end_all(gateway, patience_s, on_kill)
+    for identity in (one for one, record in records.items() if record.kind == "server"):
+        send(identity, signal.SIGINT)  # after SIGTERM alone, a server may leave the cell and so lose its domains
+    end_all(identities, patience_s, on_kill)
     end_leftovers(paths, network, report)
     network.down(report)
     wait_until_ended(identities, patience_s=5.0)

@@ -75,10 +75,16 @@ def is_gateway_current(config: Config, gateway: "GatewaySettings | None") -> boo
 
 def restart_gateway(config: Config, report: Reporter) -> None:
     """Restart the gateway of a one-machine cell, if it has one, so that it reads its keys and the cell file again."""
-    if config.cell.kind == "one-machine" and (file := CellPaths.of(config).gateway_settings).exists():
-        from images.services.gateway import read_gateway_settings
+    if config.cell.kind == "one-machine" and CellPaths.of(config).gateway_settings.exists():
+        restart_proxy(config, report)
 
-        start_proxy(config, network_of(config), read_gateway_settings(file), report)
+
+def restart_proxy(config: Config, report: Reporter) -> None:
+    """Restart the proxy of a running cell. A gateway keeps its rules and secrets."""
+    from images.services.gateway import read_gateway_settings
+
+    file = CellPaths.of(config).gateway_settings
+    start_proxy(config, network_of(config), read_gateway_settings(file) if file.exists() else None, report)
 
 
 def start_proxy(config: Config, network: CellNetwork, gateway: "GatewaySettings | None", report: Reporter) -> None:

@@ -54,6 +54,7 @@ class Kind(enum.StrEnum):
     MAIL_FAILED = "mail_failed"
     OUTBOX_FULL = "outbox_full"
     MAINTENANCE = "maintenance"
+    STOPPING = "stopping"
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))

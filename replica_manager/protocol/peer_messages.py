@@ -10,6 +10,7 @@ from agreement.identifiers import MemberId
 from agreement.interface import Message as AgreementMessage
 from agreement.progress import Progress, Seen
 from replica_manager.protocol.health import ClockReading as ClockReading
+from replica_manager.protocol.maintenance import Maintenance as Maintenance
 from replica_manager.protocol.member_state import NOT_SYNCED as NOT_SYNCED
 
 DIGEST_BYTES = 32
@@ -237,4 +238,4 @@ ManagerMessage = (
     | Reads
     | ReadVotes
 )
-PeerMessage = AgreementMessage | ManagerMessage | Links | ClockReading
+PeerMessage = AgreementMessage | ManagerMessage | Links | ClockReading | Maintenance

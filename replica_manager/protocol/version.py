@@ -15,6 +15,7 @@ Never: guesses the meaning of a newer version.
 | 3 | 0.2.0 | members announce their addresses when a link opens; unordered reads |
 | 4 | unreleased | the entries with tags from 60 on |
 | 4 | unreleased | members compare their clocks; an operator can set the service's time back |
+| 4 | unreleased | members announce planned stops |
 
 Version 4 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.

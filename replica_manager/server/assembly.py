@@ -16,6 +16,7 @@ from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.health.judgement import is_back
 from replica_manager.core.health.outage import Diagnosis
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
@@ -27,7 +28,6 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.health import Kind
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
-from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.recording.format import RecordingHead
@@ -48,6 +48,8 @@ from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.lifecycle import Lifecycle, StartOptions
 from replica_manager.server.listeners import ClientPorts, ProcessSockets, ServerListeners
+from replica_manager.server.maintenance import LOOK_S as MAINTENANCE_S
+from replica_manager.server.maintenance import MaintenanceState, linked_peers
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.ordering.paxos import make_node
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
@@ -60,8 +62,10 @@ from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.proxy_judge import CellProxies
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.reloading import Reloader
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.settings import core_settings
+from replica_manager.server.stopping import stop_as_planned
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.startup import ServerLog
@@ -95,11 +99,13 @@ class ServerAssembly:
         clock: OffsetClock,
         options: StartOptions | None = None,
         sockets: ProcessSockets | None = None,
+        reloader: Reloader | None = None,
+        maintenance: MaintenanceState | None = None,
     ) -> None:
         """Store the arguments; `build` creates the parts.
 
         `member_state` is `SERVING` to bootstrap a cell, `RETURNING` to resume from the log if it is usable, or
-        `LEARNING` to join without persistent state. `stack` closes the parts. `sockets` outlive this run.
+        `LEARNING` to join without persistent state. `stack` closes the parts. The last three outlive this run.
         """
         self._clock = clock
         self._config = config
@@ -107,6 +113,8 @@ class ServerAssembly:
         self._stack = stack
         self._options = options or StartOptions()
         self._sockets = sockets or ProcessSockets()
+        self._reloader = reloader or Reloader(config, MemberId.server(server_id))
+        self._maintenance = maintenance or MaintenanceState(config, MemberId.server(server_id))
         self._paths = CellPaths.of(config)
         self._loop = asyncio.get_running_loop()
         self._core: ManagerCore | None = None
@@ -143,9 +151,9 @@ class ServerAssembly:
             is_replaying=lambda: self._member_state() not in (None, MemberState.SERVING),
         )
         self._stack.callback(self.events.close)
-        if self._config.alarm.command:
-            hook = AlarmHook(self._config.alarm, self._config.cell.name, self.events)
-            self._stack.push_async_callback(hook.close)
+        self.events.is_planned = self._is_planned
+        self._reloader.record = self.events.record
+        self._reloader.deliver_alarms(self.events, self._stack)
         self.events.record("manager_started", pid=os.getpid(), standing=self._log.member_state.value)
         self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
         self._listeners = self._make_listeners()
@@ -171,7 +179,9 @@ class ServerAssembly:
             audit=self._audit,
             recorder=self._recorder,
             pause_mark=self._paths.pause_mark(self._id),
+            maintenance=self._maintenance,
         )
+        self._reloader.follow(self._apply_settings, self._stack)
         self._ports = ClientPorts(
             self._config,
             self._id,
@@ -209,6 +219,7 @@ class ServerAssembly:
             lifecycle=self.lifecycle,
             stack=self._stack,
             audit=self._audit,
+            reloader=self._reloader,
         )
         await self._open_domains()
         # Not earlier: a learner boots a fresh domain at once, and opening the domains would destroy it as a leftover.
@@ -228,6 +239,15 @@ class ServerAssembly:
         """Return None for the events that are recorded before the server exists."""
         return None if self._core is None else self._core.member_state
 
+    def _is_planned(self, kind: str, data: dict[str, Any]) -> bool:
+        is_replaying = self._member_state() in (MemberState.LEARNING, MemberState.RETURNING)
+        return self._maintenance.explains(kind, data, is_replaying=is_replaying)
+
+    def _apply_settings(self, config: Config) -> None:
+        self.server.core.reconfigure(core_settings(config, self._id))
+        self.server.monitor.unanswered_ms = config.timeouts.unanswered_ms
+        self._maintenance.configure(config)
+
     def _make_core(self, update_store: UpdateSpool) -> ManagerCore:
         skew_us = 1000 * self._config.cell.max_clock_skew_ms
         hooks = CoreHooks(
@@ -245,7 +265,7 @@ class ServerAssembly:
         return ServerHooks(
             rejoin=self.lifecycle.rejoin,
             end_outdated=self.lifecycle.end_outdated,
-            on_staying=self.lifecycle.stay,
+            on_staying=self._stay,
             on_restart_wanted=self.lifecycle.restart,
             before_first_answer=partial(mark_served, self._paths.state_dir),
             on_member_state=self._on_member_state,
@@ -254,6 +274,11 @@ class ServerAssembly:
             outage=lambda: None if self._outage is None else self._outage.report(),
             site_certificate=self._listeners.certificate_status,
         )
+
+    def _stay(self) -> None:
+        self.lifecycle.stay()
+        if not self.lifecycle.stop_reason:
+            self._maintenance.end()
 
     def _on_prefix(self, record: RequestRecord) -> None:
         if self._recorder is not None:
@@ -302,6 +327,8 @@ class ServerAssembly:
             is_born=is_born,
         )
         self._channel: PeerChannel[PeerMessage] = self._exchange.channel
+        peers = partial(linked_peers, self._channel.transport, sorted(addresses.keys() - {own}))
+        self._maintenance.attach(self.events.record, peers, self._channel.post)
         self._log.begin()
         self.driver: AgreementDriver = AgreementDriver(
             node,
@@ -469,11 +496,19 @@ class ServerAssembly:
             self.lifecycle.repeat(OBSERVE_INTERVAL_S, self._observe)
             self.lifecycle.repeat(STATE_INTERVAL_S, partial(StateWatch(self.events.record).note, self.server))
             self.lifecycle.repeat(OBSERVE_INTERVAL_S, self._set_aside.sweep)
+            self.lifecycle.repeat(MAINTENANCE_S, partial(self._maintenance.look, lambda: is_back(self.server.facts)))
             self._make_fencing()
             self._watch_for_outage()
         reason = await self.lifecycle.wait()
         self.events.record("manager_stopping", reason=reason)
         return 1 if self.lifecycle.has_failed else 0
+
+    def stop_as_planned(self, reason: str) -> None:
+        """End the process; if the server serves, only after it has drained its clients and left the cell."""
+        if self.lifecycle.is_built and not self.is_over:
+            stop_as_planned(self.server, self._ports, self.lifecycle, self._reloader.config.timeouts, reason)
+        else:
+            self.lifecycle.stop(reason)
 
     async def _observe(self) -> None:
         try:

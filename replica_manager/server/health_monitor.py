@@ -37,7 +37,7 @@ class HealthMonitor:
 
     def __init__(self, core: ManagerCore, silence_ms: int, unanswered_ms: int) -> None:
         """A member without a report for `silence_ms` is unreachable. No progress for `unanswered_ms` is a stall."""
-        self._core, self._silence_ms, self._unanswered_ms = core, silence_ms, unanswered_ms
+        self._core, self._silence_ms, self.unanswered_ms = core, silence_ms, unanswered_ms
         self.is_listening = False
         """Whether the public port for clients is open."""
         self.emulation_reason = ""
@@ -96,6 +96,8 @@ class HealthMonitor:
         has_left: bool = False,
         is_paused: bool = False,
         has_unapplied_update: bool = False,
+        maintenance: frozenset[MemberId] = frozenset(),
+        is_stopping: bool = False,
     ) -> Facts:
         """Return the current facts, as the input of `judge`."""
         core, cell = self._core, self._core.cell
@@ -129,9 +131,11 @@ class HealthMonitor:
             has_unapplied_update=has_unapplied_update,
             held_request=0 if held is None else held.sequence,
             undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,
-            is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self._unanswered_ms,
+            is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self.unanswered_ms,
             is_intake_full=status.is_intake_full,
             is_intake_paused=is_paused,
+            maintenance=maintenance,
+            is_stopping=is_stopping,
             version=cell.version,
             version_max=core.settings.newest_version,
             emulation_reason=self.emulation_reason,

@@ -43,6 +43,8 @@ class Lifecycle:
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_leaving = False
         """Whether the operator asked this server to leave the cell and then exit."""
+        self.stop_reason = ""
+        """Why this server is on its way to a planned stop; empty if it is not."""
         self.booting: asyncio.Task[Any] | None = None
         """The task that boots the first domains, while it does. The end of the run cancels it."""
         self.on_halt: list[Callable[[], None]] = []
@@ -83,6 +85,11 @@ class Lifecycle:
         self._is_leaving = True
         self._record("leaving", reason="the operator asked this server to leave")
 
+    def begin_stopping(self, reason: str) -> bool:
+        """Exit whenever this run ends, for whatever reason. Return False if that was already decided."""
+        is_new, self.stop_reason = not self.stop_reason, self.stop_reason or reason
+        return is_new
+
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the run ends. An exception in it halts the server."""
         start_task(work, self._tasks)
@@ -115,7 +122,9 @@ class Lifecycle:
 
         If the operator asked the server to leave, the process exits instead.
         """
-        if self._is_leaving:
+        if self.stop_reason:
+            self.stop(self.stop_reason)
+        elif self._is_leaving:
             self._end("this server left the cell at the operator's request")
         elif not self.is_over:
             self.has_to_rejoin, self.rejoin_reason = True, reason
@@ -125,7 +134,9 @@ class Lifecycle:
 
     def restart(self) -> None:
         """End this run and start the next from the same log."""
-        if not self.is_over:
+        if self.stop_reason:
+            self.stop(self.stop_reason)
+        elif not self.is_over:
             self.has_to_restart = True
             self._end("too few domains are left: the cell restarts and boots the stopped domains from their disks")
 

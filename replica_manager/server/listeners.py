@@ -138,6 +138,22 @@ class ClientPorts:
         self._config, self._id, self._listeners, self._port = config, server_id, listeners, port
         self._sockets, self._lifecycle, self._stack = sockets, lifecycle, stack
         self._record, self._on_listening = record, on_listening
+        self._opened: list[HttpListener | FramedListener] = []
+        self._accepting: list[asyncio.Server] = []
+
+    def finish(self) -> None:
+        """Refuse new connections, and close each HTTP connection after its reply."""
+        for server in self._accepting:
+            self._lifecycle.spawn(close_server(server))
+        self._sockets.kept.close()
+        for listener in self._opened:
+            if isinstance(listener, HttpListener):
+                listener.finish()
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether all replies have left this process."""
+        return not any(one.unread_bytes for listener in self._opened for one in listener.connections)
 
     async def open(self) -> None:
         """Listen for clients. An HTTP cell also opens a port for the framed protocol, if it has an address for it.
@@ -174,6 +190,7 @@ class ClientPorts:
 
     async def _open_listener(self, listener: HttpListener | FramedListener, address: Address) -> None:
         self._stack.callback(listener.close)
+        self._opened.append(listener)
         self._lifecycle.repeat(SWEEP_INTERVAL_S, listener.sweep)
         is_public = address == _main_address(self._config, self._id)
         with _opening(address, is_public=address == public_address(self._config, self._id)):
@@ -182,6 +199,7 @@ class ClientPorts:
             drop_dead_clients(sock)
             server = await asyncio.get_running_loop().create_server(listener.connection, sock=sock, backlog=BACKLOG)
             self._stack.push_async_callback(close_server, server)
+            self._accepting.append(server)
         if is_public:
             self._on_listening()
         self._record("intake_open", address=f"{address.host}:{address.port}")

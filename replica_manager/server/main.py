@@ -3,10 +3,10 @@
 import asyncio
 import contextlib
 import os
-import signal
 from collections.abc import Collection
 from functools import partial
 
+from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
@@ -17,9 +17,11 @@ from replica_manager.server.assembly import ServerAssembly
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.listeners import ProcessSockets, require_client_ports
+from replica_manager.server.maintenance import MaintenanceState
+from replica_manager.server.reloading import Reloader
 from replica_manager.system.clock import OffsetClock, SystemClock
 from replica_manager.system.service_manager import ServiceManager
-from replica_manager.system.signals import end_signals
+from replica_manager.system.signals import handle_member_signals
 
 
 async def run_server(
@@ -57,18 +59,23 @@ async def run_server(
     clock = OffsetClock(SystemClock())
     former_incarnation, loss = 0, ""
     sockets = ProcessSockets(_take_published_socket())
-    systemd = ServiceManager()
+    systemd, own = ServiceManager(), MemberId.server(server_id)
+    reloader, maintenance = Reloader(config, own), MaintenanceState(config, own)
     # The handlers look up the current assembly when they run, so a signal that arrives between two runs stops the next.
     # They also keep SIGINT from raising KeyboardInterrupt in a protocol's `get_buffer`, which uvloop reports as
     # "unhandled error (or an empty buffer) in get_buffer()".
     assembly: ServerAssembly
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, *end_signals()):
-        loop.add_signal_handler(number, lambda reason: assembly.lifecycle.stop(reason), f"signal {number.name}")
+    handle_member_signals(
+        stop=lambda reason: assembly.lifecycle.stop(reason),
+        stop_as_planned=lambda reason: assembly.stop_as_planned(reason),
+        reload=reloader.on_signal,
+    )
     while True:
         async with contextlib.AsyncExitStack() as stack:
             options = StartOptions(frozenset(vouched), is_loss_accepted, imported, former_incarnation, loss)
-            assembly = ServerAssembly(config, server_id, stack, member_state, clock, options, sockets)
+            assembly = ServerAssembly(
+                reloader.config, server_id, stack, member_state, clock, options, sockets, reloader, maintenance
+            )
             stack.enter_context(systemd.reporting(partial(_status, assembly)))
             stack.callback(assembly.release_ports)
             # runs after everything else is closed, even if `build` fails
@@ -95,6 +102,8 @@ async def run_server(
             member_state, loss = MemberState.RETURNING, ""
             continue
         if not run.has_to_rejoin:
+            if code == 0:
+                maintenance.leave_mark()
             return code
         member_state, former_incarnation, loss = MemberState.LEARNING, run.former_incarnation, run.rejoin_reason
 

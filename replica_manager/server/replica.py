@@ -20,7 +20,7 @@ from exec_wrapper.protocol.wire import GATEWAY_PREFIX, GATEWAY_PREFIX_BYTES, Fro
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.entries import CellEntry
 from replica_manager.core.execution.power import PowerAction
-from replica_manager.core.health.judgement import judge
+from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.output import CoreOutput
@@ -37,6 +37,7 @@ from replica_manager.server.domains.local_domains import LocalDomains
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.intake_pause import IntakePause
+from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.ordering.agreement_events import AgreementEvents
 from replica_manager.server.ordering.member_driver import AgreementDriver
 from replica_manager.server.peers.channel import PeerChannel
@@ -104,10 +105,12 @@ class ReplicaServer:
         audit: AuditLog | None,
         recorder: Recorder | None,
         pause_mark: Path,
+        maintenance: MaintenanceState,
     ) -> None:
         """Wrap `core`. Call `attach` and then `begin` to start it."""
         self.core, self.events, self.clocks, self.monitor, self.hooks = core, events, clocks, monitor, hooks
         self._clock, self._log, self._audit, self.recorder = clock, log, audit, recorder
+        self.maintenance = maintenance
         self._has_answered = False
         self._random = RandomBytes()
         self._loop = asyncio.get_running_loop()
@@ -152,6 +155,7 @@ class ReplicaServer:
             channel,
             self.monitor,
             on_clock_reading=lambda member, reading: self.clocks.watch.on_reading(member, reading, self.clocks.now()),
+            on_maintenance=self.maintenance.on_message,
             receive=driver.receive,
             record=self.events.record,
             touch=self._touch,
@@ -201,9 +205,9 @@ class ReplicaServer:
         self._touch()
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Submit a request for ordering. While the intake is paused, refuse it as unavailable."""
+        """Submit a request for ordering. In a pause or before a stop, refuse it as unavailable."""
         is_counted = submission.payload[:GATEWAY_PREFIX_BYTES] != GATEWAY_PREFIX
-        if self.pause.is_paused:
+        if self.pause.is_paused or self.maintenance.is_stopping:
             self.tally.outcomes[Outcome.UNAVAILABLE] += is_counted
             sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
             return
@@ -446,19 +450,26 @@ class ReplicaServer:
     @property
     def health(self) -> Health:
         """Whether the server answers clients, how many faults the cell tolerates now, and why."""
-        with_state = [feed.domain for feed in self.core.feeds.values() if feed.is_filled]
-        health = judge(
-            self.monitor.facts(
-                self.driver.core,
-                has_left=self.agreement.has_left,
-                is_paused=self.pause.is_paused,
-                has_unapplied_update=self.domains.has_unapplied_update(
-                    with_state if self.core.member_state is MemberState.SERVING else ()
-                ),
-            )
+        health = judge(self.facts).with_warnings(self.service_watch.outbox_warnings(self.active_domains))
+        return self.service_watch.judge(health, self._filled_domains, self.core.cell.sequence, self.tally.split_count)
+
+    @property
+    def facts(self) -> Facts:
+        """What this server knows about the health of the cell."""
+        return self.monitor.facts(
+            self.driver.core,
+            has_left=self.agreement.has_left,
+            is_paused=self.pause.is_paused,
+            has_unapplied_update=self.domains.has_unapplied_update(
+                self._filled_domains if self.core.member_state is MemberState.SERVING else ()
+            ),
+            maintenance=self.maintenance.members,
+            is_stopping=self.maintenance.is_stopping,
         )
-        health = health.with_warnings(self.service_watch.outbox_warnings(self.active_domains))
-        return self.service_watch.judge(health, with_state, self.core.cell.sequence, self.tally.split_count)
+
+    @property
+    def _filled_domains(self) -> list[DomainId]:
+        return [feed.domain for feed in self.core.feeds.values() if feed.is_filled]
 
     @property
     def active_domains(self) -> list[str]:

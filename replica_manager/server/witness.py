@@ -6,9 +6,9 @@ A witness hosts no domain, serves no client and delivers no entry. It votes whil
 import asyncio
 import contextlib
 import random
-import signal
 import time
 from collections.abc import Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,13 +25,14 @@ from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
-from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport
+from replica_manager.protocol.peer_messages import NOT_SYNCED, ClockReading, Links, LogReport, Maintenance
 from replica_manager.protocol.version import OLDEST_VERSION
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import member_report
+from replica_manager.server.maintenance import LOOK_S, MaintenanceState, linked_peers
 from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.ordering.settings import agreement_settings, first_members
@@ -44,6 +45,7 @@ from replica_manager.server.peers.hello import HELLO_SINCE, Hello
 from replica_manager.server.peers.interface import PeerEvent, named
 from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
+from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.clean_stop import EMPTY, LOG, LogMarks, label_for
 from replica_manager.server.storage.member_log import open_member_log, require_readable
@@ -53,7 +55,9 @@ from replica_manager.system.errors import CellHasServed
 from replica_manager.system.event_loop import Report, end_on_failure, from_any_thread, raise_failure
 from replica_manager.system.release import release
 from replica_manager.system.service_manager import ServiceManager
-from replica_manager.system.signals import end_signals
+from replica_manager.system.signals import handle_member_signals
+
+ToWitness = Message | Links | ClockReading | Maintenance
 
 
 async def run_witness_process(config: Config, witness_id: int, *, is_born: bool, is_loss_accepted: bool) -> int:
@@ -93,15 +97,30 @@ async def run_witness(
         ReleaseTooOld: a newer release wrote the log.
     """
     loss, systemd, loop = "", ServiceManager(), asyncio.get_running_loop()
+    own = MemberId.witness(witness_id)
+    reloader, maintenance = Reloader(config, own), MaintenanceState(config, own)
+    reloader.record = lambda kind, **data: report(kind, data)
+    if events is not None:
+        events.is_planned = maintenance.explains
     server: WitnessServer
     # The handlers look up the current server when they run, so a signal that arrives between two runs stops the next.
-    for number in (signal.SIGINT, *end_signals()):
-        loop.add_signal_handler(number, lambda reason: server.stop(reason), f"signal {number.name}")
+    handle_member_signals(
+        stop=lambda reason: server.stop(reason),
+        stop_as_planned=lambda reason: server.stop_as_planned(reason),
+        reload=reloader.on_signal,
+    )
     while True:
         async with contextlib.AsyncExitStack() as stack:
             server = WitnessServer(
-                config, witness_id, report, is_born=is_born, is_loss_accepted=is_loss_accepted, loss=loss
+                config,
+                witness_id,
+                report,
+                is_born=is_born,
+                is_loss_accepted=is_loss_accepted,
+                loss=loss,
+                maintenance=maintenance,
             )
+            reloader.follow(maintenance.configure, stack)
             stack.enter_context(systemd.reporting(server.status_line))
             stack.callback(server.leave_mark)
             stack.callback(server.close_storage)
@@ -109,7 +128,7 @@ async def run_witness(
             stack.push_async_callback(server.close)
             await server.open()
             if events is not None:
-                await _open_endpoints(config, server, events, report, stack)
+                await _open_endpoints(config, server, events, report, reloader, stack)
             if address := next(one.admin_address for one in config.witness if one.id == witness_id):
                 # Imported late, so that a witness without this address does not load the Prometheus library.
                 from replica_manager.server.control.health_http import serve_health
@@ -119,12 +138,19 @@ async def run_witness(
             reason = await server.ended
             report("witness_stopping", {"reason": reason})
         if server.has_failed or not server.older_copy:
+            if not server.has_failed:
+                maintenance.leave_mark()
             return 1 if server.has_failed else 0
         is_born, is_loss_accepted, loss = False, False, server.older_copy
 
 
 async def _open_endpoints(
-    config: Config, witness: "WitnessServer", events: EventLog, report: Report, stack: contextlib.AsyncExitStack
+    config: Config,
+    witness: "WitnessServer",
+    events: EventLog,
+    report: Report,
+    reloader: Reloader,
+    stack: contextlib.AsyncExitStack,
 ) -> None:
     """Open the audit log, the control socket and the management port. The witness votes even if that fails."""
     own, paths = witness.core.identity.member, CellPaths.of(config)
@@ -132,6 +158,7 @@ async def _open_endpoints(
         "status": lambda _: witness.status(),
         "events": events_handler(events),
         "read_log": read_log_handler(paths, own),
+        "reload": reloader.reload,
     }
 
     def spawn(work: Coroutine[Any, Any, None]) -> None:
@@ -176,6 +203,7 @@ class WitnessServer:
         is_born: bool,
         is_loss_accepted: bool = False,
         loss: str = "",
+        maintenance: MaintenanceState | None = None,
     ) -> None:
         """Open the log and resume from it. If `loss` gives a reason, set the log aside instead. `open` starts the
         links.
@@ -190,7 +218,9 @@ class WitnessServer:
         self._report, self._config, self._started_s = report, config, time.monotonic()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Resolves to the reason when the witness must stop."""
-        self.has_failed = self._is_open = False
+        self._maintenance = maintenance or MaintenanceState(config, own)
+        self._look_timer: asyncio.TimerHandle | None = None
+        self.has_failed = self._is_open = self._has_met_server = False
         self.older_copy = ""
         """Set to the reason if the log is an older copy and the witness must start again without it."""
         newest = config.cell.speak_at_most
@@ -226,7 +256,7 @@ class WitnessServer:
             directory,
             self._log_report,
             self._on_older_copy,
-            Message | Links | ClockReading,
+            ToWitness,
             ChannelHandler(
                 on_messages=self._on_messages,
                 on_up=lambda member: report("peer_up", {"member": str(member)}),
@@ -238,7 +268,9 @@ class WitnessServer:
             ),
             is_born=is_born,
         )
-        self.channel: PeerChannel[Message | Links | ClockReading] = self._exchange.channel
+        self.channel: PeerChannel[ToWitness] = self._exchange.channel
+        peers = partial(linked_peers, self.channel.transport, self._others)
+        self._maintenance.attach(lambda kind, **data: report(kind, data), peers, self.channel.post)
         # Change the markers only after every check that may refuse this start, so that a refusal changes nothing.
         self.marks.begin()
         self.driver = MemberDriver(
@@ -257,6 +289,11 @@ class WitnessServer:
         await self.channel.transport.open()
         self._exchange.begin()
         self._is_open = True
+        self._look()
+
+    def _look(self) -> None:
+        self._look_timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        self._maintenance.look(lambda: self._has_met_server)
 
     def status_line(self) -> str:
         """Return the line for `systemctl status`. It is empty until the peer port is open."""
@@ -273,6 +310,7 @@ class WitnessServer:
             "cell": self._config.cell.name,
             "incarnation": self.core.identity.incarnation,
             "state": "serving" if has_server else "not_serving",
+            **self._maintenance.report(),
             **member_report(self._config, own, transport.is_up, self.driver.counters.write_ms),
             "certificate": certificate_report(member_files(CellPaths.of(self._config).keys, own)),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
@@ -280,6 +318,8 @@ class WitnessServer:
 
     async def close(self) -> None:
         """Stop the driver and close the links. Idempotent."""
+        if self._look_timer is not None:
+            self._look_timer.cancel()
         self.driver.close()
         await self._exchange.close()
         await self.channel.transport.close()
@@ -307,20 +347,29 @@ class WitnessServer:
         self.older_copy = ""
         self.end(reason)
 
+    def stop_as_planned(self, reason: str) -> None:
+        """Announce the stop, and end the process. The servers are a quorum without a witness, so it need not leave."""
+        if not self.ended.done():
+            self._maintenance.announce()
+        self.stop(reason)
+
     def halt(self, reason: str) -> None:
         """Fail after a broken invariant. The driver sends and writes nothing more."""
         self.driver.close()
         self.has_failed = True
         self.end(reason)
 
-    def _on_messages(self, member: MemberId, messages: list[Message | Links | ClockReading]) -> None:
+    def _on_messages(self, member: MemberId, messages: list[ToWitness]) -> None:
         try:
             for message in messages:
                 if isinstance(message, ClockReading):
                     self.channel.post(member, message.answered_at(wall_us()))
+                elif isinstance(message, Maintenance):
+                    self._maintenance.on_message(member, message)
                 elif not isinstance(message, Links):
                     self.driver.receive(member, message)
                 elif member.is_server:
+                    self._has_met_server = True
                     heard = list(filter(self.channel.transport.is_up, self._others))
                     self.channel.post(member, Links(self.core.identity.incarnation, heard))
         except MalformedMessage as error:

@@ -1,7 +1,8 @@
-"""The signals, besides SIGINT, that request a graceful shutdown."""
+"""The signals that request a shutdown or a reload."""
 
+import asyncio
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 
 def end_signals() -> Sequence[signal.Signals]:
@@ -9,3 +10,13 @@ def end_signals() -> Sequence[signal.Signals]:
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         return (signal.SIGTERM,)
     return (signal.SIGTERM, signal.SIGHUP)
+
+
+def handle_member_signals(
+    *, stop: Callable[[str], None], stop_as_planned: Callable[[str], None], reload: Callable[[], None]
+) -> None:
+    """Handle SIGINT, SIGTERM and SIGHUP, in this order, in the running event loop. The first two get a reason."""
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGINT, stop, "signal SIGINT")
+    loop.add_signal_handler(signal.SIGTERM, stop_as_planned, "signal SIGTERM")
+    loop.add_signal_handler(signal.SIGHUP, reload)

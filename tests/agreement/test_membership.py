@@ -242,6 +242,17 @@ def test_s9_a_leaving_leader_whose_successor_has_crashed_is_cut_off_until_there_
     assert changes(cell) == [ServerLeft(0, fenced=False)]
 
 
+@pytest.mark.parametrize("tolerated_faults", [1, 2])
+def test_q2_a_departing_leader_has_a_successor_before_any_timeout(tolerated_faults) -> None:
+    cell = LocalCell(tolerated_faults)
+    cell.elect()
+    cell.advance(200)
+    cell.propose_change(S0, ServerLeft(0, fenced=False))
+    cell.propose(S1, b"during")
+    cell.advance_until(lambda: is_removed(cell, S0) and b"during" in cell.payloads(S1), limit_ms=100)
+    assert cell.node(S1).is_leader
+
+
 def test_a_healthy_server_leaves_only_while_all_others_answer() -> None:
     """If another server were down, the next configuration would begin with a fault that it does not tolerate."""
     cell = LocalCell()

@@ -9,7 +9,7 @@ import pytest
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
-RULE_ID = r"[ABDGKLMPRSVX]\d{1,2}"
+RULE_ID = r"[ABDGKLMPQRSVX]\d{1,2}"
 RULE_PAGES = ("protocol.md", "byzantine-protocol.md")
 
 

@@ -17,7 +17,7 @@ def read_yaml(name: str) -> Any:
 
 
 def alert_rules() -> list[dict[str, Any]]:
-    return [rule for group in read_yaml("rules.yml")["groups"] for rule in group["rules"]]
+    return [rule for group in read_yaml("rules.yml")["groups"] for rule in group["rules"] if "alert" in rule]
 
 
 def panel_queries() -> list[str]:

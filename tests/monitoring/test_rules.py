@@ -83,4 +83,4 @@ def test_the_scrape_example_and_the_queries_of_the_dashboard_are_valid(tmp_path:
     code, output = promtool("check", "config", tmp_path / "prometheus.yml")
     assert code == 0, output
     assert f"{len(records)} rules found" in output
-    assert f"{len(alert_rules())} rules found" in output
+    assert f"{len(read_yaml('rules.yml')['groups'][0]['rules'])} rules found" in output

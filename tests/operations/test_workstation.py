@@ -49,11 +49,13 @@ HAVE_THEIR_OWN_TESTS = {
     *("logs", "service upgrade", "certificate status", "certificate renew"),  # these too
     *("outbox list", "outbox retry", "outbox delete"),  # these need a wrapped service
     *("cell reconfigure", "keys refresh"),  # these need `pbft` or `rebft`
+    *("server reload", "witness reload"),
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
     "keys proxy revoke",
 }
 ALTERNATIVES = {
     "cell up": "spare deploy",
+    "cell apply": "spare deploy",
     "cell down": "spare deploy --stop",
     "state import FILE": "spare restore",
     "service import --sql FILE": "--to",

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from agreement.identifiers import MemberId
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import Handover, SignedHandover
 from replica_manager.byzantine.reports import Members, Report
@@ -19,6 +20,7 @@ from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 from replica_manager.protocol.health import SERVES, Condition, Effect, Kind
+from replica_manager.protocol.maintenance import in_maintenance
 
 ValueT = TypeVar("ValueT", bound=Hashable)
 AnswerT = TypeVar("AnswerT")
@@ -29,6 +31,7 @@ _ABSENCES = {
     "wrong clock": "has a wrong clock, so it cannot vote",
     "unconfirmed": "is not confirmed to keep up",
 }
+_NEVER_PLANNED = (DISAGREES, "wrong clock")
 ERROR_LENGTH_MAX = 300
 
 
@@ -111,9 +114,13 @@ def judge(
     sound = [one for one in weights if states[one] in (*SERVES, "unknown")]
     liveness = _faults_for_liveness(members, sound)
     safety = max(0, members.f - sum(states[server] == DISAGREES for server in weights))
+    claims = list(_claims(members, reports))
+    # Maintenance that `f + 1` servers confirm explains an absence, but no lie and no wrong clock.
+    planned = [one for one in states if in_maintenance(MemberId.server(one)) in claims]
+    unexplained = {one: state for one, state in states.items() if one not in planned or state in _NEVER_PLANNED}
     conditions = [
-        *_missing(members, states, objections),
-        *_claims(members, reports),
+        *_missing(members, unexplained, objections),
+        *claims,
         *_pending_changes(config, members),
     ]
     if sum(one.state in SERVES for one in witnesses) >= needed:

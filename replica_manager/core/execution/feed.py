@@ -209,6 +209,13 @@ class Feed:
         self.is_expecting = False
         """Whether the position is known of the snapshot that this fresh domain will load."""
 
+    def reconfigure(self, settings: FeedSettings) -> None:
+        """Use other limits for refreshes. The server's turn keeps its place within the interval (M8)."""
+        new, old = settings.refresh_updates_max, self._settings.refresh_updates_max
+        self._refresh_updates = max(1, self._refresh_updates * new // old)
+        self._first_refresh_updates = max(1, self._first_refresh_updates * new // old)
+        self._settings = settings
+
     # -- reports from the domain and the hypervisor ------------------------------------------------------------
 
     def on_linked(self, cursor: int, delivered: int | None) -> None:

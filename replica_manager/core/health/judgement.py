@@ -5,8 +5,9 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from agreement.identifiers import MemberId
-from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
+from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import member_name
+from replica_manager.protocol.maintenance import in_maintenance
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -56,6 +57,10 @@ class Facts:
     """Whether requests have waited, or the intake has been full, for `unanswered_ms` without any reply."""
     is_intake_full: bool = False
     is_intake_paused: bool = False
+    maintenance: frozenset[MemberId] = frozenset()
+    """The members that are away for planned work, perhaps including this server."""
+    is_stopping: bool = False
+    """Whether this server refuses new requests because it is about to stop."""
 
     version: int = NEWEST_VERSION
     version_max: int = NEWEST_VERSION
@@ -78,6 +83,7 @@ def judge(facts: Facts) -> Health:
         return Health(facts.member_state.value, 0, unapplied + warnings)
     network = _Network(facts)
     gaps = unapplied + tuple(Condition(Effect.DEGRADED, *one) for one in _gaps(facts, network))
+    gaps += tuple(map(in_maintenance, sorted(facts.maintenance)))
     if facts.is_starting and not facts.has_left:
         return Health("starting", 0, gaps + warnings)
     stops = tuple(Condition(Effect.NOT_SERVING, *one) for one in _stops(facts, network))
@@ -85,6 +91,16 @@ def judge(facts: Facts) -> Health:
         return Health("not_serving", 0, stops + gaps + warnings)
     tolerated = min(_tolerated_by_agreement(facts, network), _tolerated_by_domains(facts, network))
     return Health("degraded" if gaps else "serving", tolerated, gaps + warnings)
+
+
+def is_back(facts: Facts) -> bool:
+    """Return whether a server that was away serves again, and no other server still stands in for it."""
+    return judge(facts).state in SERVES and not any(_stands_in(facts, server) for server in facts.lacking)
+
+
+def _stands_in(facts: Facts, server: int) -> bool:
+    """Whether a server lacks a passive replica only because it has activated it, as after another one's departure."""
+    return facts.clean_domains.get(server, 0) >= len(facts.mode.first_roles)
 
 
 class _Network:
@@ -136,18 +152,24 @@ def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
         yield Kind.REQUESTS_STALLED, f"requests are waiting at {own}, and none was answered within unanswered_ms"
     if facts.is_intake_paused:
         yield Kind.INTAKE_PAUSED, f"{own} refuses requests: a command has paused its intake"
+    if facts.is_stopping:
+        yield Kind.STOPPING, f"{own} refuses requests: it is stopping"
 
 
 def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
+    """Yield what the cell lacks, apart from what the maintenance of its members explains (Q4)."""
+    planned = facts.maintenance
     for member in [*map(MemberId.server, range(facts.mode.server_count)), *network.witnesses]:
-        if member not in network.present:
+        if member not in network.present and member not in planned:
             kind = Kind.SERVER_MISSING if member.is_server else Kind.WITNESS_MISSING
             yield kind, f"{member_name(member)} {_absence(facts, member)}"
     for one, other in combinations(network.present, 2):
-        if not network.is_linked(one, other):
+        if not network.is_linked(one, other) and planned.isdisjoint((one, other)):
             yield Kind.LINK_MISSING, f"{member_name(other)} has no link to {member_name(one)}"
     role = "passive" if facts.mode.has_passive_replicas else "active"
     for server in facts.servers:
+        if _stands_in(facts, server) and any(member.is_server for member in planned):
+            continue
         if server in facts.lacking:
             yield Kind.REPLICA_MISSING, f"server {server} has no clean {role} replica"
         elif facts.clean_domains.get(server, 0) < len(facts.mode.first_roles):

@@ -73,6 +73,10 @@ class FreshNeed:
         self.fresh: FreshDomain | None = None
         """The domain that is booting or loading a snapshot."""
 
+    def reconfigure(self, settings: RepairSettings) -> None:
+        """Use these settings from now on."""
+        self._settings = settings
+
     @property
     def is_there(self) -> bool:
         """Whether the server needs another fresh domain."""

@@ -85,6 +85,10 @@ class ProactiveRecovery:
         self.asked: dict[int, int | None] = {}
         """Operator commands received here: token → number of the recovery; 0: refused; None: not delivered yet."""
 
+    def reconfigure(self, settings: RecoverySettings) -> None:
+        """Use another schedule. The time and the updates since the last recovery count towards it."""
+        self._settings = settings
+
     @property
     def is_unhurried(self) -> bool:
         """Whether a recovery or roll-out step is in progress that replaces no missing or suspected replica."""

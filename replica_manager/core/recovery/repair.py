@@ -101,6 +101,10 @@ class Booting:
         self._backoff_ms = BACKOFF_MS_MIN
         self._not_before_ms = 0
 
+    def reconfigure(self, settings: RepairSettings) -> None:
+        """Use these settings for the domains that boot from now on."""
+        self._settings = settings
+
     def on_success(self) -> None:
         """Reset the backoff, because a fresh domain has loaded its snapshot."""
         self._backoff_ms = BACKOFF_MS_MIN

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from agreement.identifiers import MemberId
 from replica_manager.admin.logs.collected_file import CollectedFile
 from replica_manager.admin.logs.collector import POLL_S
 from replica_manager.admin.pki.errors import KeysError
@@ -97,6 +98,8 @@ class Supervisor:
         """Watched members whose process has exited."""
         self._delays: dict[Member, RestartDelay] = {}
         self._starting: dict[Member, asyncio.TimerHandle] = {}
+        self._marks: dict[MemberId, int] = {}
+        """The time of each member's last mark of a planned stop."""
         self._publish = published_addresses(config)
         self._stopping = asyncio.Event()
         self.look_count = 0
@@ -154,12 +157,28 @@ class Supervisor:
         if self._records.is_held(*member):
             self._report("member_ended", {**data, "text": f"{record.name} exited at the operator's request"})
             return
+        if self._was_planned(record):
+            self._report("member_ended", {**data, "text": f"{record.name} has stopped as planned, and starts again"})
+            self._start_in(member, 0)
+            return
         delay = self._delay(member)
         delay_s = delay.on_ended(time.monotonic())
         self._report("member_ended", {**data, "restart_in_s": delay_s})
         if delay.soon_ends >= SOON_ENDS_MAX:
             self._report("member_keeps_ending", {"member": record.name, "times": delay.soon_ends, "log": record.log})
         self._start_in(member, delay_s)
+
+    def _was_planned(self, record: ProcessRecord) -> bool:
+        """A process that exits before it has removed the mark of its predecessor must not be restarted at once."""
+        if record.kind == "proxy":
+            return False
+        member = (MemberId.server if record.kind == "server" else MemberId.witness)(record.member)
+        try:
+            stamp = self._paths.maintenance_mark(member).stat().st_mtime_ns
+        except OSError:
+            return False
+        former, self._marks[member] = self._marks.get(member), stamp
+        return stamp != former
 
     def _start_in(self, member: Member, delay_s: float) -> None:
         self._starting[member] = asyncio.get_running_loop().call_later(delay_s, self._start, member)

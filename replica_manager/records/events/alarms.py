@@ -66,6 +66,7 @@ RULES: Sequence[AlarmRule] = (
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
     AlarmRule("server_left", "membership_changed", lambda data: data.get("left_server") is not None),
+    AlarmRule("maintenance_overdue", "maintenance_overdue"),
     AlarmRule("server_rejoins", "rejoining"),
     AlarmRule("server_lags", "server_lags"),
     AlarmRule("memory_lost", "memory_lost"),
@@ -119,6 +120,8 @@ _BY_EVENT = {rule.event: [one for one in RULES if one.event == rule.event] for r
 
 def alarm_of(event: str, data: Data) -> str | None:
     """Return the alarm that an event raises, or `None`."""
+    if "planned" in data:
+        return None
     return next((rule.kind for rule in _BY_EVENT.get(event, ()) if rule.applies(data)), None)
 
 

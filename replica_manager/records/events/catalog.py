@@ -28,6 +28,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("degraded", "The cell tolerates fewer faults than configured."),
         Entry("below_threshold", "No request is answered, because too few domains can vote."),
         Entry("not_serving", "No request is answered, although enough domains can vote."),
+        Entry("settings_reloaded", "A member has applied the cell file while it runs.", "settings"),
+        Entry("reload_refused", "The cell file is invalid or needs a restart; the former settings stay.", "reason"),
         Entry("internal_error", "An invariant is broken; the process exits."),
         Entry("member_replaced", "This member's key is revoked; the process exits.", "hint"),
         Entry("program_too_old", "This release is too old for the cell; the process exits."),
@@ -35,6 +37,12 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
     "Members": (
         Entry("standing_changed", "A server began to serve, to restart or to join.", "standing"),
         Entry("leaving removed rejoining", "This server is leaving, was removed, or rejoins."),
+        Entry(
+            "maintenance_began maintenance_ended maintenance_overdue",
+            "A member announced a planned stop, is back, or is not back in time. Events that are an expected part of "
+            "its absence have the field `planned`, and raise no alarm.",
+            "member",
+        ),
         Entry("server_leaves", "A server leaves because none of its domains can vote."),
         Entry("memory_lost", "A member started without a complete log.", "reason"),
         Entry("learner_gave_up", "A joining server starts over.", "reason"),

@@ -76,6 +76,8 @@ class EventLog:
         self._count, self._is_replaying = count, is_replaying
         self.mark: Callable[[str, dict[str, Any]], str] | None = None
         """During a drill: returns its id for an event that it has caused, and otherwise an empty string."""
+        self.is_planned: Callable[[str, dict[str, Any]], bool] | None = None
+        """Returns whether an event is an expected part of planned work; see `planned`."""
 
     @property
     def newest_id(self) -> int:
@@ -89,6 +91,8 @@ class EventLog:
         """
         if self.mark is not None and (drill := self.mark(kind, data)):
             data = {**data, "drill": drill, "text": f"drill: {data.get('text') or _describe(kind, plain(data))}"}
+        if self.is_planned is not None and self.is_planned(kind, data):
+            data = {**data, "planned": True}
         if self._count is not None:
             self._count(kind, data)
         now_us = self._clock_us()

@@ -45,7 +45,7 @@ def severity_of(kind: str, data: Mapping[str, Any]) -> Severity:
     """Return the severity of an event. An unknown kind is `info`, or `warning` if it names a failure."""
     if alarm := alarm_of(kind, data):
         return "error" if alarm in _ERROR_ALARMS else "warning"
-    if kind in _WARNINGS or kind.endswith(("_failed", "_refused")):
+    if "planned" not in data and (kind in _WARNINGS or kind.endswith(("_failed", "_refused"))):
         return "warning"
     return "debug" if kind in STEP_KINDS or _is_step(kind, data) else "info"
 

@@ -30,6 +30,8 @@ SENTENCES: Mapping[str, str] = {
     "member_started": "{member} was started as process {pid}",
     "member_start_failed": "{member} could not be started: {reason}",
     "state_changed": "the cell is {state} (it was {was})",
+    "settings_reloaded": "reloaded the cell file[: {settings}]",
+    "reload_refused": "the cell file was not reloaded: {reason}",
     "internal_error": "internal error: {reason}[ ({where})]",
     "program_too_old": "this release is too old for the cell: {reason}",
     **dict.fromkeys(("degraded", "below_threshold", "not_serving", "member_replaced"), _OWN_TEXT),
@@ -38,6 +40,9 @@ SENTENCES: Mapping[str, str] = {
     "leaving": "this server is leaving the cell: {reason}",
     "removed": "this server was removed from the cell in configuration {configuration}",
     "rejoining": "this server rejoins the cell: {reason}",
+    "maintenance_began": "the maintenance of {member} began",
+    "maintenance_ended": "the maintenance of {member} ended",
+    "maintenance_overdue": "{member} is not back from maintenance in time",
     "server_leaves": "this server leaves the cell: {reason}",
     "memory_lost": "this member started without a complete log: {reason}",
     "learner_gave_up": "this server begins to join again: {reason}",
@@ -257,7 +262,8 @@ def event_text(kind: str, data: Mapping[str, Any], recorded: str) -> str:
         sentence = _FORMATTER.vformat(_OPTIONAL.sub(optional, _template(kind, data, recorded)), (), fields)
     except KeyError:
         return without_error_codes(recorded)
-    return ("drill: " if "drill" in data else "") + without_error_codes(sentence)
+    prefix = "drill: " if "drill" in data else "maintenance: " if "planned" in data else ""
+    return prefix + without_error_codes(sentence)
 
 
 def _template(kind: str, data: Mapping[str, Any], recorded: str) -> str:

@@ -30,6 +30,7 @@ from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
+from replica_manager.server.reloading import Reloader
 from replica_manager.system.clock import monotonic_ms
 
 PIECE_BYTES = 1024 * 1024
@@ -38,11 +39,17 @@ Parameters = Mapping[str, Any]
 
 
 async def open_endpoints(
-    config: Config, server: ByzantineServer, lifecycle: Lifecycle, stack: contextlib.AsyncExitStack
+    config: Config,
+    server: ByzantineServer,
+    lifecycle: Lifecycle,
+    stack: contextlib.AsyncExitStack,
+    reloader: Reloader | None = None,
 ) -> None:
     """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
     own, source = MemberId.server(server.id), StatusSource(server)
     methods = Methods(server, source, lifecycle)
+    reloader = reloader or Reloader(config, own)
+    reloader.follow(source.backups.configure, stack)
 
     handlers: dict[str, Handler] = {
         **{name: getattr(methods, name) for name in Methods.NAMES},
@@ -52,6 +59,7 @@ async def open_endpoints(
         "events": events_handler(server.events),
         "read_log": read_log_handler(CellPaths.of(config), own),
         "note_backup": source.backups.note,
+        "reload": reloader.reload,
         "set_aside": server.booting.list_all,
         "prune": server.booting.prune,
     }

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-import signal
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +23,6 @@ from replica_manager.config.signing_files import read_membership, read_trust
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
-from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.state_files.fitting import ImportedState
@@ -37,7 +35,9 @@ from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.domains.local_domains import ConnectLink, wrapper_connector
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.peers.certificate_watch import watch_certificates
+from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.server.transfer.part_spool import DirectorySpool
@@ -45,12 +45,14 @@ from replica_manager.system.clock import SystemClock, monotonic_ms
 from replica_manager.system.event_loop import end_on_failure, from_any_thread
 from replica_manager.system.random_bytes import RandomBytes
 from replica_manager.system.service_manager import ServiceManager
-from replica_manager.system.signals import end_signals
+from replica_manager.system.signals import handle_member_signals
 
 if TYPE_CHECKING:
     from replica_manager.server.transfer.state_import import StateImport
 
 OBSERVE_INTERVAL_S = 1.0
+NOTICE_S = 0.2
+"""How long a stopping server votes under another leader. The slots that count on it finish in this time."""
 
 
 async def run_byzantine_server(
@@ -77,6 +79,8 @@ async def run_byzantine_server(
         server = await assembly.open_server(imported, is_born=is_born, accepts_loss=accepts_loss)
         await assembly.start(server)
         server.record("manager_stopping", reason=await assembly.lifecycle.wait())
+    if not assembly.lifecycle.has_failed:
+        assembly.maintenance.leave_mark()
     return 1 if assembly.lifecycle.has_failed else 0
 
 
@@ -88,11 +92,15 @@ class _Assembly:
         stack.enter_context(ServiceManager().reporting(self._status_line))
         self._events = events = EventLog(server_id, self._wall_us, EventFile(self._paths.event_file(server_id)))
         stack.callback(events.close)
-        if config.alarm.command:
-            stack.push_async_callback(AlarmHook(config.alarm, config.cell.name, events).close)
+        own = MemberId.server(server_id)
+        self._reloader, self.maintenance = Reloader(config, own), MaintenanceState(config, own)
+        events.is_planned, self._reloader.record = self.maintenance.explains, events.record
+        self._reloader.deliver_alarms(events, stack)
+        self._reloader.follow(self.maintenance.configure, stack)
         self.lifecycle = Lifecycle(events.record, 0)
-        for number in (signal.SIGINT, *end_signals()):
-            self._loop.add_signal_handler(number, self.lifecycle.stop, f"signal {number.name}")
+        handle_member_signals(
+            stop=self.lifecycle.stop, stop_as_planned=self._stop_as_planned, reload=self._reloader.on_signal
+        )
         end_on_failure(self._loop, self._events.report, self.lifecycle.halt)
 
     async def open_server(
@@ -136,7 +144,9 @@ class _Assembly:
             connect=connect,
             service_watch=watch,
             state_import=state_import,
+            maintenance=self.maintenance,
         )
+        self._reloader.follow(lambda config: core.reconfigure(settings_of(config, is_founder=is_born)), self._stack)
         self._stack.callback(server.worker.close)
         self.lifecycle.on_halt.append(server.halt)
         if self.lifecycle.has_failed:  # while the state file was verified
@@ -155,7 +165,7 @@ class _Assembly:
         config = self._config
         await server.domains.open()
         self._stack.push_async_callback(server.domains.close)
-        await open_endpoints(config, server, self.lifecycle, self._stack)
+        await open_endpoints(config, server, self.lifecycle, self._stack, self._reloader)
         self._stack.callback(server.halt)
         server.begin()
         await Ports(config, self._id, server.links, self.lifecycle, server.record).open(self._stack)
@@ -163,6 +173,27 @@ class _Assembly:
         self.lifecycle.spawn(
             watch_certificates(member_files(self._paths.keys, MemberId.server(self._id)), self._events.report)
         )
+
+    def _stop_as_planned(self, reason: str) -> None:
+        server = self._server
+        if server is None or not server.is_running or self.lifecycle.is_over:
+            self.lifecycle.stop(reason)
+        elif self.lifecycle.begin_stopping(reason):
+            self.lifecycle.spawn(self._hand_over(server, reason))
+
+    async def _hand_over(self, server: ByzantineServer, reason: str) -> None:
+        """Announce the stop, and go on voting until another server leads. Clients send each request to all servers."""
+        self.maintenance.announce()
+        server.core.begin_stop(monotonic_ms())
+        server.touch()
+        deadline_ms = monotonic_ms() + self._config.timeouts.election_ms
+        while monotonic_ms() < deadline_ms:
+            status = server.core.status()
+            if status.has_view_begun and status.leader != self._id:
+                break
+            await asyncio.sleep(NOTICE_S / 10)
+        await asyncio.sleep(NOTICE_S)
+        self.lifecycle.stop(reason)
 
     async def _connector(
         self, membership: Membership, watch: ServiceWatch, log: ServerLog, imported: ImportedState | None

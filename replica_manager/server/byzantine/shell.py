@@ -2,9 +2,10 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
+from agreement.identifiers import MemberId
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import AskVotes, Handover, LastVotes
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
@@ -18,6 +19,7 @@ from replica_manager.config.schema import Config
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.hypervisor.interface import Hypervisor, HypervisorError
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.reasons import BOOT_FAILED_PREFIX
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.byzantine.booting import Booting
@@ -26,6 +28,7 @@ from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink, LocalDomains
 from replica_manager.server.domains.service_watch import UNAPPLIED_FILE, ServiceWatch
 from replica_manager.server.intake_pause import IntakePause
+from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
@@ -58,6 +61,7 @@ class ByzantineServer:
         connect: ConnectLink,
         service_watch: ServiceWatch,
         state_import: "StateImport | None",
+        maintenance: MaintenanceState,
     ) -> None:
         """Claim the storage directories and start the log's worker. Nothing else happens before `begin`.
 
@@ -67,6 +71,10 @@ class ByzantineServer:
         self.config, self.core, self.log, self.keys, self.events, self.audit = config, core, log, keys, events, audit
         self.id = core.own
         self.links = Links(self.id, core.epochs, keys.signer, self, self.record)
+        self.maintenance = maintenance
+        maintenance.attach(self.record, self._linked_peers, self._post)
+        self.following: Collection[int] = ()
+        """The servers that have recently kept up. Only these may begin maintenance (Q5)."""
         self._connect, self.service_watch, self.state_import = connect, service_watch, state_import
         unapplied = CellPaths.of(config).state("server", self.id) / UNAPPLIED_FILE
         boot_s = config.timeouts.boot_ms / 1000
@@ -103,6 +111,14 @@ class ByzantineServer:
         self.audit.note(kind, data)
         self.events.record(kind, **data)
 
+    def _linked_peers(self) -> list[tuple[MemberId, bool]]:
+        linked = filter(self.links.is_up, self.core.membership.weights)
+        return [(MemberId.server(server), not self.links.is_of_version_1(server)) for server in linked]
+
+    def _post(self, member: MemberId, message: Maintenance) -> None:
+        self.links.send(client_name_of(member.number), message)
+        self.touch()
+
     # -- inputs ------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
@@ -117,6 +133,8 @@ class ByzantineServer:
 
     def on_peer_message(self, server: int, message: PeerMessage) -> None:
         """See `LinkHandler`."""
+        if isinstance(message, Maintenance) and (server in self.following or not message.is_on):
+            self.maintenance.on_message(MemberId.server(server), message)
         self.core.receive(server, message, monotonic_ms())
 
     def on_client_message(self, client: str, message: ToServer) -> None:

@@ -16,12 +16,13 @@ from replica_manager.byzantine import reports
 from replica_manager.byzantine.output import CoreStatus, DomainStatus
 from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
-from replica_manager.protocol.health import UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
+from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.maintenance import in_maintenance
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
-from replica_manager.server.control.state_watch import StateWatch
+from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.system.clock import SystemClock
 from replica_manager.system.release import release
@@ -43,6 +44,9 @@ class StatusSource:
         """The epoch and the stable slot at each recent look."""
         self._awaited: deque[int | None] = deque(maxlen=LOOKS_KEPT)
         """At each recent look, the executed slot if requests were waiting."""
+        self._followed: deque[list[int]] = deque(maxlen=BELOW_LOOKS - 1)
+        """The servers that kept up, at each of the looks that are too recent to have raised an alarm."""
+        self._serving_looks = 0
         self.clock = ClockMonitor(server.config, self._own, SystemClock().wall_us, server.record)
         self.backups = BackupMark(server.config, server.id)
 
@@ -53,7 +57,17 @@ class StatusSource:
         self._positions.append((status.epoch, status.stable_slot))
         self._awaited.append(status.executed_slot if is_waiting else None)
         self.clock.look(status.time_us)
+        self._followed.append(self._following(status))
+        self._server.following = set().union(*self._followed)
+        self._server.maintenance.look(lambda: self._is_back(status))
         self._watch.note(self)
+
+    def _is_back(self, status: CoreStatus) -> bool:
+        """Wait a little for the links to all peers, so that this server hears the announcement of the next one."""
+        is_serving = self.state in SERVES and status.executed_slot >= status.stable_slot
+        self._serving_looks = self._serving_looks + 1 if is_serving else 0
+        has_all = len(self._followed[-1]) == len(self._core.membership.weights)
+        return self._serving_looks >= (1 if has_all else LOOKS_KEPT)
 
     @property
     def state(self) -> str:
@@ -96,10 +110,11 @@ class StatusSource:
             return Health("learning" if status.recovery.reason else "starting")
         if stops := tuple(Condition(Effect.NOT_SERVING, *one) for one in self._stops(status, following)):
             return Health("not_serving", 0, stops)
-        missing = tuple(
+        planned = sorted(one for one in self._server.maintenance.members if one.number in membership.weights)
+        missing = tuple(map(in_maintenance, planned)) + tuple(
             Condition(Effect.DEGRADED, Kind.SERVER_MISSING, f"server {server} is silent or far behind")
             for server in membership.weights
-            if server not in following
+            if server not in following and MemberId.server(server) not in planned
         )
         # A server with a wrong clock executes what the others decide, but refuses to vote for it.
         mistimed = [server for server in following if server in status.wrong_clocks]
@@ -153,6 +168,7 @@ class StatusSource:
             "cell": config.cell.name,
             "release": release(),
             **self.health.report(),
+            **server.maintenance.report(),
             "members": msgspec.to_builtins(reports.Members(*members, clients)),  # type: ignore[arg-type]
             "mode": mode,
             "f": membership.f,

@@ -30,7 +30,9 @@ from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.server.reloading import Reloader
 from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.stopping import leave_on_request
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import OffsetClock
@@ -51,16 +53,17 @@ async def open_endpoints(
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
     audit: AuditLog,
+    reloader: Reloader | None = None,
 ) -> None:
     """Open the endpoints of `server` and start its periodic jobs and the check of its clock.
 
     `stack` closes the endpoints.
     """
     server_id = server.core.settings.server
+    reloader = reloader or Reloader(config, MemberId.server(server_id))
 
     def leave() -> None:
-        lifecycle.begin_leaving()
-        server.leave_cell()
+        leave_on_request(server, lifecycle, reloader.config.timeouts)
 
     clocks = server.clocks
     exchange = ClockExchange(clocks, server, config.cell.max_clock_skew_ms)
@@ -68,6 +71,7 @@ async def open_endpoints(
     drills = _drill_commands(config, server, lifecycle)
     drill_report = None if drills is None else drills.report
     handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report)
+    reloader.follow(handlers.backups.configure, stack)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
     control = start_management(
@@ -79,6 +83,7 @@ async def open_endpoints(
         | image_handlers(config, server_id)
         | {
             "accept_clock": exchange.accept,
+            "reload": reloader.reload,
             "run_command": service.run_command,
             "outbox": service.outbox,
             "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
@@ -137,7 +142,7 @@ class ServerHandlers:
         self._config, self._server, self._storage = config, server, storage
         self._transport, self._stop, self._clocks = transport, stop, clocks
         self._own = MemberId.server(server.core.settings.server)
-        self._backups = BackupMark(config, self._own.number)
+        self.backups = BackupMark(config, self._own.number)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
 
     def by_name(self) -> dict[str, Handler]:
@@ -149,7 +154,7 @@ class ServerHandlers:
             "dispute": self.disputes,
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
-            "note_backup": self._backups.note,
+            "note_backup": self.backups.note,
             "send_state": self._server.exports.send,
             **self._server.pause.handlers(),
             "stop": self.stop,
@@ -166,6 +171,7 @@ class ServerHandlers:
             "release": release(),
             "cell": self._config.cell.name,
             **server.health.report(),
+            **server.maintenance.report(),
             "leader": None if node.leader is None else str(node.leader),
             "is_leader": node.is_leader,
             "configuration": node.configuration.number,
@@ -189,7 +195,7 @@ class ServerHandlers:
             "uptime_s": round(time.monotonic() - server.started_s, 1),
             **server.tally.report(),
             **member_report(self._config, self._own, self._transport.is_up, server.driver.counters.write_ms),
-            **self._backups.report(),
+            **self.backups.report(),
         }
 
     def _version(self) -> dict[str, Any]:

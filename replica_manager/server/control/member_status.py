@@ -24,6 +24,10 @@ class BackupMark:
 
     def __init__(self, config: Config, server: int) -> None:
         self._file = CellPaths.of(config).state("server", server) / "last-backup"
+        self.configure(config)
+
+    def configure(self, config: Config) -> None:
+        """Apply a reloaded cell file."""
         self._interval_s = config.backup.interval_s if config.backup.directory else 0
 
     def report(self) -> dict[str, Any]:

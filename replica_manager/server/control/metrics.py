@@ -89,6 +89,7 @@ _SERVER_MEASURES = (
     _Measure("spare_roll_out_under_way", "Whether an image roll-out is in progress.", ("rolling", "under_way")),
     _Measure("spare_roll_out_goes_back", "Whether a halted roll-out is rolling back.", ("rolling", "goes_back")),
     _Measure("spare_state_format", "Format in which domains send their snapshots.", ("state_format",)),
+    _Measure("spare_planned_start", "Whether this process followed a planned stop.", ("is_planned_start",)),
     _Measure("spare_manager_cpu_seconds", "CPU time of the replica manager.", ("cpu_seconds",), True),
     _Measure("spare_manager_resident_bytes", "Resident memory of the replica manager.", ("rss_bytes",)),
     _Measure("spare_convictions", "Domains proven faulty, drills included.", ("incidents", "convictions"), True),
@@ -222,6 +223,11 @@ def _of_every_member(status: Mapping[str, Any]) -> Iterator[Metric]:
     for alarm, age_s in status.get("alarm_ages_s", {}).items():
         ages.add_metric((alarm,), age_s)
     yield ages
+    text = "1 for each member that this one knows to be away for planned work."
+    planned = GaugeMetricFamily("spare_maintenance", text, labels=("member",))
+    for absent in status.get("maintenance", ()):
+        planned.add_metric((absent,), 1)
+    yield planned
 
 
 def _tallies(status: Mapping[str, Any]) -> Iterator[Metric]:

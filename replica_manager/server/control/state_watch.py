@@ -8,6 +8,7 @@ from replica_manager.protocol.health import Condition, Effect, Health, Kind
 BELOW_LOOKS = 4
 """Consecutive checks before an alarm. The brief gap between a fault and the following promotion must not raise one."""
 _BELOW_THRESHOLD = (Kind.TOO_FEW_DOMAINS, Kind.NO_QUORUM)
+_PLANNED = {Kind.INTAKE_PAUSED, Kind.STOPPING, Kind.MAINTENANCE}
 
 
 class Watched(Protocol):
@@ -41,7 +42,7 @@ class StateWatch:
             self._state = health.state
         self._note_outage(health)
         gaps = health.with_effect(Effect.DEGRADED) if health.state == "degraded" else []
-        self._looks = {one: self._looks.get(one, 0) + 1 for one in gaps}
+        self._looks = {one: self._looks.get(one, 0) + 1 for one in gaps if one.kind not in _PLANNED}
         if BELOW_LOOKS in self._looks.values():
             tolerated = health.faults_tolerated_now
             data = _describe(f"degraded, faults tolerated now: {tolerated}", gaps)
@@ -49,7 +50,7 @@ class StateWatch:
 
     def _note_outage(self, health: Health) -> None:
         stops = health.with_effect(Effect.NOT_SERVING)
-        if health.state != "not_serving" or [one.kind for one in stops] == [Kind.INTAKE_PAUSED]:
+        if health.state != "not_serving" or (stops and {one.kind for one in stops} <= _PLANNED):
             self._stopped_looks = 0
             self._told.clear()
             return

@@ -12,6 +12,7 @@ from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
     Links,
+    Maintenance,
     ManagerMessage,
     Overloaded,
     Part,
@@ -52,6 +53,7 @@ class PeerMessaging:
         monitor: HealthMonitor,
         *,
         on_clock_reading: Callable[[MemberId, ClockReading], None],
+        on_maintenance: Callable[[MemberId, Maintenance], None],
         receive: Callable[[MemberId, Message], None],
         record: Callable[..., None],
         touch: Callable[[], None],
@@ -59,7 +61,7 @@ class PeerMessaging:
         """`receive` passes a message to agreement; `record` logs an event; `touch` schedules a flush of the core."""
         self._core, self._channel, self._monitor = core, channel, monitor
         self._receive, self._record, self._touch = receive, record, touch
-        self._on_clock_reading = on_clock_reading
+        self._on_clock_reading, self._on_maintenance = on_clock_reading, on_maintenance
         self._sent_positions: dict[int, Position] = {}
         self.vote_count = 0
 
@@ -78,6 +80,8 @@ class PeerMessaging:
                     self._monitor.on_links(member, message)
                 elif isinstance(message, ClockReading):
                     self._on_clock_reading(member, message)
+                elif isinstance(message, Maintenance):
+                    self._on_maintenance(member, message)
                 elif not isinstance(message, MANAGER_MESSAGES):
                     self._receive(member, message)
                 elif member.is_server:

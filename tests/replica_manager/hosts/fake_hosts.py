@@ -52,6 +52,7 @@ class FakeHosts:
         self.text, self.build, self.image = text, "1", IMAGE
         self.hosts = {one.host: FRESH for one in (*self.config.server, *self.config.witness)}
         self.log: list[str] = []
+        self.can_reload = True
 
     @property
     def config(self) -> Config:
@@ -73,6 +74,7 @@ class FakeHosts:
         has_quorum = 2 * len(up) > count or not self.config.witness
         return {
             "state": "serving" if len(up) == count else "degraded" if has_quorum else "returning",
+            **({"maintenance": []} if self.can_reload else {}),
             "is_leader": name == "server-0",
             "images": {str(one.id): IMAGE for one in servers},
             "servers": [{"server": one.id, "live": f"server-{one.id}" in up} for one in servers],
@@ -125,6 +127,9 @@ class FakeHosts:
             yield self.stop(turn.host, turn.member)
             yield self._start(turn.host, turn.member, "restart")
         for name, work in plan.hosts.items():
+            for member in work.reload:
+                self.log.append(f"reload {member}")
+                yield self.change_member(name, member, cell_text=self.hosts[name].cell_text)
             if work.unmark:
                 yield self.change(name, bootstrap_mark=None)
 

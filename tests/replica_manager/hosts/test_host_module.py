@@ -56,7 +56,7 @@ def test_without_witnesses_a_restarting_server_is_not_fenced(
     cell.ok("cell", "up")
     process = cell.record("server 0")
 
-    def stop(*_: object) -> None:
+    def stop(*_: object, **__: object) -> None:
         if process.is_alive:
             cell.kill("server 0", number=signal.SIGTERM)
         cell.wait("the exit", lambda: not process.is_alive)

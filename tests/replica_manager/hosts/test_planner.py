@@ -66,7 +66,8 @@ def test_members_with_current_files_but_an_old_configuration_restart() -> None:
     ("text", "restarts"),
     [
         ("# a comment\n" + TEXT, []),
-        (TEXT + 'ssh = "admin@c"\n[backup]\ndirectory = "/backup"\n', []),
+        (TEXT + 'ssh = "admin@c"\n[backup]\nkeep_last = 9\n', []),
+        (TEXT + '[backup]\ndirectory = "/backup"\n', ["reload server-0", "reload server-1", "reload witness-0"]),
         (TEXT.replace("b:7700", "b:80"), ["restart server-1"]),
         (CHANGED, IN_TURN),
     ],
@@ -77,6 +78,20 @@ def test_only_the_members_that_read_a_changed_key_restart(text: str, restarts: l
     cell.deploy()
     assert cell.log == restarts
     assert {host.cell_text for host in cell.hosts.values()} == {text}
+
+
+@pytest.mark.parametrize("count", range(6))
+@pytest.mark.parametrize(("can_reload", "verb"), [(True, "reload"), (False, "restart")])
+def test_a_setting_that_needs_no_restart_is_reloaded_once_if_the_release_can(
+    count: int, can_reload: bool, verb: str
+) -> None:
+    cell = deployed()
+    cell.text, cell.can_reload = TEXT + "[recovery]\ninterval_s = 60\n", can_reload
+    assert any(f"{verb} server 0 (recovery.interval_s)" in step for step in cell.plan().steps)
+    list(itertools.islice(cell.steps(), count))
+    cell.deploy()
+    assert {line for line in cell.log if not line.startswith("start")} <= {f"{verb} {one}" for one in cell.running()}
+    assert (len(cell.log), cell.plan().steps) == (3, [])
 
 
 def test_a_new_image_is_copied_but_not_rolled_out() -> None:

@@ -97,7 +97,7 @@ def test_a_broken_invariant_ends_the_server_also_while_it_boots(
     assert domain_processes(tmp_path) == []
 
 
-@pytest.fixture(params=[signal.SIGTERM, signal.SIGHUP])
+@pytest.fixture(params=[signal.SIGTERM, signal.SIGINT])
 def interrupting(request: pytest.FixtureRequest) -> Iterator[signal.Signals]:
     """A signal as commands of `spare` have it until a server takes it over."""
 

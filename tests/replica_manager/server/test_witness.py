@@ -193,7 +193,7 @@ sys.exit(asyncio.run(run_witness(config, 0, lambda kind, data: print(kind, flush
 """
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_witness_process_ends_in_good_order_when_it_is_told_to(tmp_path: Path, number: signal.Signals) -> None:
     make_keys(tmp_path / "keys")
     config = msgspec.json.encode(make_config(tmp_path), enc_hook=str).decode()

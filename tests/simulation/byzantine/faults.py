@@ -8,6 +8,7 @@ from typing import Any
 
 from agreement.pbft.messages import Commit, Decided, Fetched, NewView, Prepare, PrePrepare, ViewChange
 from replica_manager.byzantine.messages import StateWanted
+from replica_manager.protocol.maintenance import Maintenance
 from tests.simulation.byzantine.cell import Cell
 from tests.simulation.byzantine.clients import FaultyClient
 from tests.simulation.byzantine.intruder import Intruder
@@ -69,6 +70,8 @@ class Faults:
             self._corrupt()
         for name in cell.options.faults:
             getattr(self, "_" + name.replace(" ", "_"))()
+        if cell.options.has_planned_stops:
+            self._planned_stops()
 
     def end(self) -> None:
         """Repair the network and the clocks, and start all servers."""
@@ -220,6 +223,41 @@ class Faults:
 
     def _restart(self) -> None:
         self._sometimes(4, lambda: self._crash([victim := self._victim()], victim))
+
+    def _planned_stops(self) -> None:
+        """The false announcements go on in the second phase, in which the clients must finish all the same."""
+        cell, draw = self._cell, self._draw
+
+        def announce(server: SimulatedServer, receivers: list[int]) -> None:
+            cell.post(server, [(one, Maintenance(is_on=True)) for one in receivers])
+
+        def stop(server: SimulatedServer) -> None:
+            if not self._is_over:
+                server.stop()
+                self._after(draw.random() / 4, server.start)
+
+        def begin() -> None:
+            if (server := self._victim()).is_up:
+                cell.log(f"{server.address} stops as planned")
+                cell.note("planned stop")
+                cell.note("restart")
+                announce(server, server.context.peers)
+                server.core.begin_stop(cell.world.now_ms)
+                server.touch()
+                server.later(draw.randrange(300_000), partial(stop, server))
+
+        def lie(server: SimulatedServer) -> None:
+            if server.is_up:
+                cell.note("false announcement")
+                announce(server, [one for one in server.context.peers if draw.random() < 0.7])
+            if not server.is_retired:
+                cell.world.after(draw.randrange(400_000), partial(lie, server))
+
+        if "restored log" not in self._options.faults:  # that fault decides when its server runs
+            self._sometimes(3, begin)
+        for server in cell.servers.values():
+            if server.mutator is not None:
+                self._after(draw.random(), partial(lie, server))
 
     def _power_cut(self) -> None:
         def cut_all() -> None:

@@ -121,6 +121,8 @@ class Options:
     """The choices for each view, with Twins or the fault `views`."""
     has_short_turns: bool = True
     """Whether every server's turn to replace an outvoted domain comes within the run."""
+    has_planned_stops: bool = False
+    """Whether servers stop as planned, and the faulty ones keep announcing that they will."""
 
     @property
     def timely_bytes(self) -> int:
@@ -211,4 +213,5 @@ def draw_options(seed: int, **steered: Any) -> Options:
     if {"restored log", "intruder"} & set(options.faults):  # Each uses up the fault bound, and needs the operator.
         faults = tuple(one for one in options.faults if one not in ("wipe", "reconfiguration"))
         options = replace(options, adversary="", faults=faults, faults_ms=4000 if "intruder" in faults else 2000)
+    options = replace(options, has_planned_stops=random.Random(f"planned stops {seed}").random() < 0.2)
     return replace(options, **steered)

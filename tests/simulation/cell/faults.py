@@ -126,6 +126,8 @@ class Faults:
             self._try(self._when(), self._break_host)
         for _ in range(options.still_servers):
             self._try(self._when(), self._stand_still)
+        for _ in range(options.planned_stops):
+            self._try(self._when(), self.of_servers.stop_as_planned)
         for _ in range(options.relapses):
             self._try(self._when(), self.of_servers.relapse)
         for index in range(options.power_losses):

@@ -30,6 +30,7 @@ NAMED_EVENTS = (
     "Removed",
     "membership_changed",
     "server_leaves",
+    "planned stop",
     "vote_stalled",
     "vote_diverged",
     "vote_contradicts",

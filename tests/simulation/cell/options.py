@@ -159,6 +159,8 @@ class Options:
     """Correct domains may differ, and can rewind."""
     nondeterministic_shares: tuple[float, ...] = ()
     """For the first clients: the share of their requests that have several results."""
+    planned_stops: int = 0
+    """Servers that are asked to stop, and are started again."""
     mode_name: ModeName = "spare"
     """Not drawn: whoever runs the seed says it."""
     log_bytes_max: int = 256 * 1024 * 1024
@@ -272,7 +274,7 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw what happens in a run. Most cells have unordered reads."""
     drawn, draw = _draw_version_3(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
-    drawn = _draw_clock_jump(seed, drawn)
+    drawn = _draw_planned_stops(seed, _draw_clock_jump(seed, drawn))
     if draw.random() >= READS_SHARE:
         return drawn
     reads = ReadOptions(
@@ -310,6 +312,11 @@ def _draw_clock_jump(seed: int, drawn: Options) -> Options:
     draw = random.Random(f"clock jump {seed}")
     is_jumping = drawn.is_faulty and draw.random() < CLOCK_JUMP_SHARE
     return replace(drawn, clock_jump_us=draw.choice(CLOCK_JUMPS_US)) if is_jumping else drawn
+
+
+def _draw_planned_stops(seed: int, drawn: Options) -> Options:
+    draw = random.Random(f"planned stops {seed}")
+    return replace(drawn, planned_stops=draw.choice((0, 0, 0, 0, 0, 0, 1, 3)))
 
 
 def _draw_version_3(seed: int, drawn: Options) -> Options:

@@ -28,7 +28,7 @@ from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position, StatusMessage
 from replica_manager.protocol.reasons import DISSENT
-from replica_manager.protocol.requests import ReplySink, Submission
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.server.settings import lower_timestamp
 from replica_manager.server.storage.stored_state import (
@@ -107,6 +107,7 @@ class SimulatedServer(SimulatedMember):
     def start(self, wanted: MemberState) -> None:
         """A process starts, as production's `run_server` has it."""
         self.started_us = self.world.now_us
+        self.is_stopping = False
         memory = recall(self.storage, wanted, is_complete=True)
         if memory.objection:
             self.history.event(self.number, "memory lost")
@@ -221,7 +222,12 @@ class SimulatedServer(SimulatedMember):
         self.history.event(self.number, "rejoining")
         self._start_again(MemberState.LEARNING)
 
+    def exit(self) -> None:
+        """End in good order after a planned stop, and start again with the log."""
+        self._start_again(MemberState.RETURNING)
+
     def _start_again(self, member_state: MemberState) -> None:
+        member_state = MemberState.RETURNING if self.is_stopping else member_state
         self.end_life()
         self.storage.sync(self.storage.unsynced_count)
         self.hosted.end()
@@ -324,7 +330,9 @@ class SimulatedServer(SimulatedMember):
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """A client sends a request."""
-        if self.is_serving:
+        if self.is_serving and self.is_stopping:
+            sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
+        elif self.is_serving:
             self.core.submit(sink, submission, self.wall_us, self.world.random.randbytes(16))
             self.touch()
 

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from agreement.changes import ServerLeft
+from replica_manager.core.membership.planned_stop import PlannedStop, Step
 from replica_manager.protocol.member_state import MemberState
 from tests.simulation.cell.budget import Budget
 from tests.simulation.cell.member import SimulatedWitness
@@ -16,6 +18,7 @@ LATE_US = (2_500_000, 4_000_000)
 """Back when they have gone on without it."""
 POWER_BACK_US = (50_000, 2_500_000)
 """From the loss of power to the start of a member."""
+DRAIN_MS, STOP_POLL_US = 1_000, 10_000
 RELAPSE_CHANCE = 0.03
 """Per look, that a server which is joining ends."""
 
@@ -66,6 +69,38 @@ class ServerFaults:
         self._budget.away.add(server.number)
         server.stop(with_domains=False)
         self._start_later(server, self._world.random.randrange(*SOON_US))
+
+    def stop_as_planned(self) -> bool:
+        """A server is asked to stop. That counts as a fault, because the cell tolerates one fewer meanwhile."""
+        if not self._budget.free or not self._budget.free_acceptors:
+            return False
+        server = self._world.random.choice(self._budget.remaining)
+        if server.is_serving:
+            self.planned_stop_of(server)
+        return server.is_serving
+
+    def planned_stop_of(self, server: SimulatedServer) -> None:
+        """This very server drains its clients, leaves if it can, and is started again."""
+        budget, life, crash_ms = self._budget, server.life, self._options.agreement_settings().crash_timeout_ms
+        budget.away.add(server.number)
+        budget.unreachable.add(server.number)
+        server.is_stopping = True
+        server.history.event(server.number, "planned stop")
+        stop = PlannedStop(server.number, server.core.cell, self._world.now_ms, DRAIN_MS, crash_ms)
+
+        def step() -> None:
+            if server.life != life:  # it has left, or has lost power
+                budget.unreachable.discard(server.number)
+                return
+            staying = [peer.number for peer in self._servers if peer.is_up and not peer.is_stopping]
+            found = stop.next_step(self._world.now_ms, is_drained=not server.core.waiting_count, staying=staying)
+            if found is Step.LEAVE:
+                server.propose_change(ServerLeft(server.number, fenced=False))
+            elif found is Step.EXIT:
+                server.exit()
+            self._after(STOP_POLL_US, step)
+
+        step()
 
     def _end(self, server: SimulatedServer) -> None:
         draw = self._world.random

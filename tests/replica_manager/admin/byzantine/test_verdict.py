@@ -102,3 +102,24 @@ def test_the_request_rate_is_one_that_two_servers_reach() -> None:
         readings = {MemberId.server(one): Reading(second, {"delivered": at}) for one, at in enumerate(positions)}
         sample = meter.record(0, readings)
     assert sample.requests_per_s == 10
+
+
+def in_maintenance(report: dict[str, Any], server: int) -> dict[str, Any]:
+    condition = {"effect": "degraded", "kind": "maintenance", "text": f"server {server} is in maintenance"}
+    return {**report, "conditions": [condition]}
+
+
+@pytest.mark.parametrize(("claiming", "kinds"), [((0,), {"server_missing"}), ((0, 1), {"maintenance"})])
+def test_only_confirmed_maintenance_explains_an_absence(
+    config: Config, claiming: tuple[int, ...], kinds: set[str]
+) -> None:
+    answers = {server: report_of(server, (0, 1, 2)) for server in (0, 1, 2)}
+    verdict = judge_answers(config, answers | {one: in_maintenance(answers[one], 3) for one in claiming}, ())[0]
+    assert {one.kind for one in verdict.conditions if one.effect == "degraded"} == kinds
+    assert (verdict.state, verdict.facts["faults_tolerated"]["liveness"]) == ("degraded", 0)
+
+
+def test_maintenance_excuses_no_lie(config: Config) -> None:
+    answers = {server: in_maintenance(report_of(server), 0) for server in range(4)}
+    verdict = judge_answers(config, answers | {0: report_of(0, checkpoint=[30, "00"])}, ())[0]
+    assert any("server 0 disagrees" in one.text for one in verdict.conditions)

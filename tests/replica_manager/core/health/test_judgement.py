@@ -21,6 +21,7 @@ from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.domains.service_watch import ServiceWatch
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
+AWAY = frozenset((S1,))
 
 
 def cell(f: int = 1, name: ModeName = "spare", *, dead: str = "", cut: str = "", **changes: Any) -> Facts:
@@ -98,6 +99,21 @@ TABLE = {
     "stalled": (cell(is_stalled=True), "not_serving", 0, "requests_stalled"),
     "full": (cell(is_stalled=True, is_intake_full=True), "not_serving", 0, "intake_full"),
     "paused": (cell(is_intake_paused=True), "not_serving", 0, "intake_paused"),
+    "stopping": (cell(is_stopping=True, maintenance=frozenset((S0,))), "not_serving", 0, "stopping maintenance"),
+    "maintenance": (cell(dead="s1", servers=(0,), lacking=(0,), maintenance=AWAY), "degraded", 0, "maintenance"),
+    "maintenance and a dead witness": (
+        cell(dead="s1 w0", servers=(0,), maintenance=AWAY), "degraded", 0, "witness_missing maintenance"
+    ),
+    "maintenance and a lost replica": (
+        cell(2, dead="s1", servers=(0, 2), clean_domains={0: 2, 2: 1}, lacking=(2,), maintenance=AWAY),
+        "degraded", 0, "replica_missing maintenance",
+    ),
+    "maintenance and a broken link": (
+        cell(2, dead="s1", cut="s0-w1", servers=(0, 2), maintenance=AWAY), "degraded", 1, "link_missing maintenance"
+    ),
+    "maintenance without a quorum": (
+        cell(dead="s1 w0", maintenance=AWAY), "not_serving", 0, "no_quorum witness_missing maintenance"
+    ),
     "starting": (cell(dead="s1", is_starting=True, leader=None), "starting", 0, "server_missing"),
     "learning": (cell(member_state=MemberState.LEARNING, active_count=0), "learning", 0, ""),
     "version 2": (cell(version=2, version_max=2), "serving", 1, "version_held_back"),
@@ -165,6 +181,9 @@ class Judged:
         ([("stalled", 2), ("held", 2)], "not_serving"),
         ([("stalled", 50), ("too few domains", 9), ("held", 9)], "not_serving below_threshold"),
         ([("alone", 9), ("server left", 9)], "below_threshold degraded"),
+        ([("stopping", 9), ("maintenance", 50), ("whole", 1)], ""),
+        ([("maintenance", 9), ("server left", 9)], "degraded"),
+        ([("maintenance and a dead witness", 9), ("maintenance without a quorum", 9)], "degraded below_threshold"),
         ([("paused", 9), ("version 1", 9), ("starting", 9)], ""),
     ],
 )

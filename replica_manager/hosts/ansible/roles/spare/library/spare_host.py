@@ -380,6 +380,8 @@ def start(layout: Any, names: list[str], *, is_bootstrap: bool = False) -> dict[
         try:
             if is_bootstrap:
                 once.write_text(f"ARGUMENTS={member['bootstrap_arguments']}\n")
+            elif member["is_replacement"]:
+                once.write_text("SPARE_REPLACEMENT=1\n")
             run("systemctl", "reset-failed", member["unit"])
             if run("systemctl", "start", member["unit"]).returncode:
                 raise failure_of(name, member, "did not start")
@@ -399,8 +401,11 @@ def allow_writes(member: Any) -> None:
         run("systemctl", "daemon-reload")
 
 
-def stop(layout: Any, names: list[str]) -> dict[str, Any]:
-    """Stop members, and wait until they have exited."""
+def stop(layout: Any, names: list[str], *, may_leave: bool = False) -> dict[str, Any]:
+    """Stop members, and wait until they have exited. A server that leaves the cell needs fresh domains afterwards."""
+    for name in names:
+        if layout["members"][name]["storage"] and not may_leave:
+            ask(layout["members"][name]["socket"], "stop", reason="the deployment has stopped it")
     units = [layout["members"][name]["unit"] for name in names]
     require(f"{titles(names)} did not stop", "see the host's journal", "systemctl", "stop", *units)
     return done(f"stopped {titles(names)}")
@@ -411,9 +416,22 @@ def restart(layout: Any, names: list[str]) -> dict[str, Any]:
     for name in names:
         if layout["members"][name]["is_fenced_if_silent"]:
             leave(name, layout["members"][name])
-    stop(layout, names)
+    stop(layout, names, may_leave=True)
     start(layout, names)
     return done(f"restarted {titles(names)}")
+
+
+def reload(layout: Any, names: list[str]) -> dict[str, Any]:
+    """Make running members apply the cell file, and note which file they now run with."""
+    for name in names:
+        member = layout["members"][name]
+        if "result" not in (response := ask(member["socket"], "reload")):
+            reason = (response.get("error") or {}).get("message", "it does not answer")
+            raise Failure(
+                f"{titles([name])} did not reload: {reason}", f"run `systemctl restart {member['unit']}` there"
+            )
+        shutil.copyfile(layout["cell_file"], f"{member['run_prefix']}.toml")
+    return done(f"reloaded {titles(names)}")
 
 
 def leave(name: str, member: Any) -> None:
@@ -677,6 +695,8 @@ def perform(operation: str, layout: Any, names: list[str], text: str) -> dict[st
         return wait(layout, names, operation.removeprefix("await_"))
     if operation in ("configure", "change_gateway"):
         return (configure if operation == "configure" else change_gateway)(layout, text)
+    if operation == "reload":
+        return reload(layout, names)
     if operation == "bootstrap":
         return start(layout, names, is_bootstrap=True)
     plain = {one.__name__: one for one in (inspect, inspect_gateway, install, publish, prepare, start, stop, restart)}

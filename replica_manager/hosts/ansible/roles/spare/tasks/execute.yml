@@ -51,6 +51,14 @@
         loop_var: spare_turn
         label: "{{ spare_turn.member }}"
 
+    # After the turns, because one of them may write the cell file of this host.
+    - name: Reload members
+      spare_host:
+        operation: reload
+        layout: "{{ spare_own }}"
+        names: "{{ spare_work.reload }}"
+      when: spare_work.reload | length > 0
+
     - name: Wait for the cell
       ansible.builtin.include_tasks: wait.yml
       vars:

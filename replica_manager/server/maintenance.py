@@ -1,0 +1,124 @@
+"""A member's part in planned work: it announces its own, remembers it across the restart, and follows the others'."""
+
+import os
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from agreement.identifiers import MemberId
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.maintenance import MAINTENANCE_SINCE, Maintenance, Windows
+from replica_manager.records.events.planned import is_about_absence, is_about_return
+from replica_manager.server.peers.interface import PeerTransport
+from replica_manager.system.clock import monotonic_ms
+from replica_manager.system.durable_files import make_mark, remove_mark
+
+LOOK_S = 1.0
+REPLACEMENT_VARIABLE = "SPARE_REPLACEMENT"
+"""`spare server replace` and `spare witness replace` set this for the first start on the new host."""
+
+Peers = Callable[[], Iterable[tuple[MemberId, bool]]]
+"""Returns each connected member, and whether its release knows maintenance."""
+
+
+def linked_peers(transport: PeerTransport, others: Iterable[MemberId]) -> list[tuple[MemberId, bool]]:
+    """Implement `Peers` for a cell of mode `spare`."""
+    links = ((member, transport.version_with(member)) for member in others)
+    return [(member, link.version >= MAINTENANCE_SINCE) for member, link in links if link is not None]
+
+
+class MaintenanceState:
+    """One per process. It outlives the runs of a member that rejoins, and each run calls `attach`."""
+
+    def __init__(self, config: Config, own: MemberId) -> None:
+        """Take the mark of a planned stop, so that a crash of this process makes the next start an unplanned one."""
+        self._own, self._mark = own, CellPaths.of(config).maintenance_mark(own)
+        self._windows = Windows(config.timeouts.maintenance_ms)
+        self._is_replacement = bool(os.environ.pop(REPLACEMENT_VARIABLE, ""))
+        self._since_ms = monotonic_ms() if self._is_replacement else None
+        """When this member's own maintenance began; None if it is not in maintenance."""
+        with suppress(OSError):  # without a mark, the start counts as unplanned
+            age_ms = int(1000 * abs(time.time() - self._mark.stat().st_mtime))
+            remove_mark(self._mark)
+            if age_ms < self._windows.limit_ms:
+                self._since_ms = monotonic_ms() - age_ms
+        self._is_planned_start, self.is_stopping = self.is_own, False
+        self._record: Callable[..., None] = lambda _kind, **_data: None
+        self._peers: Peers = tuple
+        self._post: Callable[[MemberId, Maintenance], None] = lambda _member, _message: None
+
+    def attach(self, record: Callable[..., None], peers: Peers, post: Callable[[MemberId, Maintenance], None]) -> None:
+        """Use the event log and the links of a new run."""
+        self._record, self._peers, self._post = record, peers, post
+
+    def configure(self, config: Config) -> None:
+        """Apply a reloaded cell file, also to the open windows."""
+        self._windows.limit_ms = config.timeouts.maintenance_ms
+
+    @property
+    def is_own(self) -> bool:
+        """Whether this member is stopping for planned work, or is on its way back from it."""
+        return self._since_ms is not None
+
+    @property
+    def members(self) -> frozenset[MemberId]:
+        """All members that are in maintenance, as far as this one knows."""
+        return self._windows.members | ({self._own} if self.is_own else set())
+
+    def report(self) -> dict[str, Any]:
+        """Return the keys of the status."""
+        return {"maintenance": sorted(map(str, self.members)), "is_planned_start": self._is_planned_start}
+
+    def explains(self, kind: str, data: Mapping[str, Any], *, is_replaying: bool = False) -> bool:
+        """Return whether an event is an expected part of planned work."""
+        if self.is_own and is_about_return(kind, is_replaying=is_replaying, is_replacement=self._is_replacement):
+            return True
+        return bool(members := self.members) and is_about_absence(kind, data, set(map(str, members)))
+
+    # -- this member -------------------------------------------------------------------------------------------
+
+    def announce(self) -> None:
+        """Tell the others that this member is about to stop."""
+        self._since_ms, self.is_stopping = monotonic_ms(), True
+        self._record("maintenance_began", member=str(self._own))
+        self._tell(is_on=True)
+
+    def end(self) -> None:
+        """Tell the others that this member is back, or stays after all."""
+        if self.is_own:
+            self._since_ms, self.is_stopping, self._is_replacement = None, False, False
+            self._record("maintenance_ended", member=str(self._own))
+        self._tell(is_on=False)
+
+    def leave_mark(self) -> None:
+        """Let the next process know that the stop was planned. Call this only after a clean shutdown."""
+        if self.is_own:
+            with suppress(OSError):  # the next start then raises the alarms of an unplanned one
+                make_mark(self._mark)
+
+    def _tell(self, *, is_on: bool) -> None:
+        for member, knows_maintenance in self._peers():
+            if knows_maintenance:
+                self._post(member, Maintenance(is_on))
+
+    # -- the others --------------------------------------------------------------------------------------------
+
+    def on_message(self, member: MemberId, message: Maintenance) -> None:
+        """Open or close the window of the sender. No member can speak for another."""
+        if message.is_on and self._windows.open(member, monotonic_ms()):
+            self._record("maintenance_began", member=str(member))
+        elif not message.is_on and self._windows.close(member, monotonic_ms()):
+            self._record("maintenance_ended", member=str(member))
+
+    def look(self, is_back: Callable[[], bool]) -> None:
+        """End what is finished or overdue. Call this every `LOOK_S`. `is_back`: whether this member serves again."""
+        now_ms, limit_ms = monotonic_ms(), self._windows.limit_ms
+        for member, knows_maintenance in self._peers():
+            if not knows_maintenance:  # it was downgraded, and will never say that it is back
+                self.on_message(member, Maintenance(is_on=False))
+        for member in self._windows.close_overdue(now_ms):
+            self._record("maintenance_overdue", member=str(member))
+        if self._since_ms is None or now_ms - self._since_ms >= limit_ms or (not self.is_stopping and is_back()):
+            self.end()

@@ -1,0 +1,57 @@
+"""Carries out a server's planned stop, and its departure at an operator's request."""
+
+import asyncio
+import time
+
+from replica_manager.config.schema import TimeoutsSection
+from replica_manager.core.membership.planned_stop import DRAIN_MS_MAX, PlannedStop, Step
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.listeners import ClientPorts
+from replica_manager.server.replica import ReplicaServer
+from replica_manager.system.clock import monotonic_ms
+
+POLL_S = 0.01
+
+
+def stop_as_planned(
+    server: ReplicaServer, ports: ClientPorts, lifecycle: Lifecycle, timeouts: TimeoutsSection, reason: str
+) -> None:
+    """End the process. A serving server first announces that, drains its clients and leaves the cell."""
+    if server.core.member_state is not MemberState.SERVING:
+        lifecycle.stop(reason)
+    elif lifecycle.begin_stopping(reason):
+        server.maintenance.announce()
+        ports.finish()
+        lifecycle.spawn(_stop(server, ports, lifecycle, timeouts, reason))
+
+
+async def _stop(
+    server: ReplicaServer, ports: ClientPorts, lifecycle: Lifecycle, timeouts: TimeoutsSection, reason: str
+) -> None:
+    core = server.core
+    stop = PlannedStop(core.settings.server, core.cell, monotonic_ms(), timeouts.unanswered_ms, timeouts.crash_ms)
+    while True:
+        others = core.other_members - server.maintenance.members
+        staying = [one.number for one in others if one.is_server and server.channel.transport.is_up(one)]
+        step = stop.next_step(monotonic_ms(), is_drained=not core.waiting_count and ports.is_drained, staying=staying)
+        if step is Step.EXIT:
+            lifecycle.stop(reason)
+            return
+        if step is Step.LEAVE:
+            server.leave_cell()
+        await asyncio.sleep(POLL_S)
+
+
+def leave_on_request(server: ReplicaServer, lifecycle: Lifecycle, timeouts: TimeoutsSection) -> None:
+    """Drain the clients and leave the cell. Unlike a stop, this never exits without having left."""
+
+    async def leave() -> None:
+        deadline_s = time.monotonic() + min(timeouts.unanswered_ms, DRAIN_MS_MAX) / 1000
+        while server.core.waiting_count and time.monotonic() < deadline_s:
+            await asyncio.sleep(POLL_S)
+        server.leave_cell()
+
+    lifecycle.begin_leaving()
+    server.maintenance.announce()
+    lifecycle.spawn(leave())
