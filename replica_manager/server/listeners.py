@@ -33,6 +33,8 @@ from replica_manager.system.tcp import admit_connections, drop_dead_clients, fam
 
 SWEEP_INTERVAL_S = 5.0
 BACKLOG = 1024
+UNTRUSTED_MEMORY_MS, UNTRUSTED_MAX = 3_600_000, 256
+"""An untrusted proxy is logged once in this time, and so are at most this many. A proxy may connect every second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,7 @@ class ServerListeners:
         """
         self._config = config
         self._record = record
+        self._untrusted_ms: dict[IpAddress | None, float] = {}
         is_http = config.service.listen == "http" and not config.front.is_enabled
         plain = FrontDoor(new_buffer=new_buffer, spool_bytes_max=config.limits.spool_bytes_max)
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
@@ -112,7 +115,11 @@ class ServerListeners:
         is_local = (peer is not None and peer.is_loopback) or (cell.kind, cell.network) == ("one-machine", "namespaces")
         if is_local or self._door.trusts(peer):
             return True
-        self._record("proxy_untrusted", address=str(peer))
+        now_ms = monotonic_ms()
+        recent = {one: at_ms for one, at_ms in self._untrusted_ms.items() if now_ms - at_ms < UNTRUSTED_MEMORY_MS}
+        if peer not in recent and len(recent) < UNTRUSTED_MAX:
+            self._untrusted_ms = recent | {peer: now_ms}
+            self._record("proxy_untrusted", address=str(peer))
         return False
 
     def _rejected(self, reason: str) -> None:

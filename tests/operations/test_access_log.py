@@ -15,14 +15,14 @@ from replica_manager.protocol.addresses import Address
 from tests.operations.live_cell import COMMAND, REPOSITORY, LiveCell
 from tests.replica_manager.client.web_cell import spare_proxy
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SERVICE = 'listen = "http"\n' + COMMAND.replace('["', f'["env", "PYTHONPATH={REPOSITORY}", "', 1).format(
     python=sys.executable, service="tests.replica_manager.client.token_service"
 )
 
 
-@pytest.fixture(params=["spare", *(pytest.param(mode, marks=pytest.mark.long) for mode in ("pbft", "rebft"))])
+@pytest.fixture(params=["spare", "pbft", "rebft"])
 def cell(request: pytest.FixtureRequest) -> Iterator[LiveCell]:
     with tempfile.TemporaryDirectory(prefix="spare-log-") as directory:
         built = LiveCell(

@@ -4,6 +4,7 @@ import asyncio
 import datetime
 import ssl
 from collections.abc import Awaitable, Callable
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,7 @@ CELL = "shop"
 SERVER, WITNESS = MemberId.server(0), MemberId.witness(0)
 FILE = f"""[cell]
 name = "{CELL}"
+network = "loopback"
 [service]
 image = "key-value"
 listen = "http"
@@ -76,8 +78,8 @@ class Port:
         config = replace(self._config, front=FrontSection(domains=["shop.test"] * has_front))
         judge = CellProxies(CELL, peer_credentials(self.keys, CELL, own))
 
-        def record(_kind: str, reason: str = "") -> None:
-            self.rejected.append(reason)
+        def record(_kind: str, reason: str = "", address: str = "") -> None:
+            self.rejected.append(reason or address)
 
         async def main() -> None:
             uncaught: list[object] = []
@@ -132,6 +134,15 @@ def test_without_a_front_plain_clients_are_served_and_checked(port: Port) -> Non
         assert await port.outcomes(dial_plain, REQUEST, b"no HTTP") == [Outcome.ANSWERED, Outcome.MALFORMED]
 
     port.run(scenario, has_front=False)
+
+
+def test_an_untrusted_proxy_is_logged_once(port: Port) -> None:
+    async def scenario() -> None:
+        for last in (1, 1, 2, 1):
+            port.listener.port_for(ip_address(f"192.0.2.{last}"))
+
+    port.run(scenario, has_front=False)
+    assert port.rejected == ["192.0.2.1", "192.0.2.2"]
 
 
 def test_with_a_front_plain_text_is_refused(port: Port) -> None:

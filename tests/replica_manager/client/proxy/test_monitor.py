@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replica_manager.admin.masking import mask
+from replica_manager.client.gateway.metrics import GatewayMetrics
 from replica_manager.client.proxy.access_log import Access, AccessFormat
 from replica_manager.client.proxy.monitor import AccessLog, ProxyMonitor, ProxyState
 from replica_manager.intake.front_door import FrontDoor
@@ -187,6 +188,7 @@ def test_the_health_check_follows_the_state(tmp_path: Path) -> None:
         watched.state = ProxyState("no server is connected", 0, 0, 0)
         status, body = await get(b"/healthz")
         assert (status, json.loads(body)["problem"]) == (503, "no server is connected")
-        assert b"\nspare_proxy_healthy 0.0\n" in (await get(b"/metrics"))[1]
+        watched.monitor.registry.register(GatewayMetrics().registry)
+        assert {b"spare_proxy_healthy 0.0", b"spare_gateway_up 0.0"} <= set((await get(b"/metrics"))[1].splitlines())
 
     watched.run(scenario)
