@@ -209,7 +209,7 @@ class ContainerDaemon:
             "PATH": _search_path(),
             "LIBVIRT_DRIVER_DIR": str(self.root / "drivers"),
             "LIBVIRT_LOG_OUTPUTS": "3:stderr",
-            # Hide D-Bus, so that libvirt uses SPARE's cgroups instead of asking systemd for new ones.
+            # For a bus at another address than the one that `daemon_script` hides.
             "DBUS_SYSTEM_BUS_ADDRESS": f"unix:path={self.root}/no-bus",
         }
         return subprocess.Popen(
@@ -262,6 +262,9 @@ def daemon_script(root: Path, dropped: Sequence[Path], pids_group: Path | None) 
     for name, place in _PLACES.items():
         lines.append(f"mkdir -p {place}")
         lines.append(f"mount --bind {shlex.quote(str(root / name))} {place}")
+    # Hide D-Bus, so that libvirt uses SPARE's cgroups instead of asking systemd-machined for new ones. A variable does
+    # not suffice: the cgroups are created by libvirt_lxc, which does not inherit the daemon's environment.
+    lines.append("[ ! -d /run/dbus ] || mount -t tmpfs -o ro no-bus /run/dbus")
     # Unmount before the daemon starts, because it reads the cgroup hierarchies only once. Another process may have
     # removed one of these mounts in the meantime.
     for place in (shlex.quote(str(mount)) for mount in dropped):

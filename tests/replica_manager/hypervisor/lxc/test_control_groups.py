@@ -114,4 +114,5 @@ def test_the_daemon_hides_hierarchies_before_it_starts() -> None:
     hidden = "umount --lazy /sys/fs/cgroup/unified || ! mountpoint --quiet /sys/fs/cgroup/unified"
     assert lines.index(hidden) < len(lines) - 1
     assert "echo $$ > /sys/x/cgroup.procs" in lines
+    assert "[ ! -d /run/dbus ] || mount -t tmpfs -o ro no-bus /run/dbus" in lines
     assert lines[-1] == "exec libvirtd -f '/run/my cell/s0/hv/libvirtd.conf' -p '/run/my cell/s0/hv/libvirtd.pid'"
