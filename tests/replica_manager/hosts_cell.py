@@ -7,6 +7,7 @@ workstation's directory has only the cell file and `keys/`.
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -111,9 +112,9 @@ class HostsCell:
             self.processes[member] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def stop(self, *members: MemberId) -> None:
-        """Stop members with SIGTERM, and wait for them."""
+        """Stop members without an announcement, and wait for them."""
         for member in members:
-            self.processes[member].terminate()
+            self.processes[member].send_signal(signal.SIGINT)
         for member in members:
             self.processes.pop(member).wait(TIMEOUT_S)
 

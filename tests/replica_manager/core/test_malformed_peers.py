@@ -5,6 +5,7 @@ import random
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,6 +23,7 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.domains.local_domains import DomainLink, LocalDomains
 from replica_manager.server.health_monitor import HealthMonitor
+from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler
 from replica_manager.server.peers.channel import ChannelHandler, PeerChannel
 from replica_manager.server.replica import ReplicaServer, ServerHooks
@@ -73,6 +75,7 @@ class OneServer:
             audit=audit,
             recorder=None,
             pause_mark=Path("/nonexistent"),
+            maintenance=Mock(MaintenanceState, is_stopping=False, members=frozenset()),
         )
         handler = ChannelHandler(server.on_peer_messages, server.on_peer_up, server.on_peer_down, server.on_peer_event)
         self.channel: PeerChannel[PeerMessage] = PeerChannel(

@@ -15,14 +15,15 @@ from replica_manager.server.control.control_socket import ControlSocket
 
 
 async def main(behaviour: str, socket: Path) -> None:
-    """Live until SIGTERM; `stubborn` ignores it."""
+    """Live until SIGINT or SIGTERM; `stubborn` ignores both."""
     print(f"behaving: {behaviour}", flush=True)
     if behaviour == "fail":
         print("the disk is on fire", flush=True)
         raise SystemExit(7)
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, (lambda: None) if behaviour == "stubborn" else ended.set)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, (lambda: None) if behaviour == "stubborn" else ended.set)
     if behaviour == "child":
         subprocess.Popen(["sleep", "1000"], start_new_session=True)
     calls, imported = iter(range(3)), iter(range(40))

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from agreement.identifiers import MemberId
 from agreement.pbft.certificates import Signatures
 from agreement.storage import Put, Write
 from exec_wrapper.protocol.wire import WrapperHello
@@ -24,6 +25,7 @@ from replica_manager.records.events.log import EventLog
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.domains.service_watch import ServiceWatch
+from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
@@ -92,6 +94,7 @@ def test_the_mark_is_removed_only_after_the_record(
             connect=Mock(),
             service_watch=ServiceWatch(events.record, on_failed_fill=None),
             state_import=None,
+            maintenance=MaintenanceState(config, MemberId.server(0)),
         )
         with contextlib.closing(server.worker), contextlib.closing(audit):
             server.begin()
