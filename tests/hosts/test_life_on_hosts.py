@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 import tomlkit
 
+from agreement.identifiers import MemberId
+from replica_manager.hosts.names import HostNames
 from tests.hosts.testbed import TIMEOUT_S, Bed, Guest, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
@@ -30,18 +32,18 @@ FETCH = "import urllib.request as web; print(web.urlopen('http://127.0.0.1:8080/
 class Cell:
     """A cell's directory on the workstation, and the hosts of its members."""
 
-    def __init__(self, desk: Guest, name: str, hosts: list[Guest]) -> None:
+    def __init__(self, desk: Guest, name: str, hosts: list[Guest], slot: int = 0, by_name: bool = False) -> None:
         """Write the cell file with `spare init`, and put the token site in place of the sample."""
-        self.desk, self.name = desk, name
+        self.desk, self.name, self.names = desk, name, HostNames(name, slot)
         *self.servers, self.witness = hosts
-        addresses = ",".join(host.address for host in hosts)
-        desk.run(f"spare init {name} --service key-value --driver subprocess --hosts {addresses}")
+        addresses = ",".join(host.name if by_name else host.address for host in hosts)
+        desk.run(f"spare init {name} --service key-value --driver subprocess --hosts {addresses} --slot {slot}")
         document = tomlkit.parse(desk.run(f"cat {name}/spare.toml"))
         document["service"] = {"command": WRAPPER, "listen": "http"}
         document["drills"] = {"enabled": True}
         document["backup"] = {"directory": "/var/backups/spare"}
-        for server, host in zip(document["server"], self.servers, strict=True):
-            server["framed_address"] = f"{host.address}:7701"
+        for server in document["server"]:
+            server["framed_address"] = f"{server['host']}:{self.names.port(7701)}"
         desk.write(f"{name}/spare.toml", tomlkit.dumps(document))
         self.spare("cell check")
 
@@ -65,7 +67,7 @@ class Cell:
 
     def processes(self) -> list[str]:
         """Return a value for each member that changes when it restarts."""
-        units = [f"spare-server@{number}" for number in range(len(self.servers))] + ["spare-witness@0"]
+        units = map(self.names.member_unit, (*map(MemberId.server, range(len(self.servers))), MemberId.witness(0)))
         show = "systemctl show --value --property InvocationID"
         return [host.run(f"{show} {unit}") for host, unit in zip(self.hosts, units, strict=True)]
 

@@ -2,6 +2,7 @@
 
 `POST /TOKEN` appends the token to one of ten lists, so a lost or repeated write shows. `GET /` returns all tokens.
 `GET /head` returns the head of the request, and `PUT /` the size of its body.
+`GET /busy` first computes for a fifth of a second.
 """
 
 import http.client
@@ -30,6 +31,9 @@ class TokenSite(KeyValueAdapter):
         if method == b"POST":
             update = super().execute(encode_append(target[-1:], target[1:] + b" "), context).update
             return Outcome(_reply(b"added"), update)
+        end_s = time.process_time() + 0.2 * (target == b"/busy")
+        while time.process_time() < end_s:
+            pass
         replies = [KeyValueAdapter.execute(self, encode_get(b"%d" % digit), context).reply for digit in range(10)]
         return Outcome(_reply(b"".join(field for reply in replies for field in decode_fields(reply, 1))), b"")
 
