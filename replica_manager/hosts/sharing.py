@@ -12,11 +12,12 @@ from pathlib import PurePath
 import msgspec
 
 from replica_manager.config.member_addresses import management_addresses
+from replica_manager.config.member_rules import ANY_ADDRESS
 from replica_manager.config.schema import Config, ResourcesSection
-from replica_manager.hosts.cell_file import sections
+from replica_manager.hosts.cell_file import Host, sections
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.names import CELL_VARIABLE, PORTS_PER_SLOT, HostNames
-from replica_manager.protocol.addresses import parse_address
+from replica_manager.hosts.names import CELL_VARIABLE, HostNames
+from replica_manager.protocol.addresses import Address, parse_address
 
 SYSTEMD = "/etc/systemd/system"
 _WRITTEN = "# Written by `spare deploy`, which overwrites changes.\n"
@@ -37,18 +38,40 @@ class Claims(msgspec.Struct, frozen=True):
 
 
 def claims_of(config: Config, host: str) -> Claims:
-    """Return what the members on `host` use."""
+    """Return what the cell uses on the host of one of its members."""
     members = {member: section for member, section in sections(config).items() if section.host == host}
     addresses = {one.text: "management_address" for key, one in management_addresses(config).items() if key in members}
     for section in members.values():
         values = msgspec.structs.asdict(section)
         addresses |= {text: key for key, text in values.items() if key.endswith("_address") and text}
+    addresses |= _client_addresses(config, host)
     directories = {config.cell.state_dir: "state_dir", config.cell.runtime_dir: "runtime_dir"}
     for server in (one for one in config.server if one.host == host):
         directories |= dict.fromkeys(server.storage, "storage")
         directories |= {config.hypervisor.image_dir: "image_dir"} if server.image else {}
         directories |= {config.service.record: "record"} if config.service.record else {}
     return Claims(config.cell.slot, addresses, directories)
+
+
+def _client_addresses(config: Config, host: str) -> dict[str, str]:
+    """Return the addresses that the cell file gives to a front or a gateway on `host`. The others follow the slot."""
+    front, gateway = config.front, config.gateway
+    if front.is_enabled:
+        ports = {"https_port": front.https_port, "http_port": front.http_port}
+        found = {Address(front.address or ANY_ADDRESS, port).text: f"[front] {key}" for key, port in ports.items()}
+        found[front.admin_address], listed = "[front] admin_address", front.hosts
+    else:
+        found = {gateway.address: "[gateway] address", gateway.admin_address: "[gateway] admin_address"}
+        listed = gateway.hosts
+    own = {
+        Host.parse(text).name
+        for one in sections(config).values()
+        if one.host == host
+        for text in (host, one.ssh or host)
+    }
+    hosts = listed or [one.host for one in config.server][: None if front.is_enabled else 2]
+    is_here = any(Host.parse(text).name in own for text in hosts)
+    return {address: key for address, key in found.items() if address and is_here}
 
 
 def require_no_conflict(cell: str, own: Claims, host: str, present: Mapping[str, Claims]) -> None:
@@ -68,7 +91,7 @@ def require_no_conflict(cell: str, own: Claims, host: str, present: Mapping[str,
         for mine, theirs in itertools.product(own.addresses, other.addresses):
             if _is_same_port(mine, theirs):
                 port = parse_address(mine).port
-                hint = f"change {own.addresses[mine]}; the default ports are {PORTS_PER_SLOT} higher in each slot"
+                hint = f"give {own.addresses[mine]} another port, or each of the two cells an IP address of its own"
                 raise DeployError(f"port {port} on {host} is the {other.addresses[theirs]} of the cell {name}", hint)
         for mine, theirs in itertools.product(own.directories, other.directories):
             if PurePath(mine).is_relative_to(theirs) or PurePath(theirs).is_relative_to(mine):

@@ -1,4 +1,4 @@
-"""The slices of two cells on a host with cgroup v2. `test_stock_host` shows that domains are below their server's unit."""
+"""The slices of two cells with cgroup v2. `test_stock_host` shows that domains are in their server's unit."""
 
 import time
 from pathlib import Path
@@ -27,7 +27,7 @@ def processors(host: StockHost) -> list[float]:
     """Return how many processors the shop and the wiki use."""
 
     def sample() -> list[float]:
-        usage = f"awk '/usage_usec/ {{ print $2 / 1e6 }}' {SLICES}/spare-shop.slice/cpu.stat {SLICES}/spare-wiki.slice/cpu.stat"
+        usage = f"awk '/usage_usec/ {{ print $2 / 1e6 }}' {SLICES}/spare-*.slice/cpu.stat"
         return [*map(float, host.run(f"cut -d ' ' -f 1 /proc/uptime; {usage}").split())]
 
     before = sample()

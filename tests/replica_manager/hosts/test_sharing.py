@@ -56,8 +56,12 @@ def test_cells_that_init_writes_for_different_slots_have_nothing_in_common(tmp_p
     ("text", "cause", "step"),
     [
         (WIKI.replace("slot = 1", ""), "slot 0 on a belongs to the cell shop", "--slot 1"),
-        (WIKI.replace("b:8700", "b:7900"), "port 7900 on b is the management_address of", "change public_address"),
-        (WIKI.replace("c:8800", "c:7700"), "port 7800 on c is the private_address", "change management_address"),
+        (
+            WIKI.replace("b:8700", "b:7900"),
+            "port 7900 on b is the management_address of",
+            "give public_address another port",
+        ),
+        (WIKI.replace("c:8800", "c:7700"), "port 7800 on c is the private_address", "give management_address"),
         (WIKI.replace("spare/wiki", "spare/shop/wiki"), "overlaps /var/lib/spare/shop, the state_dir", "set state_dir"),
         (WIKI.replace('spare/w"', 'spare/images"'), "the image_dir of the cell shop", "set image_dir"),
         (WIKI.replace("wiki", "shop"), "cell.slot cannot change: it is 0 on a", "undo the change"),
@@ -74,6 +78,14 @@ def test_different_addresses_of_a_host_can_have_the_same_port() -> None:
     assert beside(WIKI.replace("a:8700", "192.0.2.2:80"), shop).plan().bootstrap
     with pytest.raises(DeployError, match="port 80 on a"):
         beside(WIKI.replace("a:8700", "a:80"), shop).plan()
+
+
+def test_two_fronts_need_floating_addresses_or_different_ports() -> None:
+    front = '[front]\ndomains = ["a.test"]\ncertificate = "c"\nkey = "c"\n'
+    with pytest.raises(DeployError, match=r"port \d+ on a is the \[front\] https?_port of the cell shop"):
+        beside(WIKI + front, TEXT + front).plan()
+    assert beside(f'{WIKI}{front}address = "192.0.2.2"\n', f'{TEXT}{front}address = "192.0.2.1"\n').plan().bootstrap
+    assert beside(f'{WIKI}{front}hosts = ["c", "d"]\n', TEXT + front).plan().bootstrap
 
 
 def test_a_release_that_cannot_share_a_host_is_neither_installed_nor_joined() -> None:
