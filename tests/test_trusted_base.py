@@ -106,6 +106,7 @@ _WITNESS = (
     *_of_manager(*(f"server.control.{name}" for name in ("control_socket", "key_store", "management_port"))),
     *_of_manager(*(f"server.control.{name}" for name in ("event_stream", "member_status"))),
     *_of_manager("records.replacement", "server.replaced_member", "server.maintenance", "server.reloading"),
+    *_of_manager("server.own_name"),
 )
 MEMBERS = {
     "witness": Allowed(_WITNESS, ("agreement.paxos.node", *_BYZANTINE)),

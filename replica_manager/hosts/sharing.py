@@ -122,7 +122,7 @@ def host_files(config: Config, host: str) -> dict[str, str]:
     own = f"{_WRITTEN}[Service]\nEnvironment={CELL_VARIABLE}={names.cell}\n"
     bounded = f"{own}Slice={names.slice}\n"
     drop_ins = dict.fromkeys((names.periodic_unit("renew"), *names.optional_units), own)
-    drop_ins[names.periodic_unit("backup")] = bounded
+    drop_ins |= dict.fromkeys((names.periodic_unit("backup"), names.unit("archive"), names.unit("logs")), bounded)
     for member in (member for member, section in sections(config).items() if section.host == host):
         variables = f"Environment=MEMBER={member.number} CELL_FILE={names.cell_file}\n"
         drop_ins[names.member_unit(member)] = bounded + variables
