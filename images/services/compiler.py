@@ -38,6 +38,9 @@ _DATABASE_PACKAGES: Final = {
     "postgresql": ("postgresql", "python3-psycopg2"),
 }
 _SERVERS: Final = {"mariadb": mariadb_server, "postgresql": postgresql_server}
+# The clients of MariaDB 11 demand TLS even on a Unix socket, and the server has none; see `sql_servers`.
+_MARIADB_11_CLIENT_FILES: Final = {"/etc/mysql/conf.d/spare.cnf": "[client]\nloose-skip-ssl\n"}
+_MARIADB_11_CLIENT_VARIABLES: Final = {"MARIADB_TLS_DISABLE_PEER_VERIFICATION": "1"}
 _GUNICORN: Final = "/usr/bin/gunicorn"
 _REDIS_NAMES: Final = {"bookworm": "redis", "trixie": "valkey"}
 """What the package, the programs and the user of `[redis]` are named after."""
@@ -102,6 +105,7 @@ def compile_recipe(
     database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     generated |= runner_files(service)
+    generated |= _MARIADB_11_CLIENT_FILES if _has_mariadb_11(service) else {}
     return Recipe(
         name=service.name,
         summary=service.summary,
@@ -142,7 +146,7 @@ def compile_recipe(
 def compile_description(service: ServiceDescription, gateway_keys: Sequence[str] = ()) -> guest.Description:
     """Return the generic adapter's runtime description for a checked `service.toml`."""
     web = web_tier(service)
-    databases = [database_server(kind, database) for kind, database in _databases(service).items()]
+    databases = [database_server(kind, database, service.release) for kind, database in _databases(service).items()]
     application = [*_own_processes(service), *web.processes]
     if service.restart_after != "never":
         application = [_restartable(process) for process in application]
@@ -219,14 +223,14 @@ def read_prefixes(service: ServiceDescription) -> list[str]:
     return [method + prefix for prefix in service.reads for method in methods[prefix]]
 
 
-def database_server(kind: str, database: Database) -> tuple[guest.Process, guest.StoreSpec]:
-    """Return the process and the store of the preset `kind`.
+def database_server(kind: str, database: Database, release: str) -> tuple[guest.Process, guest.StoreSpec]:
+    """Return the process and the store of the preset `kind` in a Debian release.
 
     Raises:
         UsageError: the name or a setting is not allowed.
     """
     settings = {name: setting_text(value) for name, value in database.settings.items()}
-    return _SERVERS[kind](database.database, SERVICE_USER, settings)
+    return _SERVERS[kind](database.database, SERVICE_USER, settings, release=release)
 
 
 def state_directories(service: ServiceDescription) -> list[str]:
@@ -262,6 +266,10 @@ def _databases(service: ServiceDescription) -> dict[str, Database]:
     return {kind: database for kind, database in configured.items() if database is not None}
 
 
+def _has_mariadb_11(service: ServiceDescription) -> bool:
+    return service.mariadb is not None and service.release != "bookworm"
+
+
 def _lane_directories(service: ServiceDescription) -> list[str]:
     """Return the scratch and socket directories, each before those that it contains."""
     processes = (*_own_processes(service), *web_tier(service).processes)
@@ -276,6 +284,7 @@ def _environment(service: ServiceDescription) -> dict[str, str]:
     }
     if outside.hosts(service, "https"):
         environment["NODE_EXTRA_CA_CERTS"] = outside.AUTHORITY_PATH
+    environment |= _MARIADB_11_CLIENT_VARIABLES if _has_mariadb_11(service) else {}
     environment |= {**web_tier(service).environment, **service.environment}
     if service.requirements is not None:
         environment["PYTHONPATH"] = ":".join(filter(None, (environment.get("PYTHONPATH"), WHEELS_ROOT)))

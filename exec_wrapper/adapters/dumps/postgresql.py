@@ -63,7 +63,7 @@ _REMEDIES = {
     "42601": _NEWER,
     "42883": _NEWER,
 }
-_ANY_REMEDY = "Change this statement, or its object in the source database, so that PostgreSQL 15 accepts it."
+_ANY_REMEDY = "Change this statement, or its object in the source database, so that the image's PostgreSQL accepts it."
 
 
 def load_dump(path: Path, socket_directory: str, database: str, user: str, keeps_settings: bool = True) -> None:

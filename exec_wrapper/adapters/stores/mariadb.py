@@ -35,7 +35,6 @@ from exec_wrapper.adapters.stores.mariadb_catalog import (
     INNODB,
     MERGE,
     Catalog,
-    Column,
     ForeignKeys,
     Schema,
     Status,
@@ -44,6 +43,7 @@ from exec_wrapper.adapters.stores.mariadb_catalog import (
 from exec_wrapper.adapters.stores.mariadb_connection import Connection, is_rejection, quote
 from exec_wrapper.adapters.stores.mariadb_content import Content
 from exec_wrapper.adapters.stores.mariadb_events import Applier, may_cascade, net_changes
+from exec_wrapper.adapters.stores.mariadb_generated import completed, recomputed_columns
 from exec_wrapper.adapters.stores.mariadb_watch import TableWatch
 from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, text
@@ -55,7 +55,8 @@ _MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FL
 _MISFIT = "a foreign key of table %s has no matching index in table %s; add the index, or drop the foreign key"
 _DEPENDS_ON_SESSION = (
     "a generated column of table %s depends on a setting of the session, such as its time zone or SQL mode, and other"
-    " replicas would compute it again; use the time zone +00:00, or a STORED column and no long unique key"
+    " replicas would compute it again; use the time zone +00:00, or in MariaDB 10 a STORED column and no long unique"
+    " key"
 )
 
 
@@ -157,7 +158,7 @@ class MariaDbStore:
             command = [
                 *("mariadb-dump", "--no-defaults", "--default-character-set=utf8mb4", "--max-allowed-packet=1G"),
                 *("--socket=" + self._socket, "--user=root", "--routines", "--hex-blob", "--skip-dump-date"),
-                *("--order-by-primary", "--single-transaction"),
+                *("--order-by-primary", "--single-transaction", "--skip-ssl"),
                 *("--ignore-table=%s.%s" % (self._database, name) for name in omitted),
             ]
             file.writelines(portable(output_of([*command, self._database])))
@@ -279,7 +280,7 @@ class _Tracker:
 
     def _read_change(self) -> Change:
         file = self._log.path
-        events = self._log.read()
+        events = list(map(self._completed, self._log.read()))
         if self._log.path != file:
             self._purge_logs()
         rows = [event for event in events if isinstance(event, Rows)]
@@ -298,6 +299,11 @@ class _Tracker:
             change = Change(pack_fields(forward + counters), pack_fields(backward + old_counters))
         self._check_generated_values(rows, change.undo)
         return change
+
+    def _completed(self, event: Event) -> Event:
+        if self._connection.recomputes_generated and isinstance(event, Rows) and event.table in self._schema.tables:
+            return completed(event, self._schema.tables[event.table], self._keys)
+        return event
 
     def _opaque_tables(self, rows: List[Rows], before: Status) -> Set[bytes]:
         """Return the tables whose events do not explain their rows, or would not apply."""
@@ -384,7 +390,9 @@ class _Tracker:
         """Refuse generated values that depend on the service's settings, where the server insists on computing them."""
         for name in sorted({event.table for event in rows}):
             table = self._schema.tables[name]
-            columns = _recomputed_columns(table)
+            columns = recomputed_columns(table, self._connection.recomputes_generated)
+            if columns and self._applier.has_updated_differently(table, rows):
+                self._refuse(_DEPENDS_ON_SESSION % text(name), None)  # The undo misses a row where only they changed.
             if columns and self._applier.would_recompute_differently(table, columns, rows):
                 self._refuse(
                     _DEPENDS_ON_SESSION % text(name), None if any(each.is_virtual for each in columns) else undo
@@ -485,30 +493,6 @@ def _resists_events(table: Table, event: Rows, keys: ForeignKeys) -> bool:
     return not table.has_key and is_volatile and may_cascade(event, keys)
 
 
-def _recomputed_columns(table: Table) -> List[Column]:
-    """Return the generated columns that another replica computes anew, and where another value could do harm.
-
-    It could violate a unique key or fit no partition. In any other index it can only mislead a query, so such a column
-    is worth the check only if the table computes something from a `TIMESTAMP`.
-    """
-    generated = [column for column in table.columns if column.expression]
-    if not generated:
-        return []
-    times = [quote(column.name) for column in table.columns if column.kind == b"timestamp"]
-    has_time = any(each.kind == b"timestamp" or any(name in each.expression for name in times) for each in generated)
-    users = table.definition.partition(b"\n PARTITION BY ")[2]
-    columns = []
-    for column in reversed(generated):  # An expression can refer only to the generated columns before it.
-        if not column.is_virtual:
-            is_needed = table.has_hash_key
-        else:
-            is_needed = column.is_unique or (column.is_indexed and has_time) or quote(column.name) in users
-        if is_needed:
-            columns.append(column)
-            users += column.expression
-    return columns
-
-
 def _redefined_tables(old: Schema, new: Schema) -> Set[bytes]:
     return {name for name in old.tables.keys() | new.tables.keys() if old.tables.get(name) != new.tables.get(name)}
 
@@ -528,7 +512,7 @@ def _cascaded_tables(events: List[Event], affected: Set[bytes], old: ForeignKeys
     parents = set()
     for index, event in enumerate(events):
         if isinstance(event, Rows) and event.checks_foreign_keys and event.kind != WRITE:
-            if not event.images or may_cascade(event, old) or may_cascade(event, new):
+            if event.omitted or may_cascade(event, old) or may_cascade(event, new):
                 parents.add(event.table)
             if positions[0] < index < positions[-1]:  # The affected tables may have had any name and any foreign key.
                 parents |= affected

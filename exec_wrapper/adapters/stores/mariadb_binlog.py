@@ -10,7 +10,7 @@ import re
 import struct
 import time
 from pathlib import Path
-from typing import Callable, Dict, Iterator, List, NamedTuple, Optional, Tuple, Union
+from typing import Callable, Dict, FrozenSet, Iterator, List, NamedTuple, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.stores.sql_records import text
 from exec_wrapper.adapters.stores.store import UnsupportedChange
@@ -55,8 +55,12 @@ class Rows(NamedTuple):
     images: List[bytes]
     """For `UPDATE`, the old and the new image of each row alternate.
 
-    Empty if the session has logged only some columns, by changing `binlog_row_image`.
+    Empty if only some columns were logged.
     """
+    omitted: FrozenSet[int] = frozenset()
+    """The positions of the others. The session has changed `binlog_row_image`, or see `mariadb_generated`."""
+    padded_images: Sequence[bytes] = ()
+    """The images with NULL in those positions, unless the old and the new image of a row have different columns."""
 
 
 Event = Union[Rows, bytes]
@@ -235,16 +239,33 @@ def _parse_rows(table: bytes, layout: bytes, kind: int, body: bytes) -> Rows:
     columns, checks_foreign_keys = parse_columns(layout), not body[6] & _NO_FOREIGN_KEY_CHECKS
     count, offset = _packed_integer(body, 8)
     all_columns, bitmap_bytes = (1 << count) - 1, (count + 7) // 8
+    gaps = []
     for _ in range(2 if kind == UPDATE else 1):
-        if int.from_bytes(body[offset : offset + bitmap_bytes], "little") & all_columns != all_columns:
-            return Rows(table, layout, kind, checks_foreign_keys, [])
+        gaps.append(~int.from_bytes(body[offset : offset + bitmap_bytes], "little") & all_columns)
         offset += bitmap_bytes
+    if any(gaps):
+        omitted = frozenset(index for index in range(count) if (gaps[0] | gaps[-1]) >> index & 1)
+        can_pad = gaps[0] == gaps[-1] != all_columns
+        padded = list(_padded_images(columns, omitted, body, offset)) if can_pad else []
+        return Rows(table, layout, kind, checks_foreign_keys, [], omitted, padded)
     images = []
     while offset < len(body):
         _, end = split_image(columns, body, offset)
         images.append(body[offset:end])
         offset = end
     return Rows(table, layout, kind, checks_foreign_keys, images)
+
+
+def _padded_images(columns: List[Column], omitted: FrozenSet[int], body: bytes, offset: int) -> Iterator[bytes]:
+    """An image is a bitmap of its NULL values, followed by the other values. So only the bitmap grows."""
+    positions = [index for index in range(len(columns)) if index not in omitted]
+    logged, bitmap_bytes = [columns[index] for index in positions], (len(columns) + 7) // 8
+    while offset < len(body):
+        values, end = split_image(logged, body, offset)
+        not_null = sum(1 << positions[index] for index, value in enumerate(values) if value is not None)
+        nulls = (1 << 8 * bitmap_bytes) - 1 - not_null
+        yield nulls.to_bytes(bitmap_bytes, "little") + body[offset + (len(logged) + 7) // 8 : end]
+        offset = end
 
 
 def _parse_query(body: bytes) -> bytes:

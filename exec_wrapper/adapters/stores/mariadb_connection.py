@@ -70,9 +70,12 @@ class Connection:
             self.close()
         self._client = unlimited
         self.reset_settings()
-        self.database, top, name = self.query(b"SELECT DATABASE(), @@datadir, " + file_name(b"DATABASE()"))[0]
+        facts = b"SELECT DATABASE(), @@datadir, %s, @@version" % file_name(b"DATABASE()")
+        self.database, top, name, version = self.query(facts)[0]
         """The name as the server spells it, which depends on `lower_case_table_names`."""
         self.directory = Path(os.fsdecode(top + name))
+        self.recomputes_generated = not version.startswith(b"10.")
+        """Whether the server ignores the generated values in an event that it applies; see `mariadb_generated`."""
 
     def close(self) -> None:
         """Close the connection."""

@@ -42,7 +42,7 @@ def may_cascade(rows: Rows, keys: ForeignKeys) -> bool:
 def net_changes(events: Iterable[Rows]) -> Iterator[Tuple[bytes, bytes, List[bytes], List[bytes]]]:
     """Yield the name and the layout of each table, with the images of the rows that are gone and of the new ones."""
     tables: Dict[Tuple[bytes, bytes], Tuple[List[bytes], List[bytes]]] = {}
-    for table, layout, kind, _, images in events:
+    for table, layout, kind, _, images, _, _ in events:
         removed, added = tables.setdefault((table, layout), ([], []))
         removed += images[0::2] if kind == UPDATE else images if kind == DELETE else []
         added += images[1::2] if kind == UPDATE else images if kind == WRITE else []
@@ -85,7 +85,7 @@ class Applier:
 
     def would_recompute_differently(self, table: Table, columns: Sequence[Column], events: Sequence[Rows]) -> bool:
         """Whether the store's session computes other values for generated columns than the new rows have."""
-        for _, layout, _, new in net_changes(rows for rows in events if rows.table == table.name):
+        for _, layout, _, new in net_changes(rows for rows in events if rows.table == table.name and not rows.omitted):
             if new:
                 with staging(self._connection, plain_columns(table)) as stage:
                     stage.add_images(layout, new)
@@ -93,12 +93,25 @@ class Applier:
                         return True
         return False
 
+    def has_updated_differently(self, table: Table, events: Sequence[Rows]) -> bool:
+        """The same for the stored values that `UPDATE` events lack. They are read from the table."""
+        updates = [rows for rows in events if rows.table == table.name and rows.kind == UPDATE and rows.omitted]
+        if not (updates and table.stored_generated):
+            return False
+        if not table.primary_key:
+            return self._content.differs_when_recomputed(table.stored_generated, quote(table.name))
+        key = b",".join(map(quote, table.primary_key))
+        with staging(self._connection, plain_columns(table)) as stage:
+            stage.add_images(updates[0].layout, [image for rows in updates for image in rows.images[1::2]])
+            source = b"%s JOIN (SELECT %s FROM %s) `$updated` USING (%s)" % (quote(table.name), key, STAGING_TABLE, key)
+            return self._content.differs_when_recomputed(table.stored_generated, source)
+
     def _apply_net_effect(self, events: Sequence[Rows]) -> None:
         for name, layout, gone, new in net_changes(events):
             if name not in self._schema.tables:
                 raise StoreError("an update changes the table %s, which does not exist" % text(name))
             table = self._schema.tables[name]
-            gone, new = _without_equal_rows(table, layout, gone, new)
+            gone, new = _without_equal_rows(table, layout, gone, new, self._connection.recomputes_generated)
             if table.has_key:
                 self._run(table, layout, DELETE, gone)
             else:
@@ -183,10 +196,14 @@ def _digest(columns: Sequence[Column], table: bytes) -> bytes:
 
 
 def _without_equal_rows(
-    table: Table, layout: bytes, gone: List[bytes], new: List[bytes]
+    table: Table, layout: bytes, gone: List[bytes], new: List[bytes], recomputes_generated: bool
 ) -> Tuple[List[bytes], List[bytes]]:
-    """Remove the pairs of images that differ only in virtual columns. Such a row may never have been committed."""
-    stored = [index for index, column in enumerate(table.columns) if not column.is_virtual]
+    """Remove the pairs of images that differ only in values that the server ignores.
+
+    Such a row may never have been committed.
+    """
+    ignored = [column.expression if recomputes_generated else column.is_virtual for column in table.columns]
+    stored = [index for index, is_ignored in enumerate(ignored) if not is_ignored]
     columns = parse_columns(layout)
     if not (gone and new) or len(stored) == len(columns):
         return gone, new

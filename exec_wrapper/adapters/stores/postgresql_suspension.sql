@@ -40,7 +40,6 @@ BEGIN
     ) INTO defaults FROM pg_db_role_setting, unnest(setconfig) entry
     WHERE setrole IN (0, 'root'::regrole, site.datdba) AND setdatabase IN (0, site.oid);
     guard.proconfig := ARRAY[
-        'transaction_read_only=on',
         'search_path=' || concat_ws(',', guard.pronamespace::regnamespace, nullif(defaults ->> 'search_path', ''), (
             SELECT string_agg(quote_ident(nspname), ',' ORDER BY nspname) FROM pg_namespace WHERE nspname !~ '^pg_'
         ))
@@ -48,8 +47,10 @@ BEGIN
         SELECT key || '=' || value FROM jsonb_each_text(defaults)
         WHERE key IN ('TimeZone', 'DateStyle', 'IntervalStyle', 'extra_float_digits', 'bytea_output', 'enable_seqscan')
     );
+    -- The block is a subtransaction, whose end makes the transaction writable again.
     guard.prosrc := format(
-        'BEGIN RETURN %s.%I(%s); EXCEPTION WHEN OTHERS OR assert_failure THEN RETURN NULL; END',
+        'BEGIN PERFORM pg_catalog.set_config(''transaction_read_only'', ''on'', true);'
+        ' RETURN %s.%I(%s); EXCEPTION WHEN OTHERS OR assert_failure THEN RETURN NULL; END',
         guard.pronamespace::regnamespace,
         guard.proname,
         (

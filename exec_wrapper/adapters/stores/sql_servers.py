@@ -17,8 +17,11 @@ from typing import Dict, List, Mapping, Optional, Tuple
 from exec_wrapper.adapters.description import Directory, Process, StoreSpec
 from exec_wrapper.errors import UsageError
 
-POSTGRESQL_PROGRAMS = "/usr/lib/postgresql/15/bin"
-"""The location in Debian 12."""
+_DEBIAN_VERSION = Path("/etc/debian_version")
+OWN_RELEASE = "trixie" if _DEBIAN_VERSION.exists() and _DEBIAN_VERSION.read_bytes().startswith(b"13") else "bookworm"
+"""The Debian release whose servers this system has."""
+_POSTGRESQL_PROGRAMS = {"bookworm": "/usr/lib/postgresql/15/bin", "trixie": "/usr/lib/postgresql/17/bin"}
+POSTGRESQL_PROGRAMS = _POSTGRESQL_PROGRAMS[OWN_RELEASE]
 
 MARIADB_DEFAULTS = {
     "character-set-server": "utf8mb4",
@@ -64,6 +67,19 @@ MARIADB_REQUIRED = {
     "binlog-checksum": "none",
     "binlog-annotate-row-events": "off",
     "max-binlog-size": "8M",
+}
+_MARIADB_11_DEFAULTS = {
+    # Otherwise a column that names only its character set would not get that set's usual collation.
+    "character-set-collations": "",
+    # Each start would have to copy three more files of 10 MiB.
+    "innodb-undo-tablespaces": "0",
+}
+_MARIADB_11_REQUIRED = {
+    # The server would make a certificate at each start, and clients would check its dates against the request's time.
+    "ssl": "off",
+    "binlog-gtid-index": "off",
+    "binlog-large-commit-threshold": str(2**64 - 1),
+    "slave-connections-needed-for-purge": "0",
 }
 _MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-")
 """The options that also apply when a data directory is initialized."""
@@ -118,6 +134,7 @@ def mariadb_server(
     settings: Optional[Mapping[str, str]] = None,
     directory: str = "/var/lib/spare-mariadb",
     socket_directory: str = "/run/mysqld",
+    release: str = OWN_RELEASE,
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
 
@@ -126,7 +143,10 @@ def mariadb_server(
     """
     _check_names(database, user)
     custom = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
-    options = ["--%s=%s" % item for item in _merge(MARIADB_DEFAULTS, custom, MARIADB_REQUIRED).items()]
+    defaults, required = MARIADB_DEFAULTS, MARIADB_REQUIRED
+    if release != "bookworm":
+        defaults, required = {**defaults, **_MARIADB_11_DEFAULTS}, {**required, **_MARIADB_11_REQUIRED}
+    options = ["--%s=%s" % item for item in _merge(defaults, custom, required).items()]
     socket = socket_directory + "/mysqld.sock"
     account = "'%s'@localhost" % user
     statements = [
@@ -164,6 +184,7 @@ def postgresql_server(
     settings: Optional[Mapping[str, str]] = None,
     directory: str = "/var/lib/spare-postgresql",
     socket_directory: str = "/run/postgresql",
+    release: str = OWN_RELEASE,
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
@@ -182,8 +203,9 @@ def postgresql_server(
         'ALTER DATABASE postgres RENAME TO "%s"' % database,
         'ALTER DATABASE "%s" OWNER TO "%s"' % (database, user),
     ]
-    postgres = POSTGRESQL_PROGRAMS + "/postgres"
-    initdb = [POSTGRESQL_PROGRAMS + "/initdb", "--no-sync", "--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
+    programs = _POSTGRESQL_PROGRAMS[release]
+    postgres = programs + "/postgres"
+    initdb = [programs + "/initdb", "--no-sync", "--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
     single_user = [postgres, "--single", "-F", "-D", "new", "--exit_on_error=on", "template1"]
     initialize = "\n  ".join(
         [
@@ -199,7 +221,7 @@ def postgresql_server(
         user="postgres",
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
         prepare_command=reset_command(directory, initialize) + [socket_directory + "/.s.PGSQL.5432.lock"],
-        ready_command=[POSTGRESQL_PROGRAMS + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
+        ready_command=[programs + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
         # Immediate shutdown: only a rescue uses the data directory again, and it runs the crash recovery.
         stop_signal="SIGQUIT",
         is_database=True,

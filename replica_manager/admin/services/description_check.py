@@ -126,11 +126,9 @@ def _check_databases(service: ServiceDescription, report: Report) -> None:
         trials |= {(kind, "settings", key): Database("site", {key: value}) for key, value in database.settings.items()}
         for path, trial in trials.items():
             try:
-                database_server(kind, trial)
+                database_server(kind, trial, service.release)
             except UsageError as error:
                 report.error(path, str(error))
-        if service.release != "bookworm":
-            report.error((kind,), f"this preset needs the release `bookworm`, not `{service.release}`")
 
 
 def _check_redis(service: ServiceDescription, report: Report) -> None:

@@ -28,7 +28,15 @@ def adapter(request: pytest.FixtureRequest, shim_library: str) -> Iterator[Gener
         make_server = mariadb_server if request.param == "mariadb" else postgresql_server
         server, store = make_server("site", directory=f"{root}/db", socket_directory=f"{root}/sockets")
         client = {
-            "mariadb": ["mariadb", "--no-defaults", f"--socket={root}/sockets/mysqld.sock", "-N", "site", "-e"],
+            "mariadb": [
+                "mariadb",
+                "--no-defaults",
+                "--skip-ssl",
+                f"--socket={root}/sockets/mysqld.sock",
+                "-N",
+                "site",
+                "-e",
+            ],
             "postgresql": ["psql", "-XAt", f"--host={root}/sockets", "site", "-c"],
         }[request.param]
         description = Description(

@@ -95,7 +95,7 @@ class Server:
             return [(cursor.execute(statement), cursor.fetchall())[1] for statement in statements]
 
     def dump(self, *options: str) -> bytes:
-        program = ["mariadb-dump", "--no-defaults", "--socket", self._options["socket"], "--routines"]
+        program = ["mariadb-dump", "--no-defaults", "--skip-ssl", "--socket", self._options["socket"], "--routines"]
         return subprocess.check_output([*program, *options, "source"])
 
     def load(self, dump: bytes | str) -> None:

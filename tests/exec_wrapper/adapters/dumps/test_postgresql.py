@@ -13,7 +13,7 @@ import pytest
 
 from exec_wrapper.adapters.dumps.errors import DumpError
 from exec_wrapper.adapters.dumps.postgresql import load_dump
-from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
+from exec_wrapper.adapters.stores.sql_servers import OWN_RELEASE, POSTGRESQL_PROGRAMS
 from tests.exec_wrapper.database_servers import DATABASE, USER, database_server
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
@@ -22,6 +22,8 @@ TEXT = (
     "it's 100%s;\r\nCREATE DATABASE a;\nGRANT SELECT ON b TO c;\nALTER TABLE d OWNER TO e;\n\\connect f\n\\restrict g\n"
     "COPY h FROM stdin;\n\\.\n-- PostgreSQL database dump complete\nü\\"
 )
+INDEXED = "positive(id)" if OWN_RELEASE == "bookworm" else "abs(id)"
+"""PostgreSQL 17 hides the search path from the functions that CREATE INDEX calls."""
 SOURCE = f"""
 CREATE ROLE reader;
 CREATE EXTENSION citext;
@@ -37,7 +39,7 @@ CREATE FUNCTION "odd;name".one() RETURNS int RETURN 1;
 CREATE FUNCTION positive(a int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN sign_of(a) = one(); END';
 SET search_path = public, "odd;name";
 ALTER TABLE post ADD CHECK (positive(id));
-CREATE INDEX ON post (positive(id));
+CREATE INDEX ON post ({INDEXED});
 RESET search_path;
 ALTER DATABASE source SET work_mem = '5MB';
 CREATE RULE twice AS ON DELETE TO post DO (SELECT 1; SELECT 2);
@@ -129,7 +131,7 @@ def test_a_compressed_archive_loads_but_not_if_it_is_cut_or_too_new(server: Serv
     archive = server.dump("pg_dump source --format=custom").read_bytes()
     server.load(gzip.compress(archive))
     server.assert_equals_source()
-    for damaged in (archive[:-40], archive[:6] + b"\x10" + archive[7:]):
+    for damaged in (archive[:-40], archive[:6] + b"\x20" + archive[7:]):
         with pytest.raises(DumpError, match=r"cannot read the dump: pg_restore failed.*\nhint: .*--file=site.sql"):
             server.load(damaged)
 

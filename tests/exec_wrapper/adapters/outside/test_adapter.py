@@ -312,7 +312,7 @@ def test_the_prefix_has_committed_rows_and_no_open_transaction(new_cell: Cell, k
     make_server = mariadb_server if kind == "mariadb" else postgresql_server
     server, store = make_server("site", directory=f"{root}/db", socket_directory=f"{root}/sockets")
     client = {
-        "mariadb": f"mariadb --no-defaults --socket={root}/sockets/mysqld.sock -N site",
+        "mariadb": f"mariadb --no-defaults --skip-ssl --socket={root}/sockets/mysqld.sock -N site",
         "postgresql": f"psql -XqAt --host={root}/sockets site",
     }[kind]
     command = Command("sql", ["sh", "-c", client], "www-data")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapters.stores.sql_servers import OWN_RELEASE
 from exec_wrapper.adapters.stores.store import Change, UndoneChange, UnsupportedChange
 from tests.exec_wrapper.adapters.stores.contract import content
 from tests.exec_wrapper.adapters.stores.sql_subjects import MariaDbSubject
@@ -77,10 +78,38 @@ def test_applying_reads_each_row_of_a_table_without_a_key_only_a_few_times(pair:
 
 @pytest.mark.parametrize("engine", ["InnoDB", "MyISAM"])
 def test_a_stored_column_keeps_the_value_of_its_time_zone(pair: Pair, engine: str) -> None:
+    """MariaDB 11 cannot apply such a value, so it is refused there."""
     replicate(*pair, f"CREATE TABLE t ({LOCAL_TIME}, a int DEFAULT 1, v int AS (a + 1), KEY (v)) ENGINE={engine}")
+    if OWN_RELEASE != "bookworm":
+        pair[0].run(TOKYO, "INSERT INTO t (at) VALUES ('2020-01-01 02:00')")
+        with pytest.raises(UnsupportedChange, match="table t depends on a setting"):
+            pair[0].store.capture()
+        return
     replicate_and_undo(*pair, TOKYO, "INSERT INTO t (at) VALUES ('2020-01-01 02:00')")
     replicate(*pair, "ALTER TABLE t AUTO_INCREMENT = 9")
     assert_everywhere(pair, "SELECT hour(local) FROM t FORCE INDEX (v) WHERE v = 2", [(2,)])
+
+
+@pytest.mark.parametrize("key", ["", ", PRIMARY KEY (id)"])
+@pytest.mark.parametrize("change", ["a = 2", "a = a"])
+def test_an_update_in_another_time_zone_never_leaves_replicas_different(pair: Pair, key: str, change: str) -> None:
+    replicate(*pair, f"CREATE TABLE t ({LOCAL_TIME}, a int DEFAULT 1{key})")
+    replicate_and_undo(*pair, "INSERT INTO t (at) VALUES ('2020-01-01'), (NULL)", "UPDATE t SET a = 3 WHERE id = 1")
+    if OWN_RELEASE == "bookworm" or change == "a = a":  # The server does not write an unchanged row.
+        replicate(*pair, TOKYO, f"UPDATE t SET {change}")
+    else:
+        pair[0].run(TOKYO, f"UPDATE t SET {change}")
+        with pytest.raises(UnsupportedChange, match="table t depends on a setting"):
+            pair[0].store.capture()
+
+
+def test_a_change_cascades_from_a_generated_column(pair: Pair) -> None:
+    parent = "CREATE TABLE p (id int PRIMARY KEY, a int, s int AS (a * 2) STORED UNIQUE)"
+    child = "CREATE TABLE c (n int REFERENCES p (s) ON UPDATE CASCADE ON DELETE CASCADE)"
+    replicate(*pair, parent, child, "INSERT INTO p (id, a) VALUES (1, 1), (2, 2)", "INSERT INTO c VALUES (2), (4)")
+    replicate(*pair, "UPDATE p SET a = 5 WHERE id = 1")
+    replicate(*pair, "DELETE FROM p WHERE id = 2")
+    assert_everywhere(pair, "SELECT n FROM c", [(10,)])
 
 
 @pytest.mark.parametrize("engine", ["InnoDB", "MyISAM"])

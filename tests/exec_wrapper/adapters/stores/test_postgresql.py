@@ -9,6 +9,7 @@ import pytest
 
 from exec_wrapper.adapters.stores import postgresql
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
+from exec_wrapper.adapters.stores.sql_servers import OWN_RELEASE
 from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
 from tests.exec_wrapper.adapters.stores.contract import content
 from tests.exec_wrapper.adapters.stores.sql_subjects import PostgreSqlSubject
@@ -75,7 +76,14 @@ def function(signature: str, body: str, language: str = "sql") -> str:
     return f"CREATE OR REPLACE FUNCTION {signature} LANGUAGE {language} IMMUTABLE AS $$ {body} $$"
 
 
-NESTED = (function("inner_(x int) RETURNS int", "SELECT x"), function("f(x int) RETURNS int", "SELECT inner_(x)"))
+def unqualified(signature: str, expression: str) -> str:
+    """PostgreSQL 17 hides the search path from CREATE INDEX, so that can no longer inline such a function in SQL."""
+    if OWN_RELEASE == "bookworm":
+        return function(signature, f"SELECT {expression}")
+    return function(signature, f"BEGIN RETURN {expression}; END", "plpgsql")
+
+
+NESTED = (function("inner_(x int) RETURNS int", "SELECT x"), unqualified("f(x int) RETURNS int", "inner_(x)"))
 """The function f needs the service's search path."""
 ONLY_NOW = "current_setting('app.now', true) IS NOT DISTINCT FROM 'yes'"
 """True in the session that writes, and never again."""
@@ -99,7 +107,7 @@ SCHEMAS = {
     ),
     "index function that writes": (
         "CREATE SEQUENCE calls; CREATE TABLE t (a int)",
-        function("f(x int) RETURNS int", "SELECT x + 0 * nextval('calls')::int"),
+        unqualified("f(x int) RETURNS int", "x + 0 * nextval('calls')::int"),
         "CREATE INDEX ON t (f(a))",
     ),
     "generated column": (FAILS_LATER, "CREATE TABLE t (a int, b int GENERATED ALWAYS AS (f(a)) STORED)"),
@@ -174,7 +182,7 @@ CHANGES = {
     "a truncated table whose index refers to a domain": (
         [
             "CREATE TABLE m (n int); INSERT INTO m VALUES (5); CREATE TABLE t (a int)",
-            "CREATE FUNCTION top() RETURNS int LANGUAGE sql STABLE AS 'SELECT max(n) FROM m'",
+            "CREATE FUNCTION top() RETURNS int LANGUAGE sql STABLE AS 'SELECT max(n) FROM public.m'",
             "CREATE DOMAIN low AS int CHECK (VALUE <= top()); CREATE INDEX ON t ((a::low))",
             "INSERT INTO t VALUES (1)",
             "TRUNCATE t; INSERT INTO t VALUES (2)",

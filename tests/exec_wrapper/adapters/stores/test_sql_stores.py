@@ -251,7 +251,16 @@ class TestMariaDb(SqlContract):
     def test_the_dump_of_another_installation_loads(self, opened: Opened, tmp_path: Path) -> None:
         source, target = opened(), opened()
         source.change(0)
-        client = ["mariadb-dump", "--no-defaults", "-S", source.options["socket"], "--routines", "--databases", "site"]
+        client = [
+            "mariadb-dump",
+            "--no-defaults",
+            "--skip-ssl",
+            "-S",
+            source.options["socket"],
+            "--routines",
+            "--databases",
+            "site",
+        ]
         dump = subprocess.check_output(client).replace(b"`site`", b"`other`").replace(b"`www-data`@", b"`stranger`@")
         (tmp_path / "dump.sql.gz").write_bytes(gzip.compress(dump))
         target.store.load(tmp_path / "dump.sql.gz")

@@ -46,7 +46,6 @@ def written(directory: Path, text: str) -> Path:
         (TOP + "refuse = ['^POST /a']\n" + PHP, 3, "write the method first"),
         (TOP + PHP + "[php.ini]\nsession.name = 'a'", 6, "in quotes"),
         (TOP + PHP + '[mariadb]\ndatabase = "a"\nsettings = { binlog_format = "statement" }', 7, "cannot be changed"),
-        (TOP + 'release = "trixie"\n' + PHP + '[postgresql]\ndatabase = "a"', 6, "needs the release"),
         ('name = "a"\nstate = ["/srv/a", "/srv/a/b"]\n' + PHP, 2, "overlaps /srv/a"),
         ('name = "a"\nstate = ["/var/lib"]\n' + PHP, 2, "cannot be state"),
         ('name = "a"\nstate = ["/var/lib/mysql"]\n' + PHP, 2, "use [mariadb]"),
