@@ -69,7 +69,9 @@ nav:
           - tasks/upgrade.md
           - images.md
           - tasks/back-up.md
+          - tasks/back-up-off-site.md
           - tasks/restore.md
+          - tasks/restore-to-a-point.md
           - tasks/renew-certificates.md
           - tasks/manage-operators.md
           - tasks/discard-a-cell.md
@@ -96,6 +98,7 @@ nav:
           - reference/metrics.md
           - reference/files.md
           - reference/state-files.md
+          - reference/archive.md
           - reference/control-socket.md
           - reference/isolation.md
           - reference/baselines.md

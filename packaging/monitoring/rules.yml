@@ -278,3 +278,21 @@ groups:
         annotations:
           summary: 'Cell {{ $labels.cell }} has no backup within its interval.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#backup_overdue'
+
+      - alert: SpareArchiveOverdue
+        expr: |
+          max by (cell) (spare_archive_interval_seconds) > 0
+            unless time() - max by (cell) (spare_archive_pushed_timestamp_seconds < time() + 300)
+              < max by (cell) (spare_archive_interval_seconds) + 120
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The newest writes of cell {{ $labels.cell }} do not reach its repository.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#archive_overdue'
+
+      - alert: SpareArchiveGap
+        expr: time() - max by (cell) (spare_archive_gap_timestamp_seconds < time() + 300) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: 'The archive of cell {{ $labels.cell }} lacks some updates.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#archive_gap'

@@ -366,6 +366,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareBackupOverdue"}', value: 1}
 
+  - name: the archive stops after half an hour, and later continues with a gap
+    interval: 1m
+    input_series:
+      - {series: 'spare_archive_interval_seconds{cell="shop", instance="a"}', values: '60x130'}
+      - {series: 'spare_archive_pushed_timestamp_seconds{cell="shop", instance="a"}', values: '0+60x30 1800x28 3600+60x70'}
+      - {series: 'spare_archive_gap_timestamp_seconds{cell="shop", instance="a"}', values: '_x60 3600x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 40m}
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="SpareArchiveOverdue"}', value: 1}
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="SpareArchiveGap"}', value: 1}
+      - {expr: *firing, eval_time: 125m}
+
   - name: the last backup is dated in the future
     interval: 1m
     input_series:

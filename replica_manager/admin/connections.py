@@ -15,9 +15,11 @@ from replica_manager.admin.control_client import ANSWER_TIMEOUT_S, ControlClient
 from replica_manager.config.address_plan import Endpoint
 from replica_manager.config.key_files import (
     DEFAULT_OPERATOR,
+    MEMBER_SERVER_NAME,
     OPERATORS,
     OPERATORS_AUTHORITY,
     identity_uri,
+    member_files,
     member_name,
     revoked_keys,
 )
@@ -114,6 +116,19 @@ def connect(config: Config, member: MemberId, timeout_s: float = ANSWER_TIMEOUT_
     else:
         return _introduce(client) if _via.get() else client
     return connect_tls(config, member, operator_context(config), timeout_s)
+
+
+def connect_as_peer(config: Config, member: MemberId, timeout_s: float) -> ControlClient:
+    """Like `connect`. A server's host has no operator's certificate, and presents that of its server instead."""
+    try:
+        return connect(config, member, timeout_s)
+    except NoCertificate:
+        own = next((one for one in members_of(config) if one.is_server and is_local(config, one)), None)
+        if own is None:
+            raise
+    files = member_files(CellPaths.of(config).keys, own)
+    context = client_context(files.certificate, files.key, files.authority)
+    return connect_tls(config, member, context, timeout_s, MEMBER_SERVER_NAME)
 
 
 def operator_context(config: Config) -> ssl.SSLContext:

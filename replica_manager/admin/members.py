@@ -61,7 +61,7 @@ def in_parallel(
     An action that takes longer than `limit_s` is abandoned with `ControlTimeout`. The threads are daemons, because
     a name lookup has no timeout and must delay neither Ctrl-C nor the exit of the command.
     """
-    futures = {member: _start(partial(action, member)) for member in members}
+    futures = {member: start_thread(partial(action, member)) for member in members}
     deadline_s = None if limit_s is None else time.monotonic() + limit_s
     results: dict[MemberId, ResultT | ControlError] = {}
     for member, future in futures.items():
@@ -74,7 +74,8 @@ def in_parallel(
     return results
 
 
-def _start(action: Callable[[], ResultT]) -> Future[ResultT]:
+def start_thread(action: Callable[[], ResultT]) -> Future[ResultT]:
+    """Run `action` in a daemon thread."""
     future: Future[ResultT] = Future()
 
     def run() -> None:

@@ -14,6 +14,7 @@ from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, Sl
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
 from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
+from replica_manager.byzantine.archiving import Archiving
 from replica_manager.byzantine.best_effort import BestEffort, SettledJournal, TentativeFeed
 from replica_manager.byzantine.client_messages import Recall, Result, ToServer
 from replica_manager.byzantine.clocks import Clocks
@@ -44,6 +45,7 @@ from replica_manager.byzantine.settlement import SETTLE_SESSION, ResultVote
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
+from replica_manager.protocol.archiving import UpdateSink
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.reasons import UNREQUESTED, WRAPPER_ERROR
@@ -76,10 +78,12 @@ class ByzantineCore:
         random: Callable[[], bytes],
         is_wrapped: Callable[[], bool],
         now_ms: int,
+        archive: UpdateSink | None = None,
     ) -> None:
         """See `Replica`. `scan` reads the server's log, and is called only here. `spool` keeps snapshots on disk.
 
         `is_wrapped` is called when a domain has booted, and returns whether that domain runs a wrapped service.
+        `archive` receives the updates, if they are archived.
 
         Raises:
             StorageError: the log is damaged, or belongs to another server or cell.
@@ -108,6 +112,7 @@ class ByzantineCore:
         self._domains = Domains(context, scan, TentativeFeed if is_best_effort else Feed)
         self._skipping = Skipping(context, scan)
         self._execution = (BestEffort if is_best_effort else Execution)(context, self._replies, self._outcomes)
+        self._execution.archiving = None if archive is None else Archiving(context, archive)
         self._donor = Donor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
         self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)

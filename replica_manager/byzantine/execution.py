@@ -26,6 +26,7 @@ import msgspec
 
 from agreement.pbft.messages import Checkpoint
 from exec_wrapper.protocol.wire import Executed
+from replica_manager.byzantine.archiving import Archiving
 from replica_manager.byzantine.client_messages import Result
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.feed import Feed
@@ -120,6 +121,8 @@ class Outcomes:
 class Execution:
     """The position up to which this server has the service state, and the results of the slot after it."""
 
+    archiving: Archiving | None = None
+
     def __init__(self, context: Context, replies: Replies, outcomes: Outcomes) -> None:
         self._context, self._journal, self._replies, self._outcomes = context, context.journal, replies, outcomes
         self.update_count = 0
@@ -160,6 +163,8 @@ class Execution:
             digest = self._collect(entry, feed) if entry.updates is None else self._adopt(entry, feed)
             if digest is None:
                 break
+            if self.archiving is not None:
+                self.archiving.on_slot(entry)
             self._begin_after(entry.slot, entry.sequence)
             if (outcome := self._outcomes.add(entry, digest)) and can_rebuild:
                 context.replica.on_executed(entry.slot, outcome)
@@ -172,6 +177,8 @@ class Execution:
         """Return the digest of the entry's results; an empty one if some are lost, and None if some are still due."""
         first, last = self.sequence + 1, min(entry.sequence, feed.confirmed)
         if first <= last:
+            if self.archiving is not None:
+                self.archiving.on_answers(range(first, last + 1), feed.answers)
             results = self._results(range(first, last + 1), feed.answers)
             for summary, _, sequence, _, _ in entry.requests:
                 start, end = max(first, sequence), min(last + 1, sequence + summary.operation_count)

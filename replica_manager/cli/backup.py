@@ -6,12 +6,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from replica_manager.cli.archive_points import Point, timeline_option
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, load_option, output_option
 from replica_manager.cli.output import bytes_text, console, inert, print_json, progress, table
 from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
+    from replica_manager.admin.backups.catalog import Target
     from replica_manager.admin.backups.directory import Backup
     from replica_manager.admin.backups.writing import Outcome
     from replica_manager.admin.services.loading import Trial
@@ -39,6 +41,10 @@ _POSITIVE = click.IntRange(1, SETTING_MAX)
 @click.option("--schedule", is_flag=True, help="Keep running, and write a backup in every interval.")
 @click.option("--list", "is_listing", is_flag=True, help="List the backups, and why each is kept.")
 @click.option("--verify", is_flag=True, help="List and load each backup. The exit code is 1 if one fails.")
+@click.option("--init", "is_init", is_flag=True, help="Create the repository of [backup], and its password.")
+@click.option("--updates", is_flag=True, help="List the archived updates with their sequence numbers and times.")
+@click.option("--since", type=Point(), help="With --updates, where to begin.  [default: the last backup]")
+@timeline_option
 @load_option
 @config_option
 @output_option
@@ -53,25 +59,49 @@ def backup(
     verify: bool,
     output: str,
     may_load: bool = True,
+    is_init: bool = False,
+    updates: bool = False,
+    since: "Target | None" = None,
+    timeline: str = "",
     **overrides: int | None,
 ) -> int:
     """Write a backup to DIRECTORY, verify it, then delete expired ones.
 
-    The cell keeps serving. DIRECTORY is on this machine. The defaults come from [backup].
+    The cell keeps serving. DIRECTORY is on this machine. The defaults come from [backup]. Without DIRECTORY,
+    the backup goes to the repository that [backup] names, if any, together with the archive of updates.
 
     A backup is verified when a fresh instance of the service on this machine has loaded it and given the same digest.
     If it does not load, it is kept, nothing is deleted, and the exit code is 1.
     """
     if sum((if_due, schedule, is_listing or verify)) > 1:
         raise click.UsageError("use only one of --if-due, --schedule and --list")
+    if (is_init or updates) and sum((is_init, updates, if_due, schedule, is_listing, verify, bool(directory))) > 1:
+        raise click.UsageError(f"--{'init' if is_init else 'updates'} takes neither a directory nor another action")
+    if (since or timeline) and not updates:
+        raise click.UsageError("--since and --timeline need --updates")
     if directory in ("list", "verify") and not Path(directory).is_dir():
         raise click.UsageError(f"did you mean --{directory}? For a directory of that name, write ./{directory}")
     config = settings.load()
     rules = _rules(config, directory, overrides)
     if if_due and (reason := _reason_to_skip(config, rules, is_named=bool(directory))):
         return _show_skipped(reason, output)
+    if is_init or updates or (rules.repository and not rules.directory):
+        from replica_manager.cli import backup_repository as repository
+
+        if is_init or updates:
+            return (
+                repository.initialize(config, output)
+                if is_init
+                else repository.list_updates(config, since, timeline, output)
+            )
+        if is_listing or verify:
+            return repository.list_backups(config, rules, output, verify=verify, may_load=may_load)
+        if schedule:
+            return repository.run_schedule(config, rules, output, may_load=may_load)
+        code = repository.back_up(config, rules, output, if_due=if_due, may_load=may_load)
+        return _show_skipped("none is due", output) if code is None else code
     if not rules.directory:
-        raise click.UsageError("name a directory, or set `directory` in [backup]")
+        raise click.UsageError("name a directory, or set `directory` or `repository` in [backup]")
     if is_listing or verify:
         return _list(config, rules, output, verify=verify, may_load=may_load)
     if schedule:
@@ -96,6 +126,9 @@ def _reason_to_skip(config: "Config", rules: "BackupSection", *, is_named: bool)
     from replica_manager.admin.cell_view import servers_here
     from replica_manager.admin.connections import is_local
 
+    if rules.repository and not rules.directory:
+        is_host = config.cell.kind == "hosts" and servers_here(config)
+        return "on this host, the unit spare-archive writes to the repository" if is_host else ""
     if not rules.directory:
         return "[backup] sets no directory"
     has_witness = any(is_local(config, MemberId.witness(one.id)) for one in config.witness)

@@ -1,11 +1,14 @@
 """`spare restore`."""
 
+import contextlib
+import shutil
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from replica_manager.cli.archive_points import Point, timeline_option
 from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import config_option, plan_options
@@ -13,13 +16,19 @@ from replica_manager.cli.output import inert, progress, time_text
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
+    from replica_manager.admin.backups.catalog import Target
     from replica_manager.config.schema import Config
     from replica_manager.hosts.deployment import Options
     from replica_manager.records.state_files.fitting import ImportedState
 
 
 @click.command()
-@click.argument("source", metavar="FILE|DIRECTORY", type=click.Path(path_type=Path, exists=True))
+@click.argument("source", metavar="[FILE|DIRECTORY]", type=click.Path(path_type=Path, exists=True), required=False)
+@click.option("--until", type=Point(), help="Restore what came before this time or request.  [default: everything]")
+@timeline_option
+@click.option(
+    "--to-file", type=click.Path(path_type=Path, dir_okay=False), help="Only write the repository's state to this file."
+)
 @click.option("--digest", metavar="HEX", default="", help="Expected digest of the state.")
 @click.option("--fresh", is_flag=True, help="Stop an existing cell and replace its state.")
 @host_options
@@ -27,19 +36,63 @@ if TYPE_CHECKING:
 @plan_options
 @click.pass_context
 def restore(
-    context: click.Context, source: Path, digest: str, fresh: bool, options: "Options", yes: bool, dry_run: bool
+    context: click.Context,
+    source: Path | None,
+    digest: str,
+    fresh: bool,
+    options: "Options",
+    yes: bool,
+    dry_run: bool,
+    until: "Target | None" = None,
+    timeline: str = "",
+    to_file: Path | None = None,
 ) -> int:
-    """Create the cell from a state file, or from the newest backup in DIRECTORY.
+    """Create the cell from a state file, from the newest backup in DIRECTORY, or from the repository of [backup].
 
     The file's checksums are checked first, and the new cell is compared with it at the end. Hosts are set up as by
     `spare deploy`.
+
+    From a repository, a fresh instance of the service on this machine first applies the archived updates to a backup.
+    The request that --until names is not included. A time without an offset is in this machine's zone.
     """
     from replica_manager.admin.backups.directory import newest_backup
     from replica_manager.lab.import_state import read_import
 
+    if source and (until or timeline or to_file):
+        raise click.UsageError("--until, --timeline and --to-file use the repository of [backup]; name no file")
+    if to_file and (fresh or to_file.exists()):
+        raise click.UsageError("--to-file leaves the cell alone; omit --fresh" if fresh else f"{to_file} exists")
     config = context.obj.load()
-    file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
-    imported = read_import(config, file, digest, lambda _: None)
+    if not source and not config.backup.repository:
+        raise click.UsageError("name a state file or a directory of backups, or set `repository` in [backup]")
+    with contextlib.ExitStack() as stack:
+        if source:
+            file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
+        else:
+            from replica_manager.cli.backup_repository import state_until
+
+            file = stack.enter_context(state_until(config, until, timeline, options.images))
+        imported = read_import(config, file, digest, lambda _: None)
+        if not to_file:
+            return _restore(context, config, options, imported, fresh=fresh, yes=yes, dry_run=dry_run)
+        if not dry_run:
+            to_file.touch(0o600, exist_ok=False)
+            shutil.copyfile(file, to_file)
+        click.echo(f"{'would write' if dry_run else 'wrote'} {to_file}")
+        return ExitCode.OK
+
+
+def _restore(
+    context: click.Context,
+    config: "Config",
+    options: "Options",
+    imported: "ImportedState",
+    *,
+    fresh: bool,
+    yes: bool,
+    dry_run: bool,
+) -> int:
+    file = imported.path
     click.echo(_describe(file, config), err=True)
     if config.cell.kind == "one-machine":
         code = _restore_here(context, config, imported, fresh=fresh, yes=yes, dry_run=dry_run)

@@ -85,7 +85,8 @@ class CoreStatus(NamedTuple):
 class ManagerCore:
     """One server's replica manager without its I/O.
 
-    The caller uses the methods, and may read `settings`, `cell` and `feeds`. Only the core and its tests use `parts`.
+    The caller uses the methods, and may read `settings`, `cell` and `feeds`. Only the core, its tests and the
+    server's `ArchiveFeed` use `parts`.
     """
 
     def __init__(

@@ -14,6 +14,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
+from replica_manager.hosts.archivers import archiver_files, deploy_archivers
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
 from replica_manager.hosts.errors import DeployError, HostsFailed
 from replica_manager.hosts.facts import Request
@@ -55,6 +56,7 @@ def deploy(
     _deployable_text(config)
     gateways = Gateways(config, _request(config, options, dry_run=dry_run), options, report)
     gateways.check()
+    archiver_files(config)  # refuses before anything is changed
     has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, pause_id=pause_id, **state)
     has_membership = fault_model(config.cell).has_membership
     if has_membership and dry_run:
@@ -64,7 +66,8 @@ def deploy(
         has_steps |= _admit(config, options, report)
         if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
             _run(config, options, report, pause_id=pause_id)
-    return gateways.deploy() or has_steps
+    has_steps |= gateways.deploy()
+    return deploy_archivers(config, _request(config, options, dry_run=dry_run), options, report) or has_steps
 
 
 def _admit(config: Config, options: Options, report: Report, *refreshed: str) -> bool:
@@ -122,6 +125,7 @@ def replace_member(
         _admit(load(config.path), options, report, str(member))
     if not dry_run:  # each has a copy of the cell file, and one may have run on the lost host
         Gateways(load(config.path), _request(config, options), options, report).deploy()
+        deploy_archivers(load(config.path), _request(config, options), options, report)
 
 
 def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.backup_rules import is_remote
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete, with_image_defaults
 from replica_manager.config.findings import Report
@@ -67,6 +68,9 @@ def require_deployable(config: Config, text: str) -> None:
     places["storage"] = [directory for server in values["server"] for directory in server.get("storage", ())]
     places["record"] = list(filter(None, [values["service"].get("record")]))
     places["[backup] directory"] = list(filter(None, [values.get("backup", {}).get("directory")]))
+    repository = values.get("backup", {}).get("repository", "")
+    is_on_hosts = repository and not is_remote(repository) and not fault_model(config.cell).liars_max
+    places["[backup] repository"] = [repository] if is_on_hosts else []
     for key, directories in places.items():
         if not all(map(os.path.isabs, directories)):
             raise DeployError(f"{key} must be an absolute path on the hosts", f"use one below {DATA_DIRECTORY}")

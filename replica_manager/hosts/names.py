@@ -19,6 +19,7 @@ PORTS_PER_SLOT = 1000
 
 CELL_UNITS: tuple[str, ...] = (
     # One entry per template, with `{}` for the cell's name. `spare undeploy` stops them in this order.
+    "spare-archive@{}.service",
     "spare-certificate@{}.timer",
     "spare-certificate@{}.service",
     "spare-keepalived@{}.service",
@@ -28,6 +29,7 @@ CELL_UNITS: tuple[str, ...] = (
 )
 CELL_DIRECTORIES: tuple[str, ...] = (
     # What these units keep outside of `HostNames.directory`. `spare undeploy` deletes it, so it must not be data.
+    "/var/cache/spare-archive/{}",
     "/var/lib/private/spare-haproxy/{}",
     "/var/lib/spare-haproxy/{}",
     "/var/lib/private/spare-gateway/{}",

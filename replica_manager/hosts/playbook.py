@@ -96,6 +96,15 @@ def run_removal(
     return _play("removal.yml", targets, values, request, options, report).has_lines
 
 
+def run_archiver_tasks(
+    hosts: list[Host], layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
+) -> bool:
+    """Bring the archivers to the state in `layout`. Return whether that took a step; raises as `run_role`."""
+    values = {"archiver": {key: _literal(value) for key, value in layout.items()}, "archiver_files": files}
+    targets = {f"server-{number}": (host.name, host) for number, host in enumerate(hosts)}
+    return _play("archiver.yml", targets, values, request, options, report).has_lines
+
+
 def _play(
     playbook: str, hosts: _Hosts, values: Mapping[str, Any], request: Request, options: Options, report: Report
 ) -> "_Progress":

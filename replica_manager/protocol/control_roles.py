@@ -30,6 +30,8 @@ class Rule(NamedTuple):
     audit: Literal["always", "hourly", "remote"] = "always"
     """`always`: record every call. `hourly`: one call per caller and hour, for reads that are repeated. `remote`: as
     `hourly`, but only for operators on the management port, for reads that reveal none of the service's data."""
+    is_for_peers: bool = False
+    """Whether another server may call it too, in a mode that trusts servers. Their hosts write the backups."""
 
 
 RULES: Final = {
@@ -46,6 +48,8 @@ RULES: Final = {
     "accept_clock": Rule(ADMIN),
     "activate": Rule(ADMIN, ("domain",)),
     "add_approval": Rule(ADMIN, ("content",)),
+    **dict.fromkeys(("archive", "archive_pushed", "archive_read"), Rule(ADMIN, audit="hourly", is_for_peers=True)),
+    "archive_begin": Rule(ADMIN, ("timeline",), is_for_peers=True),
     "checkpoint": Rule(ADMIN),
     "drill": Rule(ADMIN, ("id", "kind", "domain")),
     "drill_begin": Rule(ADMIN, ("id", "kind", "domain")),
@@ -53,7 +57,8 @@ RULES: Final = {
     "halt_roll": Rule(ADMIN, ("reason",)),
     "inject": Rule(ADMIN, ("fault", "domain")),
     "leave": Rule(ADMIN),
-    "note_backup": Rule(ADMIN),
+    "note_backup": Rule(ADMIN, is_for_peers=True),
+    "note_restore_test": Rule(ADMIN, is_for_peers=True),
     "outbox": Rule(ADMIN, ("action", "ids")),  # even to list: a subject or a webhook's URL may hold a secret
     **dict.fromkeys(("pause", "keep_pause", "drain_pause", "end_pause"), Rule(ADMIN, ("id",))),
     "prune": Rule(ADMIN, ("paths", "force")),

@@ -66,10 +66,12 @@ from replica_manager.server.reloading import Reloader
 from replica_manager.server.replica import ReplicaServer, ServerHooks
 from replica_manager.server.settings import core_settings
 from replica_manager.server.stopping import stop_as_planned
+from replica_manager.server.storage.archive_feed import ArchiveFeed
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints
+from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive, open_archive
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
@@ -120,6 +122,7 @@ class ServerAssembly:
         self._core: ManagerCore | None = None
         self._import: StateImport | None = None
         self._fencing: Fencing | None = None
+        self._archive_feed: ArchiveFeed | None = None
         self._outage: OutageWatch | None = None
         self.lifecycle = Lifecycle(self._log_event, self._options.former_incarnation)
         self._log = ServerLog(
@@ -166,6 +169,7 @@ class ServerAssembly:
         self._stack.callback(parts.close)
         core = self._make_core(UpdateSpool(parts))
         self._recorder = self._open_recorder()
+        archive = self._open_archive(core)
         self._core = core
         self.server: ReplicaServer = ReplicaServer(
             core,
@@ -220,6 +224,7 @@ class ServerAssembly:
             stack=self._stack,
             audit=self._audit,
             reloader=self._reloader,
+            archive=archive,
         )
         await self._open_domains()
         # Not earlier: a learner boots a fresh domain at once, and opening the domains would destroy it as a leftover.
@@ -254,7 +259,7 @@ class ServerAssembly:
             is_from_the_future=lambda now_us: now_us > self._clock.wall_us() + skew_us,
             frontier=lambda: self.driver.core.accepted_sequence,
             incarnation=lambda: self.driver.core.identity.incarnation,
-            on_prefix=self._on_prefix if self._config.service.record else None,
+            on_prefix=self._on_prefix if self._config.service.record or self._config.backup.is_archiving else None,
             new_buffer=self._spool.new_buffer,
             update_store=update_store,
         )
@@ -283,6 +288,18 @@ class ServerAssembly:
     def _on_prefix(self, record: RequestRecord) -> None:
         if self._recorder is not None:
             self._recorder.record(record)
+        if self._archive_feed is not None:
+            self._archive_feed.on_prefix(record)
+
+    def _open_archive(self, core: ManagerCore) -> UpdateArchive | None:
+        is_born, report = self._log.member_state is MemberState.SERVING, self.events.report
+        archive = open_archive(
+            self._config, self._id, report, self._stack, is_born=is_born, has_loss=self._log.has_loss
+        )
+        if archive is not None:
+            self._archive_feed = ArchiveFeed(archive, core)
+            self.lifecycle.repeat(FLUSH_S, archive.flush)
+        return archive
 
     def _open_recorder(self) -> Recorder | None:
         if not self._config.service.record:

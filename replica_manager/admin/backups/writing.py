@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agreement.identifiers import MemberId
 from replica_manager.admin.backups.directory import (
     Backup,
     BackupError,
@@ -17,8 +18,9 @@ from replica_manager.admin.backups.directory import (
     reasons_to_keep,
     record_load,
 )
+from replica_manager.admin.connections import connect_as_peer
 from replica_manager.admin.export import fetch_state, serving_server
-from replica_manager.admin.members import ask_members, servers_of
+from replica_manager.admin.members import in_parallel, servers_of
 from replica_manager.admin.services.loading import Trial, try_loading
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
@@ -70,7 +72,7 @@ def take_backup(
             return None
         # The name is fixed, so that the next export removes what a killed one has left.
         incoming = directory / f".{cell}.incoming"
-        exported = _export(config, incoming, report, retry_delays_s)
+        exported = export_with_retries(config, incoming, report, retry_delays_s)
         path = directory / backup_name(cell, max((one.number for one in earlier), default=0) + 1, taken)
         incoming.rename(path)
         sync_directory(directory)
@@ -78,9 +80,20 @@ def take_backup(
         _record(next(one for one in list_backups(directory, cell) if one.path == path), trial)
         if trial.result == "failed":
             return Outcome(path, exported, [], {}, trial)
-        # The servers keep the time for the alert on stale backups. One that misses this is covered by the others.
-        ask_members(config, servers_of(config), lambda _, client: client.call("note_backup"), NOTE_TIMEOUT_S)
+        if not config.backup.repository:  # A copy on this machine must not silence the alert about the repository.
+            tell_servers(config, "note_backup", *["note_restore_test"] * (trial.result == "verified"))
         return Outcome(path, exported, *_expire(list_backups(directory, cell), path, rules), trial)
+
+
+def tell_servers(config: Config, *notes: str) -> None:
+    """Have the servers keep the time of these events, for the status. One that misses it is covered by the others."""
+
+    def tell(member: MemberId) -> None:
+        with connect_as_peer(config, member, NOTE_TIMEOUT_S) as client:
+            for note in notes:
+                client.call(note)
+
+    in_parallel(servers_of(config), tell)
 
 
 def verify_backup(config: Config, backup: Backup, report: Reporter, *, may_load: bool) -> Trial:
@@ -102,7 +115,9 @@ def _record(backup: Backup, trial: Trial) -> None:
         record_load(backup, trial.reason)
 
 
-def _export(config: Config, path: Path, report: Reporter, retry_delays_s: Sequence[float]) -> Mapping[str, Any]:
+def export_with_retries(
+    config: Config, path: Path, report: Reporter, retry_delays_s: Sequence[float]
+) -> Mapping[str, Any]:
     """Export the state. A cell that does not serve at the start is an error at once."""
     server: int | None = serving_server(config)
     for delay_s in retry_delays_s:

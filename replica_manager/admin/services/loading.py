@@ -39,6 +39,10 @@ _GENERATION_MIN: Final = 10**12
 """A command may derive a path from `{domain}`, so the instance has a generation that no domain of a cell reaches."""
 
 
+class NoInstance(ControlError):
+    """Raised when no instance of the service can be started on this machine."""
+
+
 class Trial(NamedTuple):
     """The result of an attempt to load a state file."""
 
@@ -73,15 +77,35 @@ def try_loading(config: Config, path: Path, report: Reporter, *, may_load: bool 
             return Trial("untried", "--no-load was given")
         report(f"loading {path.name} into a fresh instance")
         try:
-            fresh = _fresh_command if runs_command(config) else _fresh_image
-            wrapper = stack.enter_context(fresh(config, state))
-        except (ServiceError, ImageError, HypervisorError, OSError) as error:
-            return Trial("untried", f"no instance of the service starts here: {_one_line(error)}")
+            wrapper = stack.enter_context(fresh_instance(config, state))
+        except NoInstance as error:
+            return Trial("untried", str(error))
         try:
             require_loads(wrapper, state)
         except InstanceFailed as error:
             return Trial("failed", _one_line(error))
         return Trial("verified")
+
+
+@contextlib.contextmanager
+def fresh_instance(config: Config, state: StateFile, image: str | None = None) -> Iterator[WrapperClient]:
+    """Run an empty instance of the service that can take `state`; by default from the image that the cell runs.
+
+    Raises:
+        NoInstance: it does not start on this machine.
+    """
+    from msgspec.structs import replace
+
+    from replica_manager.admin.local_catalog import local_catalog
+
+    here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(local_catalog(config).directory)))
+    fresh = _fresh_command if runs_command(config) else _fresh_image
+    with contextlib.ExitStack() as stack:
+        try:
+            wrapper = stack.enter_context(fresh(here, state, _image_name(config) if image is None else image))
+        except (ServiceError, ImageError, HypervisorError, OSError) as error:
+            raise NoInstance(f"no instance of the service starts here: {_one_line(error)}") from error
+        yield wrapper
 
 
 def require_loads(wrapper: WrapperClient, state: StateFile) -> None:
@@ -129,25 +153,22 @@ def _image_name(config: Config) -> str:
 
 
 @contextlib.contextmanager
-def _fresh_image(config: Config, state: StateFile) -> Iterator[WrapperClient]:
-    from msgspec.structs import replace
-
-    from replica_manager.admin.local_catalog import local_catalog
+def _fresh_image(config: Config, state: StateFile, name: str) -> Iterator[WrapperClient]:
+    from images.catalog import Catalog
     from replica_manager.admin.services.instance import Instance
 
     if os.geteuid() != 0 or subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
-        raise InstanceFailed("Running an image needs root, outside the confinement of spare-backup.service.")
-    catalog = local_catalog(config)
-    here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog.directory)))
-    with Instance(catalog, boot_image(here, config.server[0].id, _image_name(config))) as instance:
+        raise InstanceFailed("Running an image needs root, outside the confinement of the packaged units.")
+    catalog = Catalog(Path(config.hypervisor.image_dir))
+    with Instance(catalog, boot_image(config, config.server[0].id, name)) as instance:
         yield instance.start().connect(_timeout_s(state), part_bytes_max=state.head.part_bytes_max)
 
 
 @contextlib.contextmanager
-def _fresh_command(config: Config, state: StateFile) -> Iterator[WrapperClient]:
+def _fresh_command(config: Config, state: StateFile, name: str) -> Iterator[WrapperClient]:
     from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 
-    command, name = config.service.command, _image_name(config)
+    command = config.service.command
     program = program_image(config, name) if name else None
     with tempfile.TemporaryDirectory(prefix="spare-instance-", dir=_SCRATCH) as scratch, asyncio.Runner() as runner:
         spec = DomainSpec(

@@ -7,7 +7,7 @@ Source: SPARE §4.3.2.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import NamedTuple, Protocol
@@ -85,6 +85,8 @@ class UpdateBuffer:
         self.wanted_on_disk = 0
         """The log is too long, so domains must sync everything up to here without waiting for their next refresh."""
         self._store = store
+        self.before_skip: Callable[[int], None] | None = None
+        """Called with the new prefix before `restart_at` moves it. The archive of updates sets it."""
         self.is_filling_up = False
         """Whether the last `spool` found half of the disk limit used, or the disk full."""
         self.memory_count = 0
@@ -104,6 +106,8 @@ class UpdateBuffer:
     def restart_at(self, prefix: int) -> None:
         """Empty the buffer and continue after `prefix`. The domains have, or will receive, the state up to there."""
         assert prefix >= self.prefix, f"the prefix would move back from {self.prefix} to {prefix}"
+        if self.before_skip is not None:
+            self.before_skip(prefix)
         self.prefix = prefix
         self.drop_below(prefix + 1)
 

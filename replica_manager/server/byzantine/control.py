@@ -31,6 +31,7 @@ from replica_manager.server.control.management_port import start_management
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.reloading import Reloader
+from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import monotonic_ms
 
 PIECE_BYTES = 1024 * 1024
@@ -44,9 +45,10 @@ async def open_endpoints(
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
     reloader: Reloader | None = None,
+    archive: UpdateArchive | None = None,
 ) -> None:
     """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
-    own, source = MemberId.server(server.id), StatusSource(server)
+    own, source = MemberId.server(server.id), StatusSource(server, archive)
     methods = Methods(server, source, lifecycle)
     reloader = reloader or Reloader(config, own)
     reloader.follow(source.backups.configure, stack)
@@ -58,7 +60,7 @@ async def open_endpoints(
         "status": lambda _: source.status(),
         "events": events_handler(server.events),
         "read_log": read_log_handler(CellPaths.of(config), own),
-        "note_backup": source.backups.note,
+        **source.backups.handlers(lambda: source.health.takes_commands),
         "reload": reloader.reload,
         "set_aside": server.booting.list_all,
         "prune": server.booting.prune,

@@ -40,6 +40,7 @@ from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.member_log import keep_agreed_settings
+from replica_manager.server.storage.update_archive import FLUSH_S, open_archive
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from replica_manager.system.event_loop import end_on_failure, from_any_thread
@@ -123,8 +124,18 @@ class _Assembly:
         settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
         settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first), accepts_loss=accepts_loss)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
+        self._archive = archive = open_archive(
+            config, self._id, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss
+        )
+        if archive is not None:
+            self.lifecycle.repeat(FLUSH_S, archive.flush)
         core = ByzantineCore(
-            *parts, wall_us=self._wall_us, random=random, is_wrapped=self._is_wrapped, now_ms=monotonic_ms()
+            *parts,
+            wall_us=self._wall_us,
+            random=random,
+            is_wrapped=self._is_wrapped,
+            now_ms=monotonic_ms(),
+            archive=archive,
         )
         audit = open_audit_log(config, MemberId.server(self._id), self._wall_us, self._events.report, self._stack)
         audit.open(member_state.value, None, is_loss=log.has_accepted_loss)
@@ -165,7 +176,7 @@ class _Assembly:
         config = self._config
         await server.domains.open()
         self._stack.push_async_callback(server.domains.close)
-        await open_endpoints(config, server, self.lifecycle, self._stack, self._reloader)
+        await open_endpoints(config, server, self.lifecycle, self._stack, self._reloader, self._archive)
         self._stack.callback(server.halt)
         server.begin()
         await Ports(config, self._id, server.links, self.lifecycle, server.record).open(self._stack)

@@ -24,6 +24,7 @@ from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.peers.certificate_watch import certificate_report
+from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import SystemClock
 from replica_manager.system.release import release
 
@@ -36,7 +37,7 @@ SILENCE_MS = 4000
 class StatusSource:
     """Builds the status of one server."""
 
-    def __init__(self, server: ByzantineServer) -> None:
+    def __init__(self, server: ByzantineServer, archive: UpdateArchive | None) -> None:
         self._server, self._core = server, server.core
         self._own = MemberId.server(server.id)
         self._watch = StateWatch(server.events.record)
@@ -48,7 +49,7 @@ class StatusSource:
         """The servers that kept up, at each of the looks that are too recent to have raised an alarm."""
         self._serving_looks = 0
         self.clock = ClockMonitor(server.config, self._own, SystemClock().wall_us, server.record)
-        self.backups = BackupMark(server.config, server.id)
+        self.backups = BackupMark(server.config, server.id, archive)
 
     def look(self) -> None:
         """Note the progress, and log changes of health. Call this every `LOOK_S`."""

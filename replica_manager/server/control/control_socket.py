@@ -55,6 +55,8 @@ class Caller:
     key_id: str = ""
     via: str = ""
     """A note that the caller supplied. It is not verified."""
+    is_peer: bool = False
+    """Whether it is a server of a cell in which servers do not lie."""
 
 
 def local_caller(connection: socket.socket) -> Caller:
@@ -83,7 +85,7 @@ class AccessControl:
                 even then, so that a full disk can be repaired; they are recorded when the disk works again.
         """
         rule, method = rule_of(request.method), request.method
-        if not is_allowed(caller.role, method):
+        if not (is_allowed(caller.role, method) or (caller.is_peer and rule.is_for_peers)):
             needed = "a login on the member's host" if rule.role == LOCAL else "the role admin"
             self.note_refusal(caller, method, f"it needs {needed}")
             raise RequestRefused(FORBIDDEN, f"{method} needs {needed}, but {caller.name} has the role {caller.role}")

@@ -35,6 +35,7 @@ from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.stopping import leave_on_request
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import OffsetClock
 from replica_manager.system.release import release
 
@@ -54,6 +55,7 @@ async def open_endpoints(
     stack: contextlib.AsyncExitStack,
     audit: AuditLog,
     reloader: Reloader | None = None,
+    archive: UpdateArchive | None = None,
 ) -> None:
     """Open the endpoints of `server` and start its periodic jobs and the check of its clock.
 
@@ -70,7 +72,9 @@ async def open_endpoints(
     lifecycle.repeat(LOOK_S, exchange.tick)
     drills = _drill_commands(config, server, lifecycle)
     drill_report = None if drills is None else drills.report
-    handlers = ServerHandlers(config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report)
+    handlers = ServerHandlers(
+        config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report, archive
+    )
     reloader.follow(handlers.backups.configure, stack)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
@@ -136,13 +140,14 @@ class ServerHandlers:
         stop: Callable[[str], None],
         clocks: ClockMonitor | None,
         drill_report: Callable[[], dict[str, Any] | None] | None,
+        archive: UpdateArchive | None,
     ) -> None:
         """`stop` ends the server's process. `drill_report` returns the latest drill; None if drills are disabled."""
         self._drill_report = drill_report
         self._config, self._server, self._storage = config, server, storage
         self._transport, self._stop, self._clocks = transport, stop, clocks
         self._own = MemberId.server(server.core.settings.server)
-        self.backups = BackupMark(config, self._own.number)
+        self.backups = BackupMark(config, self._own.number, archive)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
 
     def by_name(self) -> dict[str, Handler]:
@@ -154,7 +159,7 @@ class ServerHandlers:
             "dispute": self.disputes,
             "checkpoint": self.checkpoint,
             "export": self._server.exports.export,
-            "note_backup": self.backups.note,
+            **self.backups.handlers(lambda: self._server.health.takes_commands),
             "send_state": self._server.exports.send,
             **self._server.pause.handlers(),
             "stop": self.stop,

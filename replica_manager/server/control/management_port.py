@@ -304,7 +304,8 @@ class ManagementPort:
         if is_operator and (found := re.fullmatch(f"operator/({VIEWER}|{ADMIN})/(.+)", name)):
             return Caller(found[2], found[1], host, key), expires_s
         is_member = not is_operator and name in self._members
-        return Caller(name, MEMBER, host, key) if is_member else Caller("", "", host), expires_s
+        is_peer = name.startswith("server-") and not self._config.cell.is_byzantine
+        return Caller(name, MEMBER, host, key, is_peer=is_peer) if is_member else Caller("", "", host), expires_s
 
     def _objection(self, caller: Caller) -> Failure | None:
         if not caller.role:

@@ -122,6 +122,23 @@ _SERVER_MEASURES = (
     ),
     _Measure("spare_backup_interval_seconds", "Configured time between backups; 0 if none.", ("backup_interval_s",)),
     _Measure(
+        "spare_last_restore_test_timestamp_seconds",
+        "Unix time when a fresh instance last loaded the newest backup.",
+        ("last_restore_test_s",),
+    ),
+    _Measure(
+        "spare_archive_interval_seconds",
+        "Configured time between uploads of updates; 0 if they are not archived.",
+        ("archive_interval_s",),
+    ),
+    _Measure(
+        "spare_archive_pushed_timestamp_seconds",
+        "Unix time up to which the repository has the cell's writes.",
+        ("archive_pushed_s",),
+    ),
+    _Measure("spare_archive_gap_timestamp_seconds", "Unix time of the last gap in the archive.", ("archive_gap_s",)),
+    _Measure("spare_archive_bytes", "Disk space of the updates that this server keeps to archive.", ("archive_bytes",)),
+    _Measure(
         "spare_drill_running", "Whether a drill is running; only if drills are enabled.", ("drills", "is_running")
     ),
     _Measure("spare_outbox_waiting", "Mails and webhooks that wait for delivery.", ("outbox", "waiting")),

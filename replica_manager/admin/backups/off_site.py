@@ -1,0 +1,249 @@
+"""Backups to a repository: takes one, tests it by restoring it, applies the retention, and keeps a schedule."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple, NoReturn
+
+from replica_manager.admin.backups.ages import backup_ages
+from replica_manager.admin.backups.archiver import Archiver
+from replica_manager.admin.backups.catalog import Base, Catalog, Plan
+from replica_manager.admin.backups.collecting import survey
+from replica_manager.admin.backups.directory import BackupError, is_due
+from replica_manager.admin.backups.replay import replay
+from replica_manager.admin.backups.repository import STATE_FILE, Repository, scratch_directory
+from replica_manager.admin.backups.writing import RETRY_DELAYS_S, export_with_retries, tell_servers
+from replica_manager.admin.cell_view import look_at_servers, servers_here
+from replica_manager.admin.services.errors import InstanceFailed
+from replica_manager.admin.services.loading import NoInstance, Trial, try_loading
+from replica_manager.config.schema import BackupSection, Config
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.health import takes_commands
+from replica_manager.records.archive.segment import ArchiveError
+from replica_manager.records.events.wording import counted
+from replica_manager.records.processes import Reporter
+from replica_manager.records.state_files.errors import StateFileError
+from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.records.state_files.state_file import read_summary
+
+CHECK_S = 60.0
+"""The longest pause between two looks at the clock."""
+RETRY_S = 300.0
+STANDBY_INTERVALS, STANDBY_BACKUP_S = 2, 3600
+"""The archiver of another host steps in after this many missed uploads, or if a backup is this late."""
+FAILURES = (ControlError, StateFileError, OSError)
+
+
+class Stored(NamedTuple):
+    """The result of a backup."""
+
+    base: Base
+    trial: Trial
+    archive_trial: Trial | None
+    """Whether the previous backup and the archive give the same state; None if the archive does not connect them."""
+    deleted: tuple[Base, ...] = ()
+    retention_problem: str = ""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a test has failed."""
+        return any(one is not None and one.result == "failed" for one in (self.trial, self.archive_trial))
+
+
+class OffSite:
+    """The backups of one cell in its repository. The methods raise the errors in `FAILURES`."""
+
+    def __init__(
+        self,
+        config: Config,
+        rules: BackupSection,
+        repository: Repository,
+        scratch: Path,
+        report: Reporter,
+        *,
+        may_load: bool = True,
+    ) -> None:
+        """`scratch` is a private directory, which the caller deletes."""
+        self._config, self._rules, self._repository, self._scratch = config, rules, repository, scratch
+        self._report, self._may_load = report, may_load
+        self._archiver = Archiver(config, repository, scratch, report)
+
+    def push(self) -> int:
+        """Bring the archive up to date, and return the timeline; 0 if updates are not archived."""
+        return self._archiver.push() if self._rules.is_archiving else 0
+
+    def is_due(self, catalog: Catalog, timeline: int) -> bool:
+        """Return whether this interval has no backup yet, or the archive has none to continue."""
+        is_scheduled = is_due(catalog.as_backups(), self._rules.interval_s, datetime.now(UTC))
+        return is_scheduled or bool(timeline and catalog.needs_base(timeline))
+
+    def take(self, *, only_if_due: bool = False) -> Stored | None:
+        """Store a backup, read it back and test it. Delete what has expired only if no test has failed."""
+        timeline = self._timeline()
+        catalog = self._repository.catalog()
+        if only_if_due and not self.is_due(catalog, timeline):
+            return None
+        base, trial = self._store(timeline, max((one.number for one in catalog.bases), default=0) + 1)
+        with contextlib.suppress(*FAILURES):  # The backup is complete without the archive.
+            self.push()
+        catalog = self._repository.catalog()
+        stored = Stored(base, trial, self.test_archive(catalog, base) if trial.result != "failed" else None)
+        if stored.has_failed:
+            return stored
+        tell_servers(self._config, "note_backup", *["note_restore_test"] * (trial.result == "verified"))
+        expired = list(catalog.expired(self._rules))
+        deleted = tuple(one for one in expired if isinstance(one, Base))
+        try:
+            with self._archiver.lock:  # restic allows no upload meanwhile
+                self._repository.restic.forget([one.snapshot for one in expired], prunes=bool(deleted))
+        except BackupError as error:
+            return stored._replace(retention_problem=str(error))
+        return stored._replace(deleted=deleted)
+
+    def _timeline(self) -> int:
+        """Like `push`. An archive that has to wait for a server does not hold a backup up."""
+        try:
+            return self.push()
+        except BackupError as error:
+            if not (timeline := survey(self._config).timeline):
+                raise
+            self._report(f"warning: {error}")
+            return timeline
+
+    def _store(self, timeline: int, number: int) -> tuple[Base, Trial]:
+        with scratch_directory(self._scratch) as directory:
+            path, taken_s = Path(directory, STATE_FILE), int(time.time())
+            export_with_retries(self._config, path, self._report, RETRY_DELAYS_S)
+            if timeline and survey(self._config).timeline != timeline:
+                raise BackupError("the cell has begun a new timeline during the backup", "run the command again")
+            with OpenStateFile(path) as file:
+                head, digest = read_summary(file, file.name)
+            # The result goes into a tag, so the file is loaded first. What is read back must then have its digest.
+            trial = try_loading(self._config, path, self._report, may_load=self._may_load)
+            base = Base(
+                timeline,
+                number,
+                head.point,
+                digest.hex(),
+                head.service_time_us,
+                taken_s,
+                file.size,
+                trial.result,
+                head.state_format,
+            )
+            self._report(f"storing backup {number} in {self._rules.repository}")
+            base = self._repository.store(path.parent, base)
+            try:
+                self._report(f"reading backup {number} back")
+                self._repository.fetch_base(base, path)
+            except (ArchiveError, BackupError):
+                with contextlib.suppress(BackupError):  # It must not take the place of a good one.
+                    self._repository.restic.forget([base.snapshot])
+                raise
+        return base, trial
+
+    def test_base(self, base: Base) -> Trial:
+        """Read a backup from the repository, and load it."""
+        with scratch_directory(self._scratch) as directory:
+            try:
+                self._repository.fetch_base(base, path := Path(directory, f"backup-{base.number}.state"))
+            except (ArchiveError, BackupError) as error:
+                return Trial("failed", str(error))
+            return try_loading(self._config, path, self._report, may_load=self._may_load)
+
+    def test_archive(self, catalog: Catalog, base: Base) -> Trial | None:
+        """Restore the point of `base` from the backup before it and the archive, and compare the digests."""
+        earlier = [one for one in catalog.bases_of(base.timeline) if one.point < base.point and one.load != "failed"]
+        if not earlier or catalog.reach(earlier[-1]) < base.point - 1:
+            return None
+        plan, reason = catalog.between(earlier[-1], base.point), "--no-load was given"
+        try:
+            if self._may_load:
+                with contextlib.suppress(NoInstance):
+                    return self._compare(plan, base)
+                reason = "no instance of the service starts here"
+            for _ in self._repository.records(plan.volumes, plan.base.point - 1):
+                pass
+        except (ArchiveError, BackupError, InstanceFailed) as error:
+            return Trial("failed", str(error))
+        return Trial("untried", reason)
+
+    def _compare(self, plan: Plan, base: Base) -> Trial:
+        with scratch_directory(self._scratch) as directory:
+            place, report = Path(directory), self._report
+            found = replay(self._config, self._repository, plan, place, report, state_format=base.state_format)
+        if found.digest == base.digest:
+            return Trial("verified")
+        if not found.change_count and plan.base.state_format != base.state_format:
+            return Trial("untried", "it has no update, and the two backups have different state formats")
+        updates = counted(found.change_count, "update")
+        return Trial("failed", f"backup {plan.base.number} and {updates} give the digest {found.digest}")
+
+    # -- the schedule ------------------------------------------------------------------------------------------
+
+    def run(self, on_stored: Callable[[Stored], object], on_failure: Callable[[Exception], None]) -> NoReturn:
+        """Write backups and archive updates until the process is interrupted. Uploads go on during a backup."""
+        rules, needs_base, done_interval = self._rules, self._archiver.needs_base, None
+        turn, has_ended = _Turn(self._config), threading.Event()
+        pusher = threading.Thread(target=self._keep_pushing, args=(turn, on_failure, has_ended), daemon=True)
+        if rules.is_archiving:
+            pusher.start()
+        try:
+            while True:
+                assert pusher.is_alive() or not rules.is_archiving, "the thread that archives updates has failed"
+                interval = time.time() // rules.interval_s
+                try:
+                    if needs_base.is_set() or (interval != done_interval and turn.may_back_up()):
+                        needs_base.clear()
+                        done_interval = None
+                        if stored := self.take(only_if_due=True):
+                            on_stored(stored)
+                        done_interval = interval
+                except FAILURES as error:
+                    on_failure(error)
+                    time.sleep(min(RETRY_S, rules.interval_s, rules.archive_interval_s or RETRY_S))
+                else:
+                    needs_base.wait(min(CHECK_S, rules.interval_s - time.time() % rules.interval_s))
+        finally:
+            has_ended.set()
+
+    def _keep_pushing(self, turn: "_Turn", on_failure: Callable[[Exception], None], has_ended: threading.Event) -> None:
+        due_s, last_failure = time.monotonic(), ""
+        while not has_ended.wait(max(0.0, due_s - time.monotonic())):
+            due_s = time.monotonic() + self._rules.archive_interval_s
+            try:
+                if turn.may_push():
+                    self.push()
+                    if last_failure:
+                        self._report("updates are archived again")
+                last_failure = ""
+            except FAILURES as error:
+                if str(error) != last_failure and not has_ended.is_set():
+                    on_failure(error)
+                last_failure = str(error)
+
+
+class _Turn:
+    """Every server's host runs a schedule. That of the lowest live server works, and the others stand by."""
+
+    def __init__(self, config: Config) -> None:
+        self._config, self._started_s = config, time.monotonic()
+
+    def may_push(self) -> bool:
+        return self._is_ours("archive_age_s", STANDBY_INTERVALS * self._config.backup.archive_interval_s + 10)
+
+    def may_back_up(self) -> bool:
+        return self._is_ours("backup_age_s", self._config.backup.interval_s + STANDBY_BACKUP_S)
+
+    def _is_ours(self, age_name: str, age_s_max: float) -> bool:
+        if self._config.cell.kind != "hosts" or not (here := servers_here(self._config)):
+            return True
+        view = look_at_servers(self._config)
+        # This host can ask only its own server, which knows the others.
+        rows = [row for answer in view.answers.values() if takes_commands(answer) for row in answer.get("servers", ())]
+        age_s = getattr(backup_ages(view, time.time()), age_name)
+        waited_s = time.monotonic() - self._started_s if age_s is None else age_s
+        return min((row["server"] for row in rows if row["live"]), default=None) in here or waited_s > age_s_max

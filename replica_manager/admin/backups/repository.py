@@ -1,0 +1,82 @@
+"""One cell's bases and volumes in a restic repository. Everything that is read back is checked against its tags."""
+
+import tarfile
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from replica_manager.admin.backups.catalog import Base, Catalog, Volume, read_catalog, tags_of
+from replica_manager.admin.backups.restic import Restic
+from replica_manager.records.archive.segment import ArchiveError, Record, Segment, decode_segment
+from replica_manager.records.state_files.errors import StateFileError
+from replica_manager.records.state_files.state_disk import OpenStateFile
+
+STATE_FILE = "backup.state"
+SCRATCH = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
+ContentT = TypeVar("ContentT", Base, Volume)
+
+
+def scratch_directory(parent: Path | str = SCRATCH) -> "tempfile.TemporaryDirectory[str]":
+    """Return a private directory for the service's data."""
+    return tempfile.TemporaryDirectory(prefix="spare-backup-", dir=parent, ignore_cleanup_errors=True)
+
+
+def segment_name(segment: Segment) -> str:
+    """Return the name of a segment in a volume. The names sort in the order of the segments."""
+    return f"{segment.after:020}-{segment.through:020}.updates"
+
+
+class Repository:
+    """Its methods raise `BackupError` if restic fails, and `ArchiveError` if the content is wrong."""
+
+    def __init__(self, restic: Restic, cell: str) -> None:
+        self.restic, self.cell = restic, cell
+
+    def catalog(self, *, accepts_other: bool = False) -> Catalog:
+        """List the snapshots; see `read_catalog`."""
+        return read_catalog(self.restic.snapshots(["spare"]), self.cell, accepts_other=accepts_other)
+
+    def store(self, directory: Path, content: ContentT) -> ContentT:
+        """Store `directory`, which has `content`. If that names a snapshot, the directory has grown from it."""
+        tags = tags_of(self.cell, content)
+        return replace(content, snapshot=self.restic.store(directory, self.cell, tags, content.snapshot))
+
+    def fetch_base(self, base: Base, path: Path) -> None:
+        """Write the state file of a base to `path`, and check all of it."""
+        with path.open("wb") as file:
+            self.restic.fetch(base.snapshot, f"/{STATE_FILE}", file)
+        try:
+            with OpenStateFile(path) as opened:
+                state = opened.verify()
+        except StateFileError as error:
+            reason = str(error).removeprefix(f"{path}: ")
+            raise ArchiveError(f"backup {base.number} is damaged in the repository: {reason}") from error
+        if (state.content_digest.hex(), state.head.point) != (base.digest, base.point):
+            raise ArchiveError(f"backup {base.number} has another state than its tags say")
+
+    def records(self, volumes: Sequence[Volume], after: int) -> Iterator[Record]:
+        """Yield each record above `after` once. The volumes must continue each other from there."""
+        for volume in volumes:
+            for segment in self._segments(volume):
+                if segment.after > after:
+                    raise ArchiveError(f"the archive lacks the sequence numbers {after + 1} to {segment.after}")
+                yield from (one for one in segment.records if one.sequence > after)
+                after = max(after, segment.through)
+            if after < volume.through:
+                raise ArchiveError(f"the snapshot {volume.snapshot[:8]} ends at {after} instead of {volume.through}")
+
+    def _segments(self, volume: Volume) -> Iterator[Segment]:
+        name = f"the snapshot {volume.snapshot[:8]}"
+        with tempfile.TemporaryFile(dir=SCRATCH) as file:
+            self.restic.fetch(volume.snapshot, "/", file)
+            file.seek(0)
+            try:
+                with tarfile.open(fileobj=file, mode="r:") as archive:
+                    for member in sorted(archive, key=lambda one: one.name):
+                        if member.isfile() and (content := archive.extractfile(member)):
+                            yield decode_segment(content.read(), f"a segment in {name}")
+            except tarfile.TarError as error:
+                raise ArchiveError(f"{name} cannot be read: {error}") from error

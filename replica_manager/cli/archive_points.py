@@ -1,0 +1,35 @@
+"""The points of an archive as operators write them: a sequence number or a time."""
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import click
+
+if TYPE_CHECKING:
+    from replica_manager.admin.backups.catalog import Target
+
+timeline_option = click.option(
+    "--timeline", default="", metavar="NAME", help="The history that is meant, as `spare backup --list` names it."
+)
+
+
+class Point(click.ParamType):  # type: ignore[type-arg]
+    """A time without an offset is in this machine's zone."""
+
+    name = "TIME|SEQUENCE"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> "Target":
+        """See `click.ParamType`."""
+        from replica_manager.admin.backups.catalog import Target
+
+        text = str(value).strip()
+        if text.isascii() and text.isdigit() and len(text) < 19 and int(text):
+            return Target(sequence=int(text))
+        try:
+            moment = datetime.fromisoformat(text.replace(" UTC", "Z"))
+            first, second = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
+        except (ValueError, OverflowError):
+            self.fail(f"{text!r} is neither a sequence number nor a time such as 2026-12-29T14:05:00+01:00", param, ctx)
+        if first != second:
+            self.fail(f"the clocks change at {text} in this machine's zone; add an offset, such as +01:00", param, ctx)
+        return Target(time_us=(first - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))

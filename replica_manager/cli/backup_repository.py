@@ -1,0 +1,230 @@
+"""What `spare backup` and `spare restore` do with a repository."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec.structs import replace
+
+from replica_manager.admin.backups.archiver import Archiver
+from replica_manager.admin.backups.catalog import Base, Catalog, Target, moment_text, timeline_name
+from replica_manager.admin.backups.off_site import OffSite, Stored
+from replica_manager.admin.backups.replay import replay
+from replica_manager.admin.backups.repository import Repository, scratch_directory
+from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_directory
+from replica_manager.admin.backups.writing import tell_servers
+from replica_manager.admin.services.loading import NoInstance, Trial
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.failures import failure_of
+from replica_manager.cli.output import bytes_text, console, inert, print_json, progress, table
+from replica_manager.cli.streams import stop_heartbeat
+from replica_manager.config.schema import BackupSection, Config
+from replica_manager.hosts.archivers import host_keys_directory
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.archive.segment import Record
+
+
+def open_repository(config: Config) -> Repository:
+    """Return the repository of `[backup]`, with the secrets of the operator or else those of this host."""
+    if not config.backup.repository:
+        raise click.UsageError("this needs a repository; set `repository` in [backup]")
+    own, deployed = keys_directory(config), host_keys_directory(config)
+    is_host = config.cell.kind == "hosts" and not own.exists() and deployed.exists()
+    return Repository(Restic(config.backup.repository, deployed if is_host else own), config.cell.name)
+
+
+def initialize(config: Config, output: str) -> int:
+    """Create the repository."""
+    restic = open_repository(config).restic
+    is_new = restic.create()
+    if output == "json":
+        print_json({"repository": restic.location, "created": is_new, "password_file": str(restic.keys / PASSWORD)})
+    else:
+        click.echo(f"created {restic.location}" if is_new else f"{restic.location} exists, and the password opens it")
+        click.echo(f"keep a copy of {restic.keys / PASSWORD} in a safe place: nothing can be restored without it")
+    return ExitCode.OK
+
+
+@contextlib.contextmanager
+def _off_site(config: Config, rules: BackupSection, *, may_load: bool) -> Iterator[OffSite]:
+    with scratch_directory() as scratch:
+        yield OffSite(config, rules, open_repository(config), Path(scratch), progress(), may_load=may_load)
+
+
+def back_up(config: Config, rules: BackupSection, output: str, *, if_due: bool, may_load: bool) -> int | None:
+    """Store one backup. Return None if none was due."""
+    with _off_site(config, rules, may_load=may_load) as off_site:
+        stored = off_site.take(only_if_due=if_due)
+    return None if stored is None else _show_stored(rules, output, 2, stored)
+
+
+def run_schedule(config: Config, rules: BackupSection, output: str, *, may_load: bool) -> int:
+    """Store backups and updates until the process is interrupted."""
+    stop_heartbeat()
+    updates = f", and updates every {rules.archive_interval_s} s" * rules.is_archiving
+    click.echo(f"storing a backup in {rules.repository} every {rules.interval_s} s{updates}; Ctrl-C stops", err=True)
+    with contextlib.suppress(KeyboardInterrupt), _off_site(config, rules, may_load=may_load) as off_site:
+        off_site.run(
+            partial(_show_stored, rules, output, None),
+            lambda error: click.echo("\n".join(failure_of(error).lines), err=True),
+        )
+    return ExitCode.OK
+
+
+def _show_stored(rules: BackupSection, output: str, indent: int | None, stored: Stored) -> int:
+    base, trial, archive_trial, deleted, problem = stored
+    if output == "json":
+        results = {**trial.document, **_archive_document(archive_trial), "deleted": [one.number for one in deleted]}
+        print_json({"repository": rules.repository, **_base_document(base), **results}, indent=indent)
+    else:
+        click.echo(f"stored backup {base.number} in {rules.repository}, and read it back")
+        click.echo(f"{bytes_text(base.size_bytes)} at sequence {base.point}\n{inert(trial.text)}")
+        if archive_trial is not None:
+            click.echo(inert(_archive_text(archive_trial)))
+        click.echo(f"digest {base.digest}")
+        for one in deleted:
+            click.echo(f"deleted backup {one.number}")
+    if problem:
+        click.echo(inert(f"error: what has expired cannot be deleted: {problem}"), err=True)
+    if stored.has_failed:
+        click.echo(f"error: the test restore has failed; backup {base.number} was kept, and none was deleted", err=True)
+        click.echo("hint: see backup_overdue in the runbook", err=True)
+    return ExitCode.ERROR if problem or stored.has_failed else ExitCode.OK
+
+
+def _base_document(base: Base) -> dict[str, Any]:
+    names = {"number": base.number, "snapshot": base.snapshot, "timeline": timeline_name(base.timeline)}
+    taken = moment_text(base.taken_s * 1_000_000)
+    return names | {"taken": taken, "point": base.point, "bytes": base.size_bytes, "digest": base.digest}
+
+
+def _archive_document(trial: Trial | None) -> dict[str, Any]:
+    return {"archive_test": trial and trial.result, "archive_problem": (trial and trial.reason) or None}
+
+
+def _archive_text(trial: Trial) -> str:
+    return {
+        "verified": "archive verified: the previous backup and the updates since then give the same digest",
+        "failed": f"the archive does not lead to this backup: {trial.reason}",
+        "untried": f"the archive since the previous backup is intact, but it was not replayed: {trial.reason}",
+    }[trial.result]
+
+
+def list_backups(config: Config, rules: BackupSection, output: str, *, verify: bool, may_load: bool) -> int:
+    """List the backups and the archive; with `verify`, after a test restore of each."""
+    catalog = open_repository(config).catalog(accepts_other=True)
+    tests: dict[Base, tuple[Trial, Trial | None]] = {}
+    if verify:
+        with _off_site(config, rules, may_load=may_load) as off_site:
+            tests = {one: (off_site.test_base(one), off_site.test_archive(catalog, one)) for one in catalog.bases}
+    rows, remarks = list[dict[str, Any]](), list[str]()
+    for base, reasons in catalog.reasons_to_keep(rules).items():
+        trial, archive_trial = tests.get(base, (Trial(base.load), None))
+        rows.append(_base_document(base) | {"kept_as": reasons, **trial.document, **_archive_document(archive_trial)})
+        remarks += [f"backup {base.number}: {trial.reason}"] if trial.reason else []
+        remarks += [f"backup {base.number}: {_archive_text(archive_trial)}"] if archive_trial else []
+    has_failed = verify and (not rows or any("failed" in (row["load"], row["archive_test"]) for row in rows))
+    if verify and not has_failed and rows[-1]["verified"] and catalog.cell == config.cell.name:
+        tell_servers(config, "note_restore_test")
+    spans = list(_spans(catalog))
+    if output == "json":
+        print_json({"repository": rules.repository, "cell": catalog.cell, "backups": rows, "archive": spans})
+    elif rows:
+        cells = [
+            (
+                *(row["number"], row["timeline"], row["taken"].replace(".000", ""), row["point"]),
+                *(bytes_text(row["bytes"]), ", ".join(row["kept_as"]) or "expired", "yes" if row["verified"] else "no"),
+            )
+            for row in rows
+        ]
+        columns = ("BACKUP", "TIMELINE", "TAKEN", "SEQUENCE", "SIZE", "KEPT AS", "VERIFIED")
+        console().print(table(columns, cells, right=("SEQUENCE", "SIZE")))
+        for line in (*map(_span_text, spans), *remarks):
+            click.echo(inert(line))
+    else:
+        click.echo(f"{rules.repository} has no backups of cell {config.cell.name}")
+    return ExitCode.ERROR if has_failed else ExitCode.OK
+
+
+def _spans(catalog: Catalog) -> Iterator[dict[str, Any]]:
+    for timeline in catalog.timelines:
+        for index, (after, through) in enumerate(catalog.ranges(timeline)):
+            last_us = max(one.last_us for one in catalog.volumes_of(timeline) if after <= one.after <= through)
+            span = {"timeline": timeline_name(timeline), "after": after, "through": through}
+            yield span | {"last_update": moment_text(last_us) if last_us else None, "follows_gap": index > 0}
+
+
+def _span_text(span: dict[str, Any]) -> str:
+    last = f", last update at {span['last_update']}" if span["last_update"] else ""
+    head = f"archive of {span['timeline']}{', after a gap' * span['follows_gap']}"
+    return f"{head}: from after sequence {span['after']} through {span['through']}{last}"
+
+
+def _current_catalog(config: Config, repository: Repository, report: Callable[[str], None]) -> Catalog:
+    """Return the catalog, with the updates that a running cell has not uploaded yet."""
+    catalog = repository.catalog(accepts_other=True)
+    if not config.backup.is_archiving or catalog.cell != config.cell.name or not catalog.bases:
+        return catalog
+    try:
+        with scratch_directory() as scratch:
+            Archiver(config, repository, Path(scratch), report).push(may_begin=False)
+    except ControlError as error:
+        report(f"note: no newer updates were fetched from the cell: {error}")
+    return repository.catalog()
+
+
+def list_updates(config: Config, since: Target | None, timeline_text: str, output: str) -> int:
+    """Print one line for each archived update from `since` on; by default those since the last backup."""
+    repository = open_repository(config)
+    catalog = _current_catalog(config, repository, progress())
+    timeline = catalog.choose_timeline(since or Target(), timeline_text)
+    sequence, time_us = since or Target(catalog.bases_of(timeline)[-1].point)
+    stop_heartbeat()
+    if output != "json":
+        click.echo(f"timeline {timeline_name(timeline)}\n{'SEQUENCE':>10}  {'TIME':29}  {'SIZE':>9}  REQUEST")
+    previous = None
+    for after, through in catalog.ranges(timeline):
+        volumes = [one for one in catalog.volumes_of(timeline) if after <= one.after <= through]
+        volumes = [one for one in volumes if one.through >= (sequence or 0) and one.last_us >= (time_us or 0)]
+        if previous is not None and volumes and volumes[0].after == after >= (sequence or 0):
+            click.echo(f"gap: the sequence numbers {previous + 1} to {after} are missing", err=True)
+        previous = through
+        volumes = [one for one in catalog.volumes_of(timeline) if volumes and volumes[0].after <= one.after <= through]
+        for record in repository.records(volumes, volumes[0].after) if volumes else ():
+            if record.sequence >= (sequence or 0) and record.time_us >= (time_us or 0):
+                _show_update(record, output)
+    return ExitCode.OK
+
+
+def _show_update(record: Record, output: str) -> None:
+    moment, size = moment_text(record.time_us), len(record.data)
+    if output == "json":
+        row = {"sequence": record.sequence, "time": moment, "time_us": record.time_us}
+        print_json(row | {"bytes": size, "request": record.label}, indent=None)
+    else:
+        click.echo(inert(f"{record.sequence:>10}  {moment}  {bytes_text(size):>9}  {record.label}".rstrip()))
+
+
+@contextlib.contextmanager
+def state_until(config: Config, until: Target | None, timeline_text: str, images: Path | None) -> Iterator[Path]:
+    """Give a temporary state file with everything in the repository before `until`."""
+    repository, report, target = open_repository(config), progress(), until or Target()
+    catalog = _current_catalog(config, repository, report)
+    plan = catalog.plan(timeline := catalog.choose_timeline(target, timeline_text), target)
+    if images:
+        config = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(images.absolute())))
+    with scratch_directory() as scratch:
+        try:
+            found = replay(config, repository, plan, Path(scratch), report, image=config.server[0].image)
+        except NoInstance as error:
+            hint = f"run this as root, with the cell's image; --until {plan.base.point} restores the backup alone"
+            raise NoInstance(f"the updates cannot be applied, because {error}", hint) from error
+        lines = [f"timeline {timeline_name(timeline)}, backup {plan.base.number}"]
+        for words, record in (("last update included", found.last), ("first update left out", found.excluded)):
+            if record is not None:
+                lines.append(f"{words}: {record.sequence} at {moment_text(record.time_us)}  {record.label}".rstrip())
+        click.echo(inert("\n".join([*lines, f"digest {found.digest}"]), multiline=True), err=True)
+        yield found.path

@@ -1,0 +1,90 @@
+"""The Ansible module that starts or removes the archiver on a server's host. It uses only the standard library.
+
+The archiver is judged by what its process started with, so that an interrupted deployment is completed by the next one.
+"""
+
+import base64
+import contextlib
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from ansible.module_utils.basic import AnsibleModule
+
+
+class Failure(Exception):
+    """The arguments are the cause and the next step."""
+
+
+def run(hint: str, *command: str, **variables: str) -> str:
+    """Run a command that must succeed, and return its output."""
+    environment = {**os.environ, **variables}
+    done = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    if done.returncode:
+        cause, _, own_hint = done.stderr.decode(errors="replace").strip().partition("\nhint: ")
+        raise Failure(cause.removeprefix("error: "), hint or own_hint)
+    return done.stdout.decode(errors="replace")
+
+
+def inspect(layout: Any) -> dict[str, Any]:
+    """Report what the host lacks."""
+    if not layout["digest"]:
+        is_due = os.path.exists(layout["directory"])
+        return {"changed": is_due, "needs_restic": False, "progress": "plan: remove the archiver" * is_due}
+    lines = run("", "systemctl", "show", "--property=MainPID,UnitFileState", layout["unit"]).splitlines()
+    unit, environment = dict(line.partition("=")[::2] for line in lines), b""
+    with contextlib.suppress(OSError):
+        environment = Path(f"/proc/{unit['MainPID']}/environ").read_bytes()
+    needs_restic, is_current = not shutil.which("restic"), f"DEPLOYED={layout['digest']}".encode() in environment
+    is_due = needs_restic or not is_current or unit.get("UnitFileState") != "enabled"
+    step = f"plan: {'install restic, ' * needs_restic}{'restart' if environment else 'start'} the archiver"
+    return {"changed": is_due, "needs_restic": needs_restic, "progress": step * is_due}
+
+
+def change(layout: Any, text: str) -> dict[str, Any]:
+    """Start or remove the archiver. `text` has a word `NAME:CONTENT` for each of its files, in Base64."""
+    directory, unit = Path(layout["directory"]), layout["unit"]
+    if not layout["digest"]:
+        run("", "systemctl", "disable", "--now", unit)
+        shutil.rmtree(directory)
+        return {"changed": True, "progress": "removed the archiver and its secrets"}
+    files = {name: base64.b64decode(content) for name, content in (word.split(":") for word in text.split())}
+    files["deployed"] = f"DEPLOYED={layout['digest']}\n".encode()
+    os.umask(0o022)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    os.umask(0o077)
+    for name, content in files.items():
+        with (staged := directory / f".{name}.new").open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        staged.replace(directory / name)
+    for path in directory.iterdir():
+        if path.name not in files:
+            path.unlink()
+    hint = "the cell serves, but this host cannot write backups; check `repository` in [backup] and backup-keys/"
+    variables = {"SPARE_CELL_NAME": layout["cell"], "XDG_CACHE_HOME": layout["cache"]}
+    run(hint, "/usr/bin/spare", "backup", "--list", **variables)
+    for action in ("enable", "restart"):
+        run(f"see `journalctl -u {unit}` there", "systemctl", action, unit)
+    os.sync()
+    return {"changed": True, "progress": "started the archiver"}
+
+
+def main() -> None:
+    """Read the arguments from Ansible, and answer it."""
+    arguments = {"layout": {"type": "dict", "required": True}, "text": {"no_log": True}}
+    module = AnsibleModule(arguments, supports_check_mode=True)
+    layout, text = module.params["layout"], module.params["text"] or ""
+    try:
+        module.exit_json(**(inspect(layout) if module.check_mode else change(layout, text)))
+    except Failure as failure:
+        module.fail_json(msg=failure.args[0], hint=failure.args[1])
+    except OSError as error:
+        module.fail_json(msg=str(error), hint="check the host's disks")
+
+
+if __name__ == "__main__":
+    main()

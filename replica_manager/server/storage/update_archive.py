@@ -1,0 +1,214 @@
+"""A server's part in the archive: it keeps its stable updates until the archiver has put them into the repository.
+
+The request path only appends to a list. One thread writes that list once a second, and serves the archiver. If the disk
+is slow, full or broken, updates are dropped and the cell goes on. The archiver then takes them from another server, or
+reports a gap.
+
+A server does not know which timeline it is on until the archiver tells it. A new cell has none. A server that continues
+from an incomplete log may give sequence numbers a second meaning, so it begins a new timeline by itself.
+"""
+
+import asyncio
+import contextlib
+import shutil
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from replica_manager.config.paths import CellPaths
+from replica_manager.config.schema import Config
+from replica_manager.protocol.archiving import RANGES_MAX, Holdings, Position, Timeline
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.records.archive.segment import ArchiveError, Kind, Record, Segment, encode_segment
+from replica_manager.server.storage.archive_files import ArchiveFiles
+from replica_manager.system.durable_files import replace_file, sync_directory
+from replica_manager.system.event_loop import Report
+
+FLUSH_S = 1.0
+WAITING_BYTES_MAX = 256 * 1024 * 1024
+"""Memory for updates that wait for the disk."""
+RECORD_BYTES = 200
+_EVERYTHING = 2**63
+ResultT = TypeVar("ResultT")
+
+
+class _Notes(msgspec.Struct, frozen=True):
+    """What the archiver has told this server. The times are on this server's clock."""
+
+    timeline: Timeline = 0
+    pushed_through: Position = 0
+    pushed_s: float | None = None
+    gap_s: float | None = None
+
+
+class UpdateArchive:
+    """An `UpdateSink`, which the archiver empties. Its requests may raise `RequestRefused`."""
+
+    def __init__(self, directory: Path, bytes_max: int, report: Report, *, has_loss: bool) -> None:
+        """Continue with the files in `directory`. Raises `OSError` if it cannot be used."""
+        self._files, self._report = ArchiveFiles(directory, bytes_max), report
+        self._notes_file = directory / "notes.json"
+        try:
+            self._notes = msgspec.json.decode(self._notes_file.read_bytes(), type=_Notes)
+        except (FileNotFoundError, msgspec.DecodeError):
+            self._notes = _Notes()
+        if has_loss:
+            self._store(_Notes(max(int(time.time()), self._notes.timeline + 1)), _EVERYTHING)
+        self.through = self._after = self._files.ranges(self._notes.pushed_through)[-1][1]
+        """The position, and that after which `_records` begins."""
+        self._records: list[Record] = []
+        self._closed: list[Segment] = []
+        """What was taken before a skip, and is not written yet."""
+        self._waiting_bytes, self._problem = 0, ""
+        self._thread, self._lock = ThreadPoolExecutor(1, "archive"), asyncio.Lock()
+        self.before_flush: Callable[[], None] | None = None
+        """Lets a source call `advance` once per flush, rather than for every request."""
+
+    # -- UpdateSink --------------------------------------------------------------------------------------------
+
+    def add_update(self, sequence: int, time_us: int, update: bytes, label: str = "") -> None:
+        """See `UpdateSink`."""
+        self.add(Record(Kind.UPDATE, sequence, time_us, label, update))
+
+    def add(self, record: Record) -> None:
+        """Like `add_update`, for a record of any kind."""
+        if record.sequence <= self.through:
+            return
+        if self._waiting_bytes > WAITING_BYTES_MAX:
+            self._tell("the disk does not keep up")
+            self.skip_to(record.sequence)
+            return
+        self._records.append(record)
+        self._waiting_bytes += len(record.data) + RECORD_BYTES
+        self.through = record.sequence
+
+    def advance(self, sequence: int) -> None:
+        """See `UpdateSink`."""
+        self.through = max(self.through, sequence)
+
+    def skip_to(self, sequence: int) -> None:
+        """See `UpdateSink`."""
+        if sequence > self.through:
+            self._close_segment()
+            self.through = self._after = sequence
+
+    def _close_segment(self) -> None:
+        if self.through > self._after:
+            self._closed.append(Segment(self._after, self.through, self._records))
+            self._after, self._records = self.through, []
+
+    # -- the disk ----------------------------------------------------------------------------------------------
+
+    async def flush(self) -> int:
+        """Write what waits, and return the position up to which that has been tried. Call this every `FLUSH_S`."""
+        async with self._lock:
+            if self.before_flush is not None:
+                self.before_flush()
+            self._close_segment()
+            segments, through, self._closed, self._waiting_bytes = self._closed, self.through, [], 0
+            if segments:
+                self._tell(await self._in_thread(self._write, segments))
+            return through
+
+    def _write(self, segments: list[Segment]) -> str:
+        try:
+            is_short = any([self._files.append(one) for one in segments])  # noqa: C419 - each must be written
+        except OSError as error:
+            return f"they cannot be written: {error.strerror}"
+        return "archive_bytes_max is reached, or the disk is nearly full" if is_short else ""
+
+    def _tell(self, problem: str) -> None:
+        """Report a problem once, until the archiver has made progress."""
+        if problem and not self._problem:
+            self._problem = problem
+            detail = f"updates are dropped before they are archived: {problem}"
+            self._report("limit_reached", {"limit": "archive", "detail": detail})
+
+    async def _in_thread(self, action: Callable[..., ResultT], *arguments: Any) -> ResultT:
+        # A write must not be lost because the task that has asked for it is cancelled at a shutdown.
+        return await asyncio.shield(asyncio.wrap_future(self._thread.submit(action, *arguments)))
+
+    def _store(self, notes: _Notes, dropped_through: int) -> None:
+        """Delete files first: those of a former timeline must never appear under the name of the next."""
+        self._files.drop_through(dropped_through)
+        sync_directory(self._notes_file.parent)
+        replace_file(self._notes_file, msgspec.json.encode(notes))
+        self._notes = notes
+
+    async def close(self) -> None:
+        """Write the rest."""
+        await self.flush()
+        await asyncio.to_thread(self._thread.shutdown)
+
+    # -- for the archiver and the status -----------------------------------------------------------------------
+
+    def report(self) -> dict[str, Any]:
+        """Return the keys of the status."""
+        notes = self._notes
+        return {
+            "archive_bytes": self._files.byte_count,
+            "archive_pushed_s": notes.pushed_s,
+            "archive_gap_s": notes.gap_s,
+        }
+
+    async def holdings(self, *, is_serving: bool) -> Holdings:
+        """Return what the archiver can read now."""
+        *earlier, last = await self._in_thread(self._files.ranges, await self.flush())
+        notes = self._notes
+        found = Holdings(notes.timeline, is_serving, (*earlier[: RANGES_MAX - 1], last), notes.pushed_through)
+        return found if notes.pushed_s is None else replace(found, pushed_age_s=abs(time.time() - notes.pushed_s))
+
+    async def read(self, timeline: int, after: int, through: int) -> bytes:
+        """Return an encoded segment; see `ArchiveFiles.read`."""
+        return await self._on(timeline, lambda: encode_segment(self._files.read(after, through)))
+
+    async def begin(self, timeline: int, former: int) -> None:
+        """Take the name of the timeline. What was kept under another name may be from another history."""
+        await self.flush()
+        await self._on(former, lambda: self._store(_Notes(timeline), _EVERYTHING if former else 0))
+
+    async def note_pushed(self, timeline: int, through: int, age_s: float, *, has_gap: bool) -> None:
+        """Delete the updates that are in the repository. It has every write that is older than `age_s`."""
+
+        def store() -> None:
+            now_s, reached = round(time.time(), 3), max(through, self._notes.pushed_through)
+            self._store(_Notes(timeline, reached, now_s - age_s, now_s if has_gap else self._notes.gap_s), reached)
+
+        await self._on(timeline, store)
+        self._problem = ""
+
+    async def _on(self, timeline: int, action: Callable[[], ResultT]) -> ResultT:
+        """Run `action` in the thread, if the server is still on the timeline that the caller has seen."""
+
+        def checked() -> ResultT:
+            if timeline != self._notes.timeline:
+                raise ArchiveError("it is on another timeline")
+            return action()
+
+        try:
+            return await self._in_thread(checked)
+        except (ArchiveError, OSError) as error:
+            raise RequestRefused("not_ready", f"this server's archive cannot be used: {error}") from error
+
+
+def open_archive(
+    config: Config, server: int, report: Report, stack: contextlib.AsyncExitStack, *, is_born: bool, has_loss: bool
+) -> UpdateArchive | None:
+    """Return the archive of a server, which `stack` closes. None if it is off, or its directory cannot be used."""
+    directory = CellPaths.of(config).state("server", server) / "archive"
+    if is_born or not config.backup.is_archiving:
+        shutil.rmtree(directory, ignore_errors=True)
+    if not config.backup.is_archiving:
+        return None
+    try:
+        archive = UpdateArchive(directory, config.backup.archive_bytes_max, report, has_loss=has_loss)
+    except OSError as error:
+        report("limit_reached", {"limit": "archive", "detail": f"this server keeps no updates to archive: {error}"})
+        return None
+    stack.push_async_callback(archive.close)
+    return archive

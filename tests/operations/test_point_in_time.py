@@ -1,0 +1,209 @@
+"""Backups to a repository, and restores to any point of the archive, on cells of processes."""
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.examples.key_value_commands import encode_append
+from replica_manager.admin.backups.catalog import Target
+from replica_manager.admin.backups.off_site import OffSite
+from replica_manager.admin.backups.replay import replay
+from replica_manager.admin.backups.repository import Repository
+from replica_manager.admin.operations import take_checkpoint
+from replica_manager.lab.cell import ignore, kill_and_wait
+from replica_manager.records.archive.segment import Kind, Record, Segment, decode_segment, encode_segment
+from tests.operations import test_image_roll
+from tests.operations.live_cell import COMMAND, REPOSITORY, SERVICE, LiveCell, SteadyClient
+from tests.replica_manager.admin.backups.fake_restic import FakeRestic
+
+pytestmark = pytest.mark.slow
+BACKUP = '[backup]\nrepository = "repository"\narchive_interval_s = 1\n'
+MakeCell = Callable[..., LiveCell]
+
+
+def append(cell: LiveCell, *words: str) -> None:
+    """Write so that a lost, repeated or reordered update changes the digest."""
+
+    async def write() -> None:
+        client = SteadyClient(cell)
+        for word in words:
+            await client.request(encode_append(b"list", word.encode()))
+        client.close()
+        await asyncio.sleep(0)
+
+    asyncio.run(asyncio.wait_for(write(), 120))
+
+
+def digest_of(cell: LiveCell) -> str:
+    (digest,) = set(take_checkpoint(cell.config, 60).digests.values())
+    return digest
+
+
+class Archive:
+    """A running cell with a first backup."""
+
+    def __init__(self, cell: LiveCell, directory: Path) -> None:
+        self.cell, self._directory, self.lines = cell, directory, list[str]()
+        cell.up()
+        append(cell, "before the backup")
+        self.repository = Repository(FakeRestic(directory), cell.config.cell.name)
+        self.off_site = OffSite(cell.config, cell.config.backup, self.repository, directory, self.lines.append)
+        assert self.off_site.take().trial.result == "verified"
+
+    def records(self) -> list[Record]:
+        timeline = self.off_site.push()
+        plan = self.repository.catalog().plan(timeline, Target())
+        return list(self.repository.records(plan.volumes, plan.base.point - 1))
+
+    def digest_until(self, target: Target) -> str:
+        timeline = self.off_site.push()
+        plan = self.repository.catalog().plan(timeline, target)
+        return replay(self.cell.config, self.repository, plan, self._directory, ignore).digest
+
+    def require_whole(self) -> None:
+        """The first backup and the archive give the cell's state."""
+        assert self.digest_until(Target()) == digest_of(self.cell)
+        assert not [line for line in self.lines if "gap" in line]
+
+
+def service_lines(determinism: str) -> str:
+    service = SERVICE if determinism == "strict" else "tests.operations.rewinding_service"
+    command = COMMAND.format(python=sys.executable, service=service)
+    return command.replace("[", f'["env", "PYTHONPATH={REPOSITORY}", ', 1) + f'determinism = "{determinism}"\n'
+
+
+@pytest.mark.parametrize(
+    ("mode", "determinism"),
+    [
+        ("spare", "strict"),
+        *(
+            pytest.param(*case, marks=pytest.mark.long)
+            for case in (("spare", "best-effort"), ("pbft", "strict"), ("rebft", "strict"), ("rebft", "best-effort"))
+        ),
+    ],
+)
+def test_the_state_before_a_request_is_restored_with_its_digest(
+    make_cell: MakeCell, tmp_path: Path, mode: str, determinism: str
+) -> None:
+    archive = Archive(make_cell(rest=BACKUP, mode=mode, service_lines=service_lines(determinism)), tmp_path)
+    append(archive.cell, "a", "b")
+    before = digest_of(archive.cell)
+    append(archive.cell, "a mistake", "c")
+    mistake = archive.records()[-2]
+    assert mistake.time_us == archive.cell.explain(0, mistake.sequence)["timestamp_us"]
+    assert archive.digest_until(Target(mistake.sequence)) == before
+    assert archive.digest_until(Target(time_us=mistake.time_us)) == before
+    stored = archive.off_site.take()
+    assert (stored.archive_trial.result, stored.base.digest != before) == ("verified", True)
+
+    # The test restore notices an archive that is intact, but lacks a write.
+    for file in tmp_path.glob("*/*.updates"):
+        after, through, records = decode_segment(file.read_bytes(), file.name)
+        file.write_bytes(encode_segment(Segment(after, through, records[:-1])))
+    assert archive.off_site.test_archive(archive.repository.catalog(), stored.base).result == "failed"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("determinism", ["strict", "best-effort"])
+def test_the_archive_has_no_gap_after_crashes_restarts_and_a_recovery(
+    make_cell: MakeCell, tmp_path: Path, determinism: str
+) -> None:
+    """Nothing is uploaded before the end, so the servers' files must cover all of it."""
+    cell = make_cell(cell='restart = "never"', rest=BACKUP, service_lines=service_lines(determinism))
+    archive = Archive(cell, tmp_path)
+    for server in (leader := cell.leader(), 1 - leader):
+        append(cell, f"before the crash of {server}")
+        kill_and_wait([cell.manager_process(server)])
+        append(cell, f"without {server}")
+        cell.start_member("server", server)
+        cell.wait_until_whole()
+    cell.ok("recover")
+    append(cell, "after the recovery")
+    cell.down()
+    written = set(cell.directory.glob("state/s?/archive/*.updates"))
+    cell.up()
+    append(cell, "just before", "all crash")
+    kill_and_wait(cell.processes())
+    for file in set(cell.directory.glob("state/s?/archive/*.updates")) - written:
+        file.unlink()  # as if the last second had not been synced
+    cell.up()
+    append(cell, "after the restart")
+    archive.require_whole()
+    assert (Kind.REQUEST in {one.kind for one in archive.records()}) == (determinism == "strict")
+
+
+@pytest.mark.long
+def test_the_archive_continues_through_a_roll_out(make_cell: MakeCell, tmp_path: Path) -> None:
+    cell = make_cell(service_lines=test_image_roll.SERVICE, rest=test_image_roll.REST + BACKUP, crash_ms=30_000)
+    test_image_roll.put_version(cell, "first")
+    archive, clients = Archive(cell, tmp_path), test_image_roll.StrictClients(cell)
+    try:
+        test_image_roll.put_version(cell, "patched")
+        cell.ok("image", "roll")
+    finally:
+        clients.stop()
+    archive.require_whole()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+def test_the_archive_has_no_gap_after_a_crashed_leader_and_a_restart(
+    make_cell: MakeCell, tmp_path: Path, mode: str
+) -> None:
+    archive = Archive(cell := make_cell(cell='restart = "never"', rest=BACKUP, mode=mode), tmp_path)
+    append(cell, "a", "b")
+    kill_and_wait([cell.manager_process(leader := cell.leader())])
+    append(cell, "without the leader")
+    assert len(archive.records()) == 3
+    cell.start_member("server", leader)
+    cell.wait_whole()
+    append(cell, "c")
+    cell.down()
+    cell.up()
+    append(cell, "after the restart")
+    archive.require_whole()
+
+
+@pytest.mark.long
+def test_an_operator_undoes_a_request_with_the_commands_and_restic(
+    make_cell: MakeCell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (cell := make_cell(rest=BACKUP)).up()
+    assert "spare backup --init" in cell.spare("backup")[2]
+    assert "created" in cell.ok("backup", "--init")
+    append(cell, "a")
+    command = [sys.executable, "-m", "replica_manager", "backup", "--schedule", "-c", str(cell.file)]
+    with subprocess.Popen(command) as schedule:
+        try:
+            cell.wait("a scheduled backup", lambda: bool(cell.status(0)["last_backup_s"]))
+            append(cell, "b")
+            before = digest_of(cell)
+            append(cell, "a mistake")
+            cell.wait("an upload", lambda: not cell.status(0)["archive_bytes"] and cell.status(0)["archive_pushed_s"])
+        finally:
+            schedule.send_signal(signal.SIGTERM)
+    assert schedule.returncode == 0
+    assert None not in [cell.spare_status()["backup"][key] for key in ("backup_age_s", "archive_age_s")]
+    mistake = json.loads(cell.ok("backup", "--updates", "-o", "json").splitlines()[-1])
+    assert "past the end" in cell.spare("restore", "--until", "2100-01-01T00:00Z", "--fresh", "--yes")[2]
+    assert before in cell.ok("restore", "--until", mistake["time"], "--fresh", "--yes")
+    assert digest_of(cell) == before
+
+    cell.ok("backup")
+    listed = json.loads(cell.ok("backup", "--verify", "-o", "json"))["backups"]
+    assert [(row["verified"], "timeline" in row["kept_as"]) for row in listed] == [(True, True), (True, False)]
+    until = ("restore", "--until", str(mistake["sequence"]), "--to-file", str(tmp_path / "state"))
+    assert "--timeline" in cell.spare(*until)[2]
+    cell.ok(*until, "--timeline", listed[0]["timeline"], "--digest", before)
+
+    password = cell.directory / "backup-keys/password"
+    password.write_text("not the password")
+    code, _, error = cell.spare("backup", "--list")
+    assert (code, "wrong password" in error, "not the password" in error) == (1, True, False)
