@@ -51,6 +51,7 @@ nav:
           - tasks/set-up-monitoring.md
           - tasks/set-up-fencing.md
           - tasks/diversify.md
+          - tasks/share-hosts.md
 
       - Run your service:
           - wrap-your-service.md
@@ -75,6 +76,7 @@ nav:
           - tasks/renew-certificates.md
           - tasks/manage-operators.md
           - tasks/discard-a-cell.md
+          - tasks/remove-a-cell.md
 
       - Watch and repair:
           - runbook.md
