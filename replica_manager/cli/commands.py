@@ -238,7 +238,7 @@ def _print_result(output: str, sentence: str, document: Mapping[str, Any]) -> No
 def replace_command(kind: str) -> click.Command:
     """Return the command for `server` or `witness`."""
 
-    @click.command("replace", help=f"Move {kind} N from a lost host to a new one, while the cell serves.")
+    @click.command("replace", help=f"Move {kind} N from a lost or live host to a new one, while the cell serves.")
     @click.argument("number", metavar="N", type=click.IntRange(0, 255))
     @click.option("--host", required=True, metavar="[USER@]HOST", help="The new host.")
     @click.option("--private-address", default="", metavar="HOST", help="Address for members.  [default: --host]")
@@ -256,7 +256,8 @@ def replace_command(kind: str) -> click.Command:
         config, target = settings.load(), Host.parse(host)
         member = MemberId.server(number) if kind == "server" else MemberId.witness(number)
         if not dry_run:
-            plan = [f"revoke the key of {kind} {number} for good", f"set it up on {target.name}", f"edit {config.path}"]
+            plan = [f"prepare {target.name}", f"stop {kind} {number} if it is running, and revoke its key for good"]
+            plan += [f"start it on {target.name}", f"edit {config.path}"]
             confirm_plan(plan, yes=yes, dry_run=False)
         replace_member(config, options, member, target, wrapped_progress(), dry_run=dry_run, **addresses)
         click.echo("dry run: nothing was changed" if dry_run else f"{kind} {number} runs on {target.name}")

@@ -24,6 +24,8 @@ from replica_manager.hosts.safety import check, leaving_out, unreachable_error, 
 from replica_manager.system.durable_files import replace_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
+PREPARED = "prepared"
+"""The answer in the progress file if the plan is only a preparation."""
 _INSTALLING = ("deploy", "replace")
 
 
@@ -103,9 +105,12 @@ def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
     keys, supplies, plan = _first_plan(survey, local, catalog)
     steps, package = plan.steps, supplies.package.path if supplies.package else ""
     _report(steps=steps, notes=plan.notes, goal=plan.goal)
+    if plan.is_preparation:
+        _report(answer=PREPARED)
     if survey.request.action in _INSTALLING and not survey.request.dry_run:
         plan = _prepare_workstation(survey, keys, catalog, plan)
-    return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package}
+    retired_key = keys.key_to_retire() if survey.request.action == "retire" else ""
+    return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package, "retired_key": retired_key}
 
 
 def _supplies(survey: Survey, keys: HostKeys, catalog: Path) -> Supplies:
@@ -117,8 +122,10 @@ def _prepare_workstation(survey: Survey, keys: HostKeys, catalog: Path, first: P
     """Create what the plan needs on this machine, and return the plan that uses it."""
     workstation.build_images(survey, catalog, first.build, lambda line: _report(line=line))
     # The former key is revoked before the cell file changes, so an interruption cannot leave it valid.
-    keys.issue()
-    if survey.request.cell_text:
+    # While members run that are to stop, the operator needs their keys, in case a copy fails.
+    if not (first.stop_first or first.is_preparation):
+        keys.issue()
+    if survey.request.cell_text and not first.is_preparation:
         _rewrite(Path(survey.request.cell_file).resolve(), survey.text)
     plan = make_plan(survey, _supplies(survey, keys, catalog))
     if plan.build:

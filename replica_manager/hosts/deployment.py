@@ -16,7 +16,7 @@ from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.hosts.archivers import archiver_files, deploy_archivers
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
-from replica_manager.hosts.errors import DeployError, HostsFailed
+from replica_manager.hosts.errors import DeployError, HostsFailed, StillAlive
 from replica_manager.hosts.facts import Request
 from replica_manager.hosts.gateways import Gateways
 from replica_manager.hosts.host_keys import erase_server_keys
@@ -108,10 +108,12 @@ def replace_member(
     public_address: str = "",
     dry_run: bool = False,
 ) -> None:
-    """Set a lost member up on `host`, with a new key, and record that in the cell file. See `move_member`.
+    """Set a member up on `host`, with a new key, and record that in the cell file. See `move_member`.
+
+    A member that still runs is retired on its former host, but only after `host` has all its supplies.
 
     Raises:
-        DeployError: the member is alive, no other server is serving, or a step failed.
+        DeployError: the cell cannot do without the member, or a step failed.
     """
     former = _deployable_text(config)
     if member not in sections(config):
@@ -120,12 +122,28 @@ def replace_member(
     moved = host_config(text, Path(config.hypervisor.image_dir))
     assert moved is not None
     change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
-    _run_role(config, moved, _request(config, options, dry_run=dry_run, **change), options, report)
+    request = _request(config, options, dry_run=dry_run, **change)
+    try:
+        _run_role(config, moved, replace(request, may_be_alive=True), options, report)
+    except StillAlive:
+        _retire(config, options, member, report, dry_run=dry_run)
+        if not dry_run:
+            _run_role(config, moved, request, options, report)
     if fault_model(config.cell).has_membership and not dry_run:
         _admit(load(config.path), options, report, str(member))
     if not dry_run:  # each has a copy of the cell file, and one may have run on the lost host
         Gateways(load(config.path), _request(config, options), options, report).deploy()
         deploy_archivers(load(config.path), _request(config, options), options, report)
+
+
+def _retire(config: Config, options: Options, member: MemberId, report: Report, *, dry_run: bool) -> None:
+    """Stop `member` for good on the host that `config` names. A host that may lie cannot prevent its replacement."""
+    try:
+        _run(config, options, report, action="retire", member=member_name(member), dry_run=dry_run)
+    except DeployError as error:
+        if not fault_model(config.cell).liars_max:
+            raise
+        report(f"warning: {error}\n{title(member)} was not stopped there; the revocation of its keys shuts it out")
 
 
 def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:

@@ -7,6 +7,10 @@ class DeployError(ControlError):
     """Raised when a deployment is refused, or a step of it fails. Running the same command again resumes it."""
 
 
+class StillAlive(DeployError):
+    """Raised when a replacement has prepared the new host, and can go on only after the member was retired."""
+
+
 class HostsFailed(DeployError):
     """Raised when a step of the role has failed. `hosts` names those on which it has."""
 

@@ -18,7 +18,7 @@ from replica_manager.protocol.health import SERVES
 
 CELL_FILE = "/etc/spare/cell.toml"
 """In slot 0; see `HostNames.cell_file`."""
-Action = Literal["deploy", "replace", "start", "stop"]
+Action = Literal["deploy", "replace", "retire", "start", "stop"]
 
 
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -38,6 +38,8 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dry_run: bool = False
     left_out: list[str] = []
     pause_id: str = ""
+    may_be_alive: bool = False
+    """With `replace`: if the member still runs on its former host, only prepare the new one, instead of refusing."""
 
 
 class MemberFacts(msgspec.Struct, frozen=True):
@@ -64,6 +66,8 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """Why the host cannot listen on that address."""
     pause_id: str = ""
     """Set while `spare service upgrade` keeps the server from answering clients."""
+    replaced_key: str = ""
+    """The id of a key with which the member refuses to run here; see `records.replacement`."""
 
 
 class HostFacts(msgspec.Struct, frozen=True):
@@ -180,7 +184,7 @@ class Survey:
 
     @property
     def subject(self) -> MemberId | None:
-        """The member to replace or start."""
+        """The member to replace, retire or start."""
         return next((one for one in sections(self.config) if member_name(one) == self.request.member), None)
 
     @property
@@ -237,6 +241,11 @@ class Survey:
         """Return whether a serving server has a link to `member`."""
         rows = [row for status in self.serving.values() for row in status.get("version", {}).get("members", ())]
         return any(row["member"] == str(member) and row["version"] is not None for row in rows)
+
+    def is_following(self, server: MemberId) -> bool:
+        """With `pbft` and `rebft`: return whether the others confirm that `server` keeps up, wherever it runs."""
+        answers = {member.number: status for member in self.members if (status := self.of(member).status)}
+        return server.number in judge_answers(self.config, answers, [server.number])[0].sound
 
     def is_counted(self, member: MemberId) -> bool:
         """Return whether the cell may rely on `member`. It does unless the serving servers all say otherwise."""

@@ -49,7 +49,7 @@ class HostKeys:
         """`local` is the cell file as this machine reads it."""
         self._survey, found = survey, key_directory(local)
         self._directory = found if (found / AUTHORITIES[0]).exists() else local.path.parent / "keys"
-        self._to_revoke = self._displaced()
+        self._to_revoke = list(dict.fromkeys([*self._displaced(), *self._retired()]))
         self._is_new_membership = survey.model.has_membership and needs_bootstrap(survey)
 
     def _displaced(self) -> list[MemberId]:
@@ -63,6 +63,28 @@ class HostKeys:
         return (
             [survey.subject] if survey.subject and survey.request.action == "replace" and not self._is_resumed() else []
         )
+
+    def _retired(self) -> Iterator[MemberId]:
+        """Yield the members that were stopped for a move that was given up. They run again only with a new key."""
+        for member in self._survey.members:
+            own, marked = member_files(self._directory, member).certificate, self._survey.of(member).replaced_key
+            if marked and own.exists() and marked == key_id_of(load_certificate(own)):
+                yield member
+
+    def key_to_retire(self) -> str:
+        """Return the id of the key with which the member to be moved runs.
+
+        Raises:
+            DeployError: this machine could not give it a new one.
+        """
+        member = self._survey.subject
+        assert member is not None
+        own = member_files(self._directory, member).certificate
+        for file in (own, self._directory / AUTHORITY_KEY):
+            if not file.exists():
+                message = f"{title(member)} needs a new key, but {file} does not exist"
+                raise DeployError(message, "use the key directory with which the cell was set up")
+        return key_id_of(_certificate(self._there(member).get(own.name, "")) or load_certificate(own))
 
     def _is_resumed(self) -> bool:
         """Return whether an earlier attempt has already given the new host its key."""

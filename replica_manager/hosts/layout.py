@@ -27,6 +27,7 @@ from replica_manager.hosts.names import RUNTIME_DIRECTORY, HostNames
 from replica_manager.hosts.settings import is_fencing
 from replica_manager.hosts.sharing import host_files
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.records import replacement
 
 DRIVER_PACKAGES = {
     "libvirt": ("qemu-system-x86", "qemu-utils", "libvirt-daemon-system"),
@@ -134,6 +135,7 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "packages": DRIVER_PACKAGES[config.hypervisor.driver] if is_server else (),
         "may_downgrade": bool(request.package),
         "timers": names.timers if is_server and is_trusted else (),
+        "archiver": {"unit": names.unit("archive"), "secrets": str(names.directory / "backup")},
         "departing": str(departing[0]) if departing else "",
         "departure_s": config.timeouts.crash_ms / 1000 + DEPARTURE_MARGIN_S if departing and is_trusted else 0,
     }
@@ -159,6 +161,8 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
         "storage": section.storage if isinstance(section, ServerSection) else [],
         "socket": str(paths.runtime(kind, member.number) / "control.sock"),
         "pause_mark": str(paths.pause_mark(member.number)) if member.is_server else "",
+        "replaced_mark": str(paths.state(kind, member.number) / replacement.MARK),
+        "can_leave": member.is_server and not fault_model(config.cell).has_membership,
         "address": parse_address(section.private_address).host,
         "bootstrap_arguments": shlex.join(["--bootstrap", *(imports if member.is_server else ())]),
         "is_replacement": request.action == "replace" and member_name(member) == request.member,

@@ -6,6 +6,8 @@ cell file that its process started with, not because this run has replaced a fil
 
 A host whose members the cell relies on gets a new package or cell file only in their turn. If one turn fails, the later
 hosts are therefore still able to restart as they were.
+
+All hosts get their supplies before any member stops, so a slow copy adds no downtime, and a failed one causes none.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,21 +22,27 @@ from replica_manager.config.key_files import member_name
 from replica_manager.hosts.cell_file import title
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Supplies, Survey
-from replica_manager.hosts.safety import check, listens_everywhere, needs_bootstrap, unreachable_error
+from replica_manager.hosts.safety import check, is_live_move, listens_everywhere, needs_bootstrap, unreachable_error
 from replica_manager.hosts.settings import is_fencing
 
 
 class Work(msgspec.Struct):
     """What to do on one host. All hosts do this in parallel, in the order of the fields."""
 
-    stop: list[str] = []
+    directories: list[str] = []
+    images: list[Copy] = []
+    files: list[Copy] = []
+    package_file: bool = False
+    """Copy the package, which a turn installs later."""
     package: bool = False
     packages: list[str] = []
     """Other Debian packages, which the driver needs."""
-    directories: list[str] = []
+    check: bool = False
+    """Find out whether the cell file suits the host, because a member stops before that file is written."""
     keys: list[Copy] = []
-    images: list[Copy] = []
-    files: list[Copy] = []
+    stop: list[str] = []
+    retire: list[str] = []
+    """Members to stop for good, because they move to another host."""
     cell_file: bool = False
     boot_images: list[str] = []
     """With a bootstrap: images to make the newest of their names, so that all servers boot what the workstation has."""
@@ -64,7 +72,9 @@ class Plan(msgspec.Struct):
     turns: list[Turn] = []
     bootstrap: bool = False
     stop_first: bool = False
-    """Stop all members and plan again."""
+    """Deliver the supplies, stop all members, and plan again. Keys wait for that plan: they may be a new cell's."""
+    is_preparation: bool = False
+    """Whether the plan only prepares the new host of a member that still runs on its former one."""
     build: list[str] = []
     """Images to build on the workstation, after which the plan must be made again."""
     goal: str = ""
@@ -88,10 +98,15 @@ def make_plan(survey: Survey, supplies: Supplies) -> Plan:
                 plan.hosts[survey.host_of(member)].stop.append(member_name(member))
     elif survey.request.action == "start":
         _plan_start(survey, plan)
+    elif survey.request.action == "retire":
+        assert survey.subject is not None
+        plan.hosts[survey.host_of(survey.subject)].retire = [survey.request.member]
+    elif is_live_move(survey):
+        _plan_preparation(survey, supplies, plan)
     else:
         _plan_deployment(survey, supplies, plan)
     plan.steps = list(_describe(survey, supplies, plan))
-    if survey.request.action == "replace" and not plan.steps and not plan.goal:
+    if survey.request.action == "replace" and not (plan.steps or plan.goal or plan.is_preparation):
         assert survey.subject is not None
         message = f"{title(survey.subject)} is alive on {survey.host_of(survey.subject)}"
         raise DeployError(message, "there is nothing to replace")
@@ -108,12 +123,25 @@ def _plan_start(survey: Survey, plan: Plan) -> None:
     plan.goal = "joined"
 
 
+def _plan_preparation(survey: Survey, supplies: Supplies, plan: Plan) -> None:
+    """Give the new host all but the keys. No other host changes, so the operator may still give the move up."""
+    member = survey.subject
+    assert member is not None
+    name = survey.host_of(member)
+    host, work, plan.is_preparation = survey.hosts[name], plan.hosts[name], True
+    work.package = _needs_package(survey, supplies, name)
+    work.packages, work.directories, work.check = host.missing_packages, host.missing_directories, True
+    if member.is_server:
+        _plan_server_files(survey, supplies, plan, member)
+    plan.notes.append(f"{title(member)} is running; it stops when {name} is prepared, and starts there with a new key")
+
+
 def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     plan.bootstrap = needs_bootstrap(survey)
     plan.stop_first = plan.bootstrap and any(survey.of(member).is_active for member in survey.members)
     for name, host in survey.reachable.items():
         work = plan.hosts[name]
-        work.package = _needs_package(survey, supplies, name)
+        work.package, work.check = _needs_package(survey, supplies, name), plan.stop_first
         work.cell_file = host.cell_text != survey.text or not host.has_host_files
         work.packages, work.directories, work.timers = host.missing_packages, host.missing_directories, host.idle_timers
         work.keys, work.unmark = list(supplies.keys.get(name, ())), plan.bootstrap or host.bootstrap_mark is not None
@@ -262,14 +290,15 @@ def _plan_turns(survey: Survey, plan: Plan, waiting: Sequence[MemberId]) -> None
             plan.turns.append(Turn(name, member_name(member), False, False, reasons[member]))
         else:
             plan.turns.append(Turn(name, member_name(member), work.package, work.cell_file, reasons[member]))
+            work.package_file |= work.package
             work.package = work.cell_file = False
 
 
 def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
     request, release = survey.request, f"install release {supplies.package.version}" if supplies.package else ""
-    if request.cell_text:
+    if request.cell_text and not plan.is_preparation:
         yield f"edit {request.cell_file}"
-    if supplies.issues_keys:
+    if supplies.issues_keys and not plan.is_preparation:
         yield (
             "issue a new key, and revoke the former one everywhere"
             if request.member
@@ -291,12 +320,15 @@ def _describe(survey: Survey, supplies: Supplies, plan: Plan) -> Iterator[str]:
 
 
 def _describe_work(survey: Survey, plan: Plan, work: Work, release: str) -> Iterator[str]:
-    yield from (f"stop {name.replace('-', ' ')}" for name in work.stop)
+    yield from ["create directories"] * bool(work.directories)
+    yield from (f"copy {PurePath(copy.target).name}" for copy in (*work.images, *work.files))
+    yield from ["copy the package"] * work.package_file
     yield from [release] * work.package
     yield from (f"install {name}" for name in work.packages)
-    yield from ["create directories"] * bool(work.directories)
-    yield from ["copy keys"] * bool(work.keys)
-    yield from (f"copy {PurePath(copy.target).name}" for copy in (*work.images, *work.files))
+    yield from ["check the cell file"] * (work.check and plan.is_preparation)
+    keys, stops = ["copy keys"] * bool(work.keys), [f"stop {name.replace('-', ' ')}" for name in work.stop]
+    yield from stops + keys if plan.stop_first else keys + stops
+    yield from (f"stop {name.replace('-', ' ')} for good, and keep its data" for name in work.retire)
     yield from [f"write {survey.names.cell_file}"] * work.cell_file
     yield from (f"{'bootstrap' if plan.bootstrap else 'start'} {name.replace('-', ' ')}" for name in work.start)
     yield from (f"enable {name.replace('-', ' ')}" for name in work.enable)

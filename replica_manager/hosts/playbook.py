@@ -21,8 +21,8 @@ import msgspec
 from replica_manager.config.key_files import member_name
 from replica_manager.config.schema import Config
 from replica_manager.hosts.cell_file import Host, sections
-from replica_manager.hosts.controller import PROGRESS_VARIABLE
-from replica_manager.hosts.errors import DeployError, HostsFailed, HostUnreachable
+from replica_manager.hosts.controller import PREPARED, PROGRESS_VARIABLE
+from replica_manager.hosts.errors import DeployError, HostsFailed, HostUnreachable, StillAlive
 from replica_manager.hosts.facts import Request
 
 ANSIBLE = Path(__file__).parent / "ansible"
@@ -57,13 +57,17 @@ def run_role(config: Config, request: Request, options: Options, report: Report)
 
     Raises:
         DeployError: Ansible is missing, another deployment is running, or the role failed.
+        StillAlive: with `may_be_alive`, the role has only prepared the new host.
     """
     values = {**msgspec.structs.asdict(request), "command": [sys.executable, "-m", "replica_manager"]}
     del values["dry_run"]
     # Each host is named after a member: Ansible gives colons and the name `localhost` special meanings.
     members = {section.host: (member_name(member), section) for member, section in sections(config).items()}
     hosts = {alias: (name, Host.parse(section.ssh or name)) for name, (alias, section) in members.items()}
-    return _play("site.yml", hosts, values, request, options, report).has_steps
+    progress = _play("site.yml", hosts, values, request, options, report)
+    if request.may_be_alive and progress.answer == PREPARED:
+        raise StillAlive(f"{request.member} still runs on its former host", "retire it there")
+    return progress.has_steps
 
 
 def run_gateway_tasks(

@@ -54,7 +54,8 @@ def unreachable_error(survey: Survey, names: list[str]) -> DeployError:
     """Return the error for hosts that could not be inspected."""
     errors = {name: survey.hosts[name].error.strip() for name in names}
     causes = "\n".join(f"{name} cannot be used: {error.splitlines()[-1]}" for name, error in errors.items())
-    is_replaceable = survey.request.action != "replace" and any(host.cell_text for host in survey.hosts.values())
+    is_replaceable = survey.subject is None or survey.request.action == "start"
+    is_replaceable = is_replaceable and any(host.cell_text for host in survey.hosts.values())
     return DeployError(causes, "\n".join(dict.fromkeys(ssh_hint(error, is_replaceable) for error in errors.values())))
 
 
@@ -99,7 +100,11 @@ def check(survey: Survey) -> None:
         _check_bootstrap(survey)
         return
     _check_existing(survey)
-    if action != "start":
+    if action == "retire":
+        assert survey.subject is not None
+        _check_others(survey, survey.subject)
+        _check_departure(survey, survey.subject)
+    elif action != "start":
         _check_settings(survey)
     if action == "replace":
         assert survey.subject is not None
@@ -108,7 +113,7 @@ def check(survey: Survey) -> None:
 
 def _check_reach(survey: Survey) -> None:
     action, subject = survey.request.action, survey.subject
-    if action in ("replace", "start") and subject is None:
+    if action in ("replace", "retire", "start") and subject is None:
         raise DeployError(f"the cell has no member {survey.request.member!r}", "write server-N or witness-N")
     needed = list(survey.hosts) if action == "deploy" else [survey.host_of(subject)] if subject else []
     if (missing := [name for name in needed if survey.hosts[name].error]) and not survey.tolerates_missing_hosts:
@@ -236,19 +241,55 @@ def _check_quorum_without(survey: Survey, member: MemberId) -> None:
         raise DeployError(message, "repair the other servers first; see `spare status`")
 
 
-def _check_replacement(survey: Survey, member: MemberId) -> None:
+def is_live_move(survey: Survey) -> bool:
+    """Return whether the member to be replaced still runs on its former host, and is to be retired there first."""
+    member, request = survey.subject, survey.request
+    if member is None or not (request.may_be_alive and request.cell_text and survey.is_moved(member)):
+        return False
+    is_alive = survey.is_following(member) if survey.model.liars_max else _is_alive(survey, member)
+    return is_alive and not survey.of(member).is_running  # otherwise the new host is the former one, by another name
+
+
+def _is_alive(survey: Survey, member: MemberId) -> bool:
+    return survey.is_linked(member) or survey.is_counted(member)
+
+
+def _check_departure(survey: Survey, member: MemberId) -> None:
+    """Refuse to stop `member` if `f` others are missing already. With a membership, `_check_others` decides that."""
+    if survey.model.has_membership:
+        return
+    staying = {one: status for one, status in survey.serving.items() if one != member}
+
+    def is_present(other: MemberId) -> bool:
+        lists = [status.get("version", {}).get("members", ()) for one, status in staying.items() if one != other]
+        is_linked = all(any(row["member"] == str(other) and row["version"] for row in rows) for rows in lists)
+        return is_linked and (other in staying or not other.is_server)
+
+    missing = [title(one) for one in sections(survey.config) if one != member and not is_present(one)]
+    if len(missing) >= survey.config.cell.f:
+        message = f"stopping {title(member)} would stop the cell, which already lacks {', '.join(missing)}"
+        raise DeployError(message, "repair or replace that first; see `spare status`")
+
+
+def _check_others(survey: Survey, member: MemberId) -> None:
     if not set(survey.serving) - {member}:
         message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
         raise DeployError(message, "bring its host back if you can; otherwise see docs/runbook.md")
     if survey.model.has_membership:
         _check_quorum_without(survey, member)
+
+
+def _check_replacement(survey: Survey, member: MemberId) -> None:
+    _check_others(survey, member)
     found, is_first_attempt = survey.of(member), bool(survey.request.cell_text)
     is_resumed = found.is_running and not is_first_attempt
     # A server that may lie could stay alive on purpose. Its key is replaced, so it cannot run twice.
-    is_alive = not survey.model.liars_max and (survey.is_linked(member) or survey.is_counted(member))
-    if is_alive and not is_resumed:
+    if is_live_move(survey):
+        _check_departure(survey, member)
+    elif not survey.model.liars_max and _is_alive(survey, member) and not is_resumed:
         stop = f"run `spare server leave {member.number}`" if member.is_server else "stop its unit"
-        raise DeployError(f"{title(member)} is still alive", f"{stop}, or power its host off")
+        hint = f"to move it, keep its present host in the cell file, and pass another one; or {stop} first"
+        raise DeployError(f"{title(member)} is still alive", hint)
     # That log may be from before a restore, and nothing in the protocol tells the logs of two cells apart.
     if is_first_attempt and found.has_state and survey.is_moved(member):
         raise former_host_error(survey, member)

@@ -238,7 +238,7 @@ def test_lost_hosts_are_replaced_but_never_the_last_copy(site: Site) -> None:
     site.run("deploy")
     site.fetch(alpha, "t1")
     replace = ("witness", "replace", "0", "--host", delta.address, "--yes")
-    site.refuse("witness 0 is still alive", *replace)
+    assert "stop witness 0 for good" in site.run(*replace, "--dry-run")
     processes = site.processes()
     gamma.cut_power()
     site.interrupt("copied keys", *replace)

@@ -109,13 +109,16 @@ class FakeHosts:
     def steps(self, **request: Any) -> Iterator[None]:
         """Execute a plan, and yield after each change."""
         plan = self.plan(**request)
+        for name, work in plan.hosts.items():
+            images = [*self.hosts[name].images, *(PurePath(one.target).name for one in work.images)]
+            yield self.change(name, images=images)
+            yield from self._install(name, work.package, False)
         yield from self._stop(plan)
         if plan.stop_first:
             plan = self.plan(**request)
         for name, work in plan.hosts.items():
-            yield from self._install(name, work.package, work.cell_file)
-            images = [*self.hosts[name].images, *(PurePath(one.target).name for one in work.images)]
-            yield self.change(name, images=images, keys={"key": ""} if work.keys else self.hosts[name].keys)
+            self.change(name, keys={"key": ""} if work.keys else self.hosts[name].keys)
+            yield from self._install(name, False, work.cell_file)
         for name in plan.hosts if plan.bootstrap else ():
             yield self.change(name, members={}, has_served=False, bootstrap_mark=request.get("state_digest", ""))
         for name, work in plan.hosts.items():
@@ -138,7 +141,7 @@ class FakeHosts:
 
     def _stop(self, plan: Plan) -> Iterator[None]:
         for name, work in plan.hosts.items():
-            for member in work.stop:
+            for member in (*work.stop, *work.retire):
                 yield self.stop(name, member)
 
     def _install(self, host: str, package: bool, cell_file: bool) -> Iterator[None]:

@@ -11,6 +11,7 @@ spare_package: ""
 spare_images: ""
 # deploy: install, upgrade, reconfigure and start all members. stop: stop them all.
 # start: start only `spare_member`. replace: set `spare_member` up on the new host that the cell file names.
+# retire: stop `spare_member` for good on the host that the cell file names, before it is replaced.
 spare_action: deploy
 # For example server-1 or witness-0.
 spare_member: ""
@@ -21,6 +22,8 @@ spare_state_digest: ""
 spare_discard_state: false
 # Set by `spare service upgrade`: refuse unless every server is paused under this id.
 spare_pause_id: ""
+# Set by `spare server replace`: only prepare the new host if the member still runs on its former one.
+spare_may_be_alive: false
 # With pbft and rebft: up to f hosts that are not touched, provided that the others serve.
 spare_left_out: []
 # Limit of each wait for the cell, in seconds. 0 means twice `boot_ms`.

@@ -213,6 +213,7 @@ def inspect_member(member: Any, release: Path) -> dict[str, Any]:
         "cell_text": read(Path(f"{member['run_prefix']}.toml")) if pid else "",
         "status": ask_status(member["socket"]),
         "pause_id": read(Path(member["pause_mark"])) if member["pause_mark"] else "",
+        "replaced_key": read(Path(member["replaced_mark"])).strip(),
         "foreign_unit": next(filter(os.path.isfile, overrides), ""),
     }
     try:
@@ -316,13 +317,7 @@ def configure(layout: Any, text: str) -> dict[str, Any]:
     cell_file = Path(layout["cell_file"])
     staged = stage(cell_file, text)
     try:
-        if any(member["storage"] for member in layout["members"].values()):
-            spare = ("env", f"SPARE_CELL_NAME={layout['cell']}", "/usr/bin/spare")
-            check = run(*spare, "cell", "check", "--config", str(staged))
-            errors = [line.replace(f"{staged}:", "line ") for line in check.stdout.splitlines() if "error" in line]
-            if check.returncode:
-                message = "\n".join(["the cell file does not suit this host:", *(errors or [check.stdout])])
-                raise Failure(message, "correct the file or the host")
+        require_suitable(layout, staged)
         pin_releases(layout, is_own_included=True)
         files = {Path(name): content for name, content in layout["host_files"].items()}
         claims = files.pop(claims_file := Path(layout["claims_file"]))
@@ -335,6 +330,27 @@ def configure(layout: Any, text: str) -> dict[str, Any]:
     finally:
         staged.unlink(missing_ok=True)
     return done(f"wrote {cell_file}")
+
+
+def check_cell_file(layout: Any, text: str) -> dict[str, Any]:
+    """Fail if `configure` would refuse this cell file."""
+    staged = stage(Path(layout["cell_file"]), text)
+    try:
+        require_suitable(layout, staged)
+    finally:
+        staged.unlink()
+    return {}
+
+
+def require_suitable(layout: Any, staged: Path) -> None:
+    """Refuse a cell file with which a server on this host could not run."""
+    if any(member["storage"] for member in layout["members"].values()):
+        spare = ("env", f"SPARE_CELL_NAME={layout['cell']}", "/usr/bin/spare")
+        check = run(*spare, "cell", "check", "--config", str(staged))
+        errors = [line.replace(f"{staged}:", "line ") for line in check.stdout.splitlines() if "error" in line]
+        if check.returncode:
+            message = "\n".join(["the cell file does not suit this host:", *(errors or [check.stdout])])
+            raise Failure(message, "correct the file or the host")
 
 
 def stage(path: Path, text: str) -> Path:
@@ -419,6 +435,24 @@ def restart(layout: Any, names: list[str]) -> dict[str, Any]:
     stop(layout, names, may_leave=True)
     start(layout, names)
     return done(f"restarted {titles(names)}")
+
+
+def retire(layout: Any, name: str, key_id: str) -> dict[str, Any]:
+    """Stop a member as planned maintenance, and keep it from running with its present key again. Its data stays."""
+    member = layout["members"][name]
+    # Unlike a stop, a request to leave is refused if the other servers could not serve alone.
+    if member["can_leave"] and (ask_status(member["socket"]) or {}).get("state") in SERVES:
+        leave(name, member)
+    stop(layout, [name], may_leave=True)
+    stage(mark := Path(member["replaced_mark"]), f"{key_id}\n").replace(mark)
+    require(f"{member['unit']} cannot be disabled", "", "systemctl", "disable", member["unit"])
+    others = [one for key, one in layout["members"].items() if key != name]
+    if not any(one["storage"] for one in others):
+        for unit in (*layout["timers"], layout["archiver"]["unit"], *[layout["log_unit"]] * (not others)):
+            run("systemctl", "disable", "--now", unit)  # an older release lacks some of them
+        shutil.rmtree(layout["archiver"]["secrets"], ignore_errors=True)
+    os.sync()
+    return done(f"stopped {titles([name])} for good; its data stays in {member['state']}")
 
 
 def reload(layout: Any, names: list[str]) -> dict[str, Any]:
@@ -693,8 +727,10 @@ def perform(operation: str, layout: Any, names: list[str], text: str) -> dict[st
     """Run one operation."""
     if operation.startswith("await_"):
         return wait(layout, names, operation.removeprefix("await_"))
-    if operation in ("configure", "change_gateway"):
-        return (configure if operation == "configure" else change_gateway)(layout, text)
+    if operation in (with_text := {one.__name__: one for one in (configure, check_cell_file, change_gateway)}):
+        return with_text[operation](layout, text)
+    if operation == "retire":
+        return retire(layout, names[0], text)
     if operation == "reload":
         return reload(layout, names)
     if operation == "bootstrap":

@@ -1,26 +1,39 @@
-# A member could answer its first client between the inspection and its stop, so the decision is made again.
-- name: Stop all members before a new bootstrap
-  when: spare_plan.stop_first
-  ansible.builtin.include_tasks: stop_and_plan.yml
-
 - name: Execute the steps
   vars:
     spare_own: "{{ spare_layout.hosts[spare_host] }}"
     spare_work: "{{ spare_plan.hosts[spare_host] }}"
   block:
+    - name: Deliver the supplies
+      ansible.builtin.import_tasks: supplies.yml
+
+    # A member could answer its first client between the inspection and its stop, so the decision is made again.
+    - name: Stop all members before a new bootstrap
+      when: spare_plan.stop_first
+      ansible.builtin.include_tasks: stop_and_plan.yml
+
+    - name: Copy keys
+      ansible.builtin.copy:
+        src: "{{ item.source }}"
+        dest: "{{ item.target }}"
+        mode: "{{ item.mode }}"
+        owner: root
+      loop: "{{ spare_work['keys'] }}"
+      no_log: true
+      diff: false
+      vars:
+        spare_done: copied keys
+
     - name: Stop members
       ansible.builtin.include_tasks: stop.yml
       when: spare_plan.hosts.values() | map(attribute='stop') | select | list | length > 0
 
-    - name: Install packages
-      ansible.builtin.include_tasks: package.yml
-      vars:
-        spare_installs_release: "{{ spare_work.package }}"
-        spare_other_packages: "{{ spare_work.packages }}"
-      when: spare_work.package or spare_work.packages | length > 0
-
-    - name: Copy files
-      ansible.builtin.import_tasks: files.yml
+    - name: Retire a member
+      spare_host:
+        operation: retire
+        layout: "{{ spare_own }}"
+        names: "{{ spare_work.retire }}"
+        text: "{{ spare_plan.retired_key }}"
+      when: spare_work.retire | length > 0
 
     - name: Write the cell file
       spare_host:

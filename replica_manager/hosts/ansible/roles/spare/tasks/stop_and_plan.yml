@@ -9,3 +9,7 @@
     that: not spare_plan.stop_first
     fail_msg: a member was started again during the deployment
     quiet: true
+
+# There are none left, unless a host or the workstation has changed since the first plan.
+- name: Deliver the remaining supplies
+  ansible.builtin.import_tasks: supplies.yml
