@@ -295,6 +295,9 @@ class DomainAnswers:
             output.frames.append((feed.domain, frame))
             if isinstance(frame, TakeState):
                 self._readers[feed.domain] = self._snapshots[feed.domain] = StateReader(frame.point)
+                for former in self._reported.keys() - self._snapshots.keys() - self._readers.keys():
+                    del self._reported[former]
+                    self._repeated.pop(former, None)
                 self._reported[feed.domain] = self._repeated[feed.domain] = 0
                 output.frames.append((feed.domain, NextPart(STATE_CREDIT)))
 

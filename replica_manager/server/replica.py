@@ -359,7 +359,9 @@ class ReplicaServer:
 
     def _ask_power(self, domain: DomainId, action: PowerAction) -> None:
         if action is PowerAction.RESUME:
-            self._refresh_started_ms[domain] = monotonic_ms()
+            # A domain that is resumed to become active is never suspended again.
+            started = {one: at_ms for one, at_ms in self._refresh_started_ms.items() if one in self.core.feeds}
+            self._refresh_started_ms = started | {domain: monotonic_ms()}
         self.domains.power(domain, action)
 
     def _record(self, kind: str, data: dict[str, Any]) -> None:

@@ -15,6 +15,7 @@ Source: docs/decisions.md, 0030.
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -41,8 +42,8 @@ class SetAside:
         """The core's count of destroyed domains at the last sweep that left nothing behind."""
         self._reported: set[Path] = set()
         self._undeletable: set[Path] = set()
-        self._cleared: set[DomainId] = set()
-        """The names under which any disk is one that this process has created."""
+        self._cleared: deque[DomainId] = deque(maxlen=16)
+        """The latest names under which any disk is one that this process has created."""
         self._sweep_count = 0
         self._is_full = False
 
@@ -56,7 +57,7 @@ class SetAside:
             if owner == domain:
                 disk.rename(aside_path(disk, label))
                 self._swept = None
-        self._cleared.add(domain)
+        self._cleared.append(domain)
 
     def objection(self, unused: Unused, *, is_forced: bool = False) -> str:
         """Return why a disk or a log must be kept; empty if it may be deleted."""
