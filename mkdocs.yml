@@ -99,6 +99,7 @@ nav:
           - reference/events.md
           - reference/metrics.md
           - reference/files.md
+          - reference/growth.md
           - reference/state-files.md
           - reference/archive.md
           - reference/control-socket.md

@@ -16,10 +16,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from exec_wrapper.examples.key_value import KeyValueAdapter
-from exec_wrapper.examples.key_value_commands import decode_fields, encode_append, encode_get
+from exec_wrapper.examples.key_value_commands import decode_fields, encode_append, encode_get, encode_set
 from exec_wrapper.service_adapter import Outcome, RequestContext
 
 CLIENTS = 4
+OVERWRITING = b"over"
+"""A token with this prefix replaces its list, so that the state keeps its size."""
 
 
 class TokenSite(KeyValueAdapter):
@@ -29,7 +31,8 @@ class TokenSite(KeyValueAdapter):
         if method == b"PUT" or target == b"/head":
             return Outcome(_reply(b"%d" % len(body) if method == b"PUT" else head), b"")
         if method == b"POST":
-            update = super().execute(encode_append(target[-1:], target[1:] + b" "), context).update
+            encode = encode_set if target[1:].startswith(OVERWRITING) else encode_append
+            update = super().execute(encode(target[-1:], target[1:] + b" "), context).update
             return Outcome(_reply(b"added"), update)
         end_s = time.process_time() + 0.2 * (target == b"/busy")
         while time.process_time() < end_s:

@@ -1,0 +1,65 @@
+"""The checker of the soak test finds planted leaks, and accepts what is given back or has a limit."""
+
+import contextlib
+import mmap
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.hosts import growth
+from tests.hosts.growth import MIB, find_growth, sample_files, sample_process, subject_of
+
+STATE = "/var/lib/spare/shop"
+
+
+def series(key: str, values: list[int]) -> list[str]:
+    return list(find_growth([{key: value} if value else {} for value in values], operations=10))
+
+
+@pytest.mark.parametrize(("measure", "noise"), growth.NOISE.items())
+def test_a_leak_is_found_beneath_a_sawtooth(measure: str, noise: int) -> None:
+    key, sawtooth = f"{measure} unit:spare", [noise * 10 * (number % 5) for number in range(30)]
+    assert series(key, sawtooth) == []
+    assert series(key, [noise * min(number, 9) for number in range(30)]) == []  # a cache that fills
+    (found,) = series(key, [value + number * noise // 4 for number, value in enumerate(sawtooth)])
+    assert found.startswith(f"{key} has grown")
+
+
+@pytest.mark.parametrize(
+    ("file", "limit"),
+    [("log/events-0.jsonl.1", 40 * MIB), ("log/s0.g9.console", 144 * MIB), ("log/witness-audit-0.log", 18 << 14)],
+)
+def test_what_has_a_limit_may_grow_up_to_it(file: str, limit: int) -> None:
+    key = f"bytes {subject_of(f'{STATE}/{file}')}"
+    assert series(key, [limit * number // 8 for number in range(9)]) == []
+    assert "above its limit" in series(key, [limit * number // 7 for number in range(9)])[0]
+
+
+def test_files_with_ever_new_names_are_counted_together() -> None:
+    for pattern in (f"{STATE}/s0/a/s0.g#/data", f"{STATE}/s0/#.part", "/tmp/private-#/tmp/x", "/run/spare/shop/#"):
+        assert subject_of(pattern.replace("#", "1")) == subject_of(pattern.replace("#", "2"))
+
+
+def test_leaks_of_a_real_process_are_found(tmp_path: Path) -> None:
+    samples = []
+    with contextlib.ExitStack() as leaked:
+        for number in range(6):
+            leaked.enter_context(mmap.mmap(-1, 8 * MIB)).write(bytes(8 * MIB))
+            for name in range(5):
+                (tmp_path / f"{number}-{name}").write_bytes(os.urandom(MIB // 4))
+                leaked.enter_context(tempfile.TemporaryFile(buffering=0)).write(os.urandom(MIB // 4))
+            samples.append(sample_process(os.getpid(), "test") + sample_files([str(tmp_path)]))
+    directory = subject_of(str(tmp_path / "file"))
+    expected = {"memory test", "descriptors test", "bytes test", f"bytes {directory}", f"files {directory}"}
+    assert {line.partition(" has ")[0] for line in find_growth(samples, 0)} == expected
+
+
+def test_the_manual_states_every_bound() -> None:
+    page = (Path(__file__).parents[2] / "docs/reference/growth.md").read_text()
+    checked = page.partition("## How this is tested")[2]
+    assert [pattern for pattern, mib in growth.LIMITS.items() if f"`{pattern}` | {mib} MiB" not in checked] == []
+    assert f"`{growth.AUDIT_LOG}` | {growth.AUDIT_BYTES_PER_OPERATION >> 10} KiB" in checked
+    for measure, noise in growth.NOISE.items():
+        assert f"| `{measure}` | {f'{noise // MIB} MiB' if noise >= MIB else noise} |" in checked
