@@ -37,6 +37,8 @@ QUEUE_ENTRIES_MAX: Final = 1000
 HOLD_S = 0.5
 """A new entry waits this long for earlier ones from other hosts."""
 RECORD_BYTES_MAX: Final = 256 * 1024
+PAST_CHARACTERS_MAX = 64 * 1024 * 1024
+"""The most text that is kept from one host before any is shown."""
 FORWARDING_S_MAX: Final = 60
 """The journal may have received an entry this long after the entry's own time."""
 
@@ -170,7 +172,7 @@ class _Reader(threading.Thread):
         self._kill()
 
     def _read_past(self) -> list[LogEntry]:
-        until_us, entries = self._query.until_us, []
+        until_us, entries, characters = self._query.until_us, [], 0
         until = [] if until_us is None else [f"--until=@{max(0, until_us) // 1_000_000 + FORWARDING_S_MAX}"]
         timer = threading.Timer(self._limit_s or threading.TIMEOUT_MAX, self._give_up)
         timer.daemon = True
@@ -179,7 +181,10 @@ class _Reader(threading.Thread):
             for cursor, entry in records:
                 self._cursor = self._cursor or cursor
                 entries += [entry] if entry else []
-                if len(entries) == self._query.limit:
+                characters += len(entry.text) if entry else 0
+                if characters > PAST_CHARACTERS_MAX:
+                    self.failure = "it has sent too much text, so its older lines are left out"
+                if self.failure or len(entries) == self._query.limit:
                     break
         timer.cancel()
         return entries[::-1]

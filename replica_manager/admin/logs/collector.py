@@ -81,10 +81,10 @@ class Collector:
         with _locked(self._positions_file.parent):
             known = self._load()
             progress, entries = {name: known.get(name, _Progress()) for name in self._files}, list[LogEntry]()
-            for name, version in changed.items():
-                with contextlib.suppress(FileNotFoundError):
-                    progress[name] = self._read(name, version, progress[name], now_us, entries)
             try:
+                for name, version in changed.items():
+                    with contextlib.suppress(FileNotFoundError):
+                        progress[name] = self._read(name, version, progress[name], now_us, entries)
                 self._write(sorted(entries, key=attrgetter("at_us")))
             except OSError:
                 for name in changed:

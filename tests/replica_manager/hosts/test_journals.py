@@ -154,6 +154,8 @@ def test_a_lying_host_speaks_only_for_itself_and_hides_nobody(tmp_path: Path, mo
     hosts.path("c", "script").write_text("printf '\\033[2J%0900000d\\n' 1; printf '[%.0s' $(seq 5000); exit 9")
     assert hosts.texts("-n", "3") == ["honest", r"\x1b[2J\nflood", r"\x1b[2J\nflood"]
     assert ("\x1b" in hosts.run().output, len(hosts.run().stderr) < 1000) == (False, True)
+    monkeypatch.setattr(journals, "PAST_CHARACTERS_MAX", 20)
+    assert (len(hosts.texts("-m", "s1")), "too much text" in hosts.run("-m", "s1").stderr) == (2, True)
     monkeypatch.setattr(journals, "UNTRUSTED_LIMIT_S", 0.2)
     hosts.path("d", "script").write_text("while echo; do sleep 0.05; done")
     assert "d.test cannot be read: it has not sent all entries within 0.2 s" in hosts.run("-m", "s3").stderr
