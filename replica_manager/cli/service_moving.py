@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from replica_manager.admin.services.moving import Commands, Mover, Target
     from replica_manager.config.schema import Config
     from replica_manager.hosts.deployment import Options
+    from replica_manager.records.processes import Reporter
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -244,7 +245,7 @@ def upgrade(
     if cancel:
         raise click.UsageError("--cancel applies only to hosts; on one machine, the pause ends with the command")
     config = checked_config(context.obj.path)
-    migration = _Migration(config, commands, keep_in)
+    migration = _Migration(config, commands, keep_in, progress())
     last_step = f"stop the cell, delete its logs and disks, and start it with {migration.new}"
     if not confirm_plan([*migration.plan(), last_step], yes=yes, dry_run=dry_run):
         return ExitCode.OK
@@ -259,14 +260,14 @@ def upgrade(
 class _Migration:
     """The export and migration of a running cell's state. The constructor refuses what would fail later."""
 
-    def __init__(self, config: "Config", commands: "Commands", keep_in: Path | None) -> None:
+    def __init__(self, config: "Config", commands: "Commands", keep_in: Path | None, report: "Reporter") -> None:
         from replica_manager.admin.fault_model import fault_model
         from replica_manager.admin.services.cell_gateway import confirmed_images
         from replica_manager.admin.services.loading import running_images
 
         running = running_images(config)
         self.former_image = [*(confirmed_images(config) if fault_model(config.cell).liars_max else ()), *running][0]
-        self._config, self._mover = config, _mover(config)
+        self._config, self._mover, self._report = config, _mover(config, report=report), report
         self.image = self._mover.image_id
         self._commands = commands or self._mover.default_commands()
         self._mover.require_commands(self._commands)
@@ -283,11 +284,12 @@ class _Migration:
     def run(self) -> str:
         """Write both state files, and return the digest of the new one. The cell must be paused."""
         from replica_manager.admin.export import export_state
+        from replica_manager.lab.import_state import read_import
 
         self.old.parent.mkdir(0o700, parents=True, exist_ok=True)
-        export_state(self._config, self.old, progress())
+        export_state(self._config, self.old, self._report)
         digest = self._mover.migrate(self.old, self._commands, _target(self._config, self.new))
-        _require_importable(self._config, self.new, digest)
+        read_import(self._config, self.new, digest, self._report)
         return digest
 
 
@@ -303,12 +305,12 @@ def _upgrade_on_hosts(
     from replica_manager.hosts import service_upgrade
     from replica_manager.hosts.deployment import deploy
     from replica_manager.hosts.errors import DeployError
-    from replica_manager.lab.import_state import confirm_import
+    from replica_manager.lab.import_state import confirm_import, read_import
 
     report, here = wrapped_progress(), _with_catalog(config, options)
     found = service_upgrade.unfinished_upgrade(config)
     if found is None:
-        migration = _Migration(here, commands, keep_in)
+        migration = _Migration(here, commands, keep_in, report)
         plan = [f"copy {migration.image} to the servers, and apply the cell file", *migration.plan()]
         plan.append(f"stop the cell, set its logs and disks aside, and start it with {migration.new}")
     elif found.is_restored:
@@ -317,7 +319,7 @@ def _upgrade_on_hosts(
         if (image := _mover(here).image_id) != found.image:
             message = f"the upgrade to {found.image} is unfinished, but the cell file selects {image}"
             raise DeployError(message, f'set image = "{found.image}" under [service], or add --cancel')
-        _require_importable(here, Path(found.after), found.digest)
+        read_import(here, Path(found.after), found.digest, report)
         plan = [f"finish the upgrade to {found.image}: stop the cell, and start it with {found.after}"]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run):
         return ExitCode.OK
@@ -386,12 +388,6 @@ def _require_gateway(config: "Config") -> None:
     configured_gateway(config)
 
 
-def _require_importable(config: "Config", state: Path, digest: str) -> None:
-    from replica_manager.lab.import_state import read_import
-
-    read_import(config, state, digest, progress())
-
-
 def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes: bool) -> int:
     code: int = context.invoke(
         up, import_file=state, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=False
@@ -399,7 +395,7 @@ def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes
     return code
 
 
-def _mover(config: "Config", image: str = "") -> "Mover":
+def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) -> "Mover":
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.admin.services.moving import Mover
 
@@ -409,7 +405,7 @@ def _mover(config: "Config", image: str = "") -> "Mover":
             "The configuration sets no image. This command needs an image built from a service description."
         )
     catalog = local_catalog(config)
-    return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), progress())
+    return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), report or progress())
 
 
 def _target(config: "Config", path: Path) -> "Target":

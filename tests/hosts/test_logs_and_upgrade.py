@@ -148,12 +148,13 @@ def read_the_logs(site: Guestbook) -> None:
     site.run("deploy")  # waits until the cell is whole
 
 
-def upgrade_with_interruptions(site: Guestbook) -> None:
+def upgrade_with_interruptions(site: Guestbook, mode: str) -> None:
     site.use("second")
-    assert "the service is unchanged" in site.upgrade("--run", "broken", code=1)
-    assert site.get()[0] == "first"
-    site.kill_upgrade("requests are paused")
-    site.run("status", code=4)
+    if mode == "spare":
+        assert "the service is unchanged" in site.upgrade("--run", "broken", code=1)
+        assert site.get()[0] == "first"
+        site.kill_upgrade("requests are paused")
+        site.run("status", code=4)
     site.kill_upgrade("bootstrapped server")
     site.upgrade()
 
@@ -172,7 +173,7 @@ def test_logs_are_read_and_an_interrupted_upgrade_loses_no_write(
         command = [*bed.enter, sys.executable, str(SITE), "t"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=load):
             wait_for("writes", lambda: len(site.get()) > 20)
-            upgrade_with_interruptions(site)
+            upgrade_with_interruptions(site, mode)
     requests = [json.loads(line) for line in (tmp_path / "load").read_text().splitlines()]
     acknowledged = {token for token, outcome, _ in requests if outcome == "200 added"}
     with site.running("proxy", "--listen", "127.0.0.1:8080"):  # with `rebft`, the restored cell has new keys

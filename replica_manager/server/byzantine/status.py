@@ -93,7 +93,7 @@ class StatusSource:
         yield from (Condition(Effect.WARNING, Kind.CLOCK_SKEW, text) for text in status.wrong_clocks.values())
         yield from self.clock.conditions
         if self._server.pause.is_paused:  # it still works as a member; `admin.cell_view` judges what clients see
-            yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, "requests wait: a command has paused the intake")
+            yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, "requests wait for `spare service upgrade`")
         yield from self._server.service_watch.outbox_warnings(_active_domains(status))
         if old := [client_name_of(one) for one in status.jobs_wait_for if self._server.links.is_of_version_1(one)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
