@@ -65,6 +65,7 @@ nav:
       - Operate a cell:
           - operations.md
           - tasks/check-a-cell.md
+          - tasks/read-the-logs.md
           - tasks/stop-and-start.md
           - tasks/change-a-setting.md
           - tasks/upgrade.md
