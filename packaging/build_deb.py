@@ -168,6 +168,9 @@ def _add_integration(tree: Tree, epoch: int) -> None:
             tree.write(f"lib/systemd/system/{name}.d/confined.conf", (HERE / "systemd/confined.conf").read_text())
     for unit, name in (("haproxy", "site-certificate.conf"), ("keepalived", "script-groups.conf")):
         tree.write(f"lib/systemd/system/spare-{unit}@.service.d/{name}", (HERE / "systemd" / name).read_text())
+    for unit in ("backup", "backup@", "archive@"):
+        name = "test-restore.conf"
+        tree.write(f"lib/systemd/system/spare-{unit}.service.d/{name}", (HERE / "systemd" / name).read_text())
     (tree.root / "etc/spare/proxy-keys").mkdir(parents=True, mode=0o700)
     (tree.root / "etc/spare/proxy-keys/https").mkdir()
     for shell, name in COMPLETIONS.items():

@@ -47,7 +47,8 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(
         return found
 
     # Each host's archiver tells both servers what it has done.
-    wait_for("the first backup", lambda: status_of(beta)["restore_test_age_s"] is not None)
+    wait_for("the first backup", lambda: status_of(beta)["backup_age_s"] is not None)
+    print(alpha.run("journalctl -u spare-archive@shop -o cat"))
     site.fetch(alpha, "t1")
     print(f"a write was in the repository after {wait_until_archived(beta):.1f} s, with an interval of {INTERVAL_S} s")
     password = (keys / "password").read_text().strip()
@@ -78,7 +79,8 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(
     assert site.fetch(site.hosts[1]).split() == ["t1", "t2", "t3"]
 
     wait_for("a backup of the new timeline", lambda: status_of(site.hosts[0])["backup_age_s"] is not None)
-    assert len({row["timeline"] for row in json.loads(site.run("backup", "--list", "-o", "json"))["backups"]}) == 2
+    listed = json.loads(site.run("backup", "--list", "-o", "json"))["backups"]
+    assert (len({row["timeline"] for row in listed}), {row["load"] for row in listed}) == (2, {"verified"})
     assert "nothing to do" in site.run("deploy")
     site.file.write_text(text.replace(section, ""))
     assert site.run("deploy").count("removed the archiver and its secrets") == 2
