@@ -34,6 +34,9 @@ def check_front(config: Config, report: Report) -> None:
         report.error(_key("http_port"), f"{front.http_port} is also the port for HTTPS", uses=(_key("https_port"),))
     if len(front.hosts) == 1:
         report.error(_key("hosts"), "a front on one host would not survive that host", "list at least two")
+    if front.admin_address and not re.fullmatch(r"(127\.0\.0\.1|0\.0\.0\.0|\[::1?\]):[0-9]+", front.admin_address):
+        hint = "write 127.0.0.1:PORT, or 0.0.0.0:PORT to scrape it from another machine"
+        report.error(_key("admin_address"), "every front host must be able to listen there", hint)
     _check_servers(config, report)
     _check_address(front, report)
     _check_certificate(front, report)

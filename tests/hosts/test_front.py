@@ -104,7 +104,7 @@ def check_requests(front: Front, hosts: list[Guest]) -> None:
     assert status["holder"] == holder.address
     assert status["hosts"] == [{"host": host.address, "state": "ready"} for host in hosts]
     for host in hosts:
-        assert "0" not in host.run("ps -o uid= -C keepalived; ps -o uid= -p $(pgrep -f 'cells/shop/haproxy')").split()
+        assert "0" not in host.run("ps -o uid= -C keepalived; ps -o uid= -p $(pgrep -f 'cells/shop/haprox[y]')").split()
 
 
 def change_under_load(front: Front, prefix: str, *options: str) -> None:
