@@ -13,9 +13,16 @@ scrape_configs:
       - targets: ['192.0.2.10:7300', '192.0.2.11:7300', '192.0.2.12:7350']
         labels: {cell: shop}
 
-  # Only for a service with mail, outside calls or workers.
+  # Only for a service with mail, outside calls or workers, in a cell without a front.
   # - job_name: spare-gateway
   #   static_configs:
   #     # The `admin_address` in [gateway], on each of its hosts.
+  #     - targets: ['192.0.2.10:7380', '192.0.2.11:7380']
+  #       labels: {cell: shop}
+
+  # Only for a cell with a front.
+  # - job_name: spare-front
+  #   static_configs:
+  #     # The `admin_address` in [front], on each of its hosts.
   #     - targets: ['192.0.2.10:7380', '192.0.2.11:7380']
   #       labels: {cell: shop}

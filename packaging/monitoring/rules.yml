@@ -142,6 +142,15 @@ groups:
           summary: 'No gateway polls cell {{ $labels.cell }}, so mail, outside calls and jobs wait.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
 
+      # Browsers do not notice the loss of one front host of two.
+      - alert: SpareFrontDown
+        expr: up{job="spare-front"} == 0 or spare_proxy_healthy{job="spare-front"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The proxy on the front host {{ $labels.instance }} is down, or reaches no server.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#front_down'
+
       # The servers do not notice the loss of one gateway of two.
       - alert: SpareGatewayDown
         expr: up{job="spare-gateway"} == 0 or spare_gateway_up == 0

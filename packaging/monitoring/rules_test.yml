@@ -436,6 +436,18 @@ tests:
               summary: Cell shop raised the alarm repair_failing.
               runbook_url: https://wiki.example/spare#repair_failing
 
+  - name: one front host is lost, and the proxy of another reaches no server for a while
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="f", job="spare-front"}', values: '0x9 1x20'}
+      - {series: 'spare_proxy_healthy{cell="shop", instance="g", job="spare-front"}', values: '1x11 0x9 1x8'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - {expr: *firing, eval_time: 8m, exp_samples: [{labels: '{alertname="SpareFrontDown"}', value: 1}]}
+      - {expr: *firing, eval_time: 14m}
+      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="SpareFrontDown"}', value: 1}]}
+      - {expr: *firing, eval_time: 25m}
+
   - name: a standby gateway is lost, mail fails and waits, and then no gateway is left
     interval: 1m
     input_series:

@@ -46,7 +46,8 @@ class Front:
 
     def status(self) -> dict[str, Any]:
         with self.site.start("status", "-o", "json") as process:
-            return json.loads(process.communicate()[0])
+            output = process.communicate()[0]
+        return json.JSONDecoder().raw_decode(output, output.index("{"))[0]  # a slow command also reports progress
 
     def holders(self) -> list[Guest]:
         running = [guest for guest in self.site.bed.guests.values() if guest.is_on]

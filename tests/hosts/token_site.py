@@ -29,6 +29,7 @@ class TokenSite(KeyValueAdapter):
         method, target, _ = request.split(b" ", 2)
         head, _, body = bytes(request).partition(b"\r\n\r\n")
         if method == b"PUT" or target == b"/head":
+            super().execute(encode_get(b"0"), context)  # advances the cursor
             return Outcome(_reply(b"%d" % len(body) if method == b"PUT" else head), b"")
         if method == b"POST":
             encode = encode_set if target[1:].startswith(OVERWRITING) else encode_append
