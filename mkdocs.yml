@@ -44,6 +44,7 @@ nav:
   - Tasks:
       - Set up a cell:
           - install.md
+          - sizing.md
           - byzantine.md
           - tasks/one-address.md
           - front-door.md
@@ -75,6 +76,7 @@ nav:
           - tasks/restore.md
           - tasks/restore-to-a-point.md
           - tasks/renew-certificates.md
+          - tasks/site-certificate.md
           - tasks/manage-operators.md
           - tasks/discard-a-cell.md
           - tasks/remove-a-cell.md

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import tomlkit
+from cryptography import x509
 
 from tests.hosts.pebble import open_pebble
 from tests.hosts.test_deployment import Site
@@ -29,13 +30,16 @@ def statuses(site: Site) -> list[dict[str, Any]]:
 
 def gauges(host: Guest) -> tuple[int, int]:
     """Return the days that the certificate has left, and whether its replacement is failing."""
-    expiry, _, failing = host.run("curl -s 127.0.0.1:7380/metrics | grep ^spare_site_certificate").splitlines()
+    scrape = host.run("curl -sS 127.0.0.1:7380/metrics")
+    lines = [line for line in scrape.splitlines() if line.startswith("spare_site_certificate")]
+    assert lines, host.run("namei -l /run/spare-haproxy/shop/certificate.json; pgrep -af certificate-status") + scrape
+    expiry, _, failing = lines
     return round((float(expiry.split()[1]) - time.time()) / 86400), int(float(failing.split()[1]))
 
 
 def served_serial(host: Guest, address: str) -> int:
     script = f"import ssl; print(ssl.get_server_certificate(('{address}', 443), timeout=10))"
-    return int(host.run(f'python3 -c "{script}" | openssl x509 -noout -serial').partition("=")[2], 16)
+    return x509.load_pem_x509_certificate(host.run("python3", script).encode()).serial_number
 
 
 def renew_under_load(front: Front, hosts: list[Guest]) -> None:
@@ -74,7 +78,7 @@ def renew_a_packaged_proxy(site: Site, host: Guest) -> None:
         for name in ("site.crt", "site.key"):
             host.write(f"/root/{name}", (site.directory / name).read_text())
         host.run("install -m 644 site.crt site.key /etc/spare/proxy-keys/https")
-        return int(host.run("openssl x509 -noout -serial -in site.crt").partition("=")[2], 16)
+        return x509.load_pem_x509_certificate((site.directory / "site.crt").read_bytes()).serial_number
 
     key = site.run("keys", "proxy", "add", "own").splitlines()[0].rpartition(": ")[2]
     host.write("/etc/spare/proxy-keys/link.pem", (site.directory / key).read_text())

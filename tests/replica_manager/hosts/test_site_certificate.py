@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from msgspec.structs import replace
 
+from replica_manager.client.proxy.monitor import ProxyMonitor, ProxyState
 from replica_manager.config.schema import CellSection, Config, FrontSection, ServiceSection
 from replica_manager.hosts.certificates import ACCOUNT_KEY, RUNTIME, STATE, Certificates, haproxy_lines, host_files
 from replica_manager.hosts.errors import DeployError
@@ -29,7 +30,8 @@ from replica_manager.hosts.site_certificate.chain import CertificateFailure, Cha
 from replica_manager.hosts.site_certificate.keeper import Keeper, prepare
 from replica_manager.hosts.site_certificate.schedule import renewal_s, retry_delay_s
 from replica_manager.hosts.site_certificate.settings import CertificateSettings
-from replica_manager.intake.certificate_status import STATUS_FILE, CertificateStatus, read_status
+from replica_manager.intake.certificate_status import GAUGES, STATUS_FILE, CertificateStatus
+from replica_manager.intake.front_door import FrontDoor
 from replica_manager.lab.network import namespaces
 from tests.hosts.pebble import Pebble, open_pebble
 from tests.hosts.testbed import wait_for
@@ -101,7 +103,10 @@ class Front:
         files = host_files(self.config) | {"request": request.encode()}
         keeper = Keeper(files, self.state, self.runtime, lambda: time.time() + later_s, print)
         status = namespaces.call_in(self._lab.name, keeper.run)
-        assert read_status(self.runtime / STATUS_FILE) == status
+        monitor = ProxyMonitor(None, None, self.runtime / STATUS_FILE)
+        monitor.attach(FrontDoor(), lambda: ProxyState("", 2, 0, 0))
+        scraped = [monitor.registry.get_sample_value(name) for name in GAUGES]
+        assert scraped == [status.expires_s, status.starts_s, bool(status.error)]
         assert status.serial == self.served_serial()
         return status
 

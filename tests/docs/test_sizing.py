@@ -1,0 +1,35 @@
+"""The figures of the sizing page follow from the code."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from benchmarks.evaluation.growth_model import Batching, Shape, network_bytes
+from replica_manager.config.schema import LimitsSection, UpdatesSection
+from replica_manager.core.admission.admission import REPLY_BYTES_MAX
+from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
+from replica_manager.intake.arrival import HELD_BYTES_MAX
+from replica_manager.intake.unread_replies import UNREAD_BYTES_MAX
+from replica_manager.records.events.file import FILE_BYTES_MAX
+
+PAGE = (Path(__file__).parents[2] / "docs/sizing.md").read_text()
+
+
+def test_the_tables_have_the_default_limits() -> None:
+    limits, updates = LimitsSection(), UpdatesSection()
+    memory = [updates.buffer_bytes_max, limits.lag_bytes_max, REPLY_BYTES_MAX, HELD_BYTES_MAX, UNREAD_BYTES_MAX]
+    disk = [updates.buffer_disk_bytes_max, 4 * limits.log_bytes_max, 5 * FILE_BYTES_MAX, 9 * CONSOLE_BYTES_MAX]
+    rows = re.findall(r"(?m)\| (?:Fixed|[^|]*_max`) \| (\d+) \|$", PAGE)
+    assert [int(mib) << 20 for mib in rows] == [*memory, *disk]
+    assert sum(memory) + HELD_BYTES_MAX + UNREAD_BYTES_MAX < 2 << 30, "with two ports"
+    assert sum(disk) < 6 << 30
+
+
+@pytest.mark.parametrize("f", [1, 2, 3])
+@pytest.mark.parametrize("q", [100, 1024, 100_000])
+def test_the_formula_for_the_network_is_close_to_the_exact_one(f: int, q: int) -> None:
+    formula = "(f + f / (f + 1)) × (q + 70) + 150 × f × (f + 1)"  # noqa: RUF001
+    assert formula in PAGE
+    exact = network_bytes(Shape(f, q), Batching(slots=1, frames=2 * f * (f + 1)))
+    assert (f + f / (f + 1)) * (q + 70) + 150 * f * (f + 1) == pytest.approx(exact, rel=0.15)
