@@ -102,6 +102,7 @@ class Partition:
                     if self._parent:
                         _vacate(directory.parent)
                     _pass_on_controllers(directory.parent)
+                    _pass_on_controllers(directory)  # libvirt would leave out `pids`
                 for name in _INHERITED:
                     if (directory / name).exists() and not (directory / name).read_text().strip():
                         (directory / name).write_text((directory.parent / name).read_text())
