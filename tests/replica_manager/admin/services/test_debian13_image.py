@@ -40,7 +40,8 @@ def visit(connection, random):
 
 def application(environment, start_response):
     start_response("200 OK", [])
-    return [visit(MySQLdb.connect(user="www-data", db="site"), "rand"), visit(psycopg2.connect("dbname=site"), "random")]
+    first = visit(MySQLdb.connect(user="www-data", db="site"), "rand")
+    return [first, visit(psycopg2.connect("dbname=site"), "random")]
 '''
 [[step]]
 name = "creating the tables"
