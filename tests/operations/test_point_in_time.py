@@ -128,7 +128,11 @@ def test_the_archive_has_no_gap_after_crashes_restarts_and_a_recovery(
     cell.down()
     written = set(cell.directory.glob("state/s?/archive/*.updates"))
     cell.up()
-    append(cell, "just before", "all crash")
+    append(cell, "shortly before")
+    delivered = cell.status(0)["delivered"]
+    append(cell, "all crash")
+    # A restart does not vote again on what the log knows to be stable.
+    cell.wait("the servers' reports", lambda: min(one["stable_all"] for one in cell.statuses()) > delivered)
     kill_and_wait(cell.processes())
     for file in set(cell.directory.glob("state/s?/archive/*.updates")) - written:
         file.unlink()  # as if the last second had not been synced
