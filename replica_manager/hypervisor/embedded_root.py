@@ -27,6 +27,8 @@ remember_owner = 0
 security_driver = "none"
 namespaces = [ ]
 cgroup_controllers = [ ]
+# A core dump would contain the requests of clients. libvirt 11 would lift the limit, and fail if it may not.
+max_core = 0
 """
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
