@@ -40,7 +40,7 @@ ROUNDS_MAX = 12
 
 @pytest.fixture(scope="module")
 def cell() -> Iterator[WebCell]:
-    rest = "[timeouts]\ncrash_ms = 2000\n[drills]\nenabled = true\n[backup]\ndirectory = 'backups'"
+    rest = "[timeouts]\ncrash_ms = 2000\n[drills]\nenabled = true\n[backup]\nrepository = 'backups'"
     with web_cell(rest=rest, witness=f"admin_address = '127.0.0.1:{free_port()}'") as running:
         running.wait_until_whole()
         yield running
@@ -94,6 +94,7 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(
 ) -> None:
     assert promtool("check", "metrics", text=proxy_scrape) == (0, "")
     cell.call(0, "note_backup")
+    cell.call(0, "archive_pushed", timeline=0, through=0, age_s=0, has_gap=True)  # a gap in promtool's future
     rounds = [series_of(scrape(cell))]
 
     def has_recovered() -> bool:
@@ -140,7 +141,8 @@ def input_series(rounds: list[dict[str, float]]) -> list[dict[str, str]]:
             values[name].append("_" if value is None else f"{value:f}")
     series = {name: " ".join(texts) + "x80" for name, texts in values.items()}
     for name, reading_s in rounds[-1].items():
-        if name.startswith("spare_clock_timestamp_seconds"):  # promtool's clock starts at 0; keep the difference to it
+        # promtool's clock starts at 0; keep the difference to it.
+        if name.startswith(("spare_clock_timestamp_seconds", "spare_archive_pushed_timestamp_seconds")):
             series[name] = f"{reading_s - time.time():f}+15x{len(rounds) + 80}"
     return [{"series": name, "values": text} for name, text in series.items()]
 
