@@ -25,7 +25,7 @@ RESTARTED = "[limits]\nopen_requests_max = 4000\n"
 
 def events_of(cell: LiveCell) -> list[dict[str, Any]]:
     """Return the events of all members and of the supervisor, oldest first."""
-    lines = [line for file in cell.paths.state_dir.rglob("*.jsonl") for line in file.read_text().splitlines()]
+    lines = [line for file in cell.paths.state_dir.rglob("*.jsonl") for line in file.read_text().splitlines() if line]
     return sorted((one for one in map(json.loads, lines) if "at_us" in one and "id" in one), key=lambda e: e["at_us"])
 
 
@@ -100,9 +100,7 @@ def test_a_setting_is_reloaded_and_a_file_that_cannot_be_is_refused_whole(make_c
     ],
 )
 @pytest.mark.long
-def test_a_rolling_restart_is_quiet(
-    make_cell: Callable[..., LiveCell], options: dict[str, Any]
-) -> None:
+def test_a_rolling_restart_is_quiet(make_cell: Callable[..., LiveCell], options: dict[str, Any]) -> None:
     cell = make_cell(crash_ms=4000, **options)
     cell.ok("cell", "up")
     before, began_s = pids(cell), time.time()
