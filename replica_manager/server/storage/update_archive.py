@@ -61,6 +61,8 @@ class UpdateArchive:
             self._store(_Notes(max(int(time.time()), self._notes.timeline + 1)), _EVERYTHING)
         self.through = self._after = self._files.ranges(self._notes.pushed_through)[-1][1]
         """The position, and that after which `_records` begins."""
+        self._offered = 0
+        """The position of the source. It is lower than `through` if the files reach further."""
         self._records: list[Record] = []
         self._closed: list[Segment] = []
         """What was taken before a skip, and is not written yet."""
@@ -77,6 +79,7 @@ class UpdateArchive:
 
     def add(self, record: Record) -> None:
         """Like `add_update`, for a record of any kind."""
+        self._offered = max(self._offered, record.sequence)
         if record.sequence <= self.through:
             return
         if self._waiting_bytes > WAITING_BYTES_MAX:
@@ -89,10 +92,11 @@ class UpdateArchive:
 
     def advance(self, sequence: int) -> None:
         """See `UpdateSink`."""
-        self.through = max(self.through, sequence)
+        self.through, self._offered = max(self.through, sequence), max(self._offered, sequence)
 
     def skip_to(self, sequence: int) -> None:
         """See `UpdateSink`."""
+        self._offered = max(self._offered, sequence)
         if sequence > self.through:
             self._close_segment()
             self.through = self._after = sequence
@@ -171,6 +175,8 @@ class UpdateArchive:
         """Take the name of the timeline. What was kept under another name may be from another history."""
         await self.flush()
         await self._on(former, lambda: self._store(_Notes(timeline), _EVERYTHING if former else 0))
+        if former and self._offered < self.through:  # That position was in the former history.
+            self.through = self._after = self._offered
 
     async def note_pushed(self, timeline: int, through: int, age_s: float, *, has_gap: bool) -> None:
         """Delete the updates that are in the repository. It has every write that is older than `age_s`."""

@@ -182,6 +182,18 @@ def test_an_accepted_loss_begins_a_new_timeline_on_all_servers(make: Callable[[i
     assert cell.archiver.needs_base.is_set()
 
 
+def test_a_server_that_rejoins_after_a_loss_forgets_its_former_position(make: Callable[[int], Cell]) -> None:
+    cell = make(2)
+    cell.write(range(1, 101))
+    cell.archiver.push()
+    cell.servers[0].start(has_loss=True)
+    cell.servers[1].start()
+    cell.write(range(81, 83))
+    assert cell.ranges() == [(82, 82)]
+    cell.write(range(83, 91), 1)
+    assert cell.ranges() == [(82, 90)]
+
+
 def test_a_full_volume_takes_the_place_of_its_earlier_snapshots(
     make: Callable[[int], Cell], monkeypatch: pytest.MonkeyPatch
 ) -> None:
