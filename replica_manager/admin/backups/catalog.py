@@ -213,14 +213,13 @@ class Catalog:
 
     def as_backups(self) -> list[Backup]:
         """Return the bases as the rules for a directory need them. Timelines take the place of the rule `reset`."""
-        has_timelines = any(self.timelines)
         return [
             Backup(
                 Path(one.snapshot),
                 self.cell,
                 one.number,
                 datetime.fromtimestamp(one.taken_s, UTC),
-                point=0 if has_timelines else one.point,
+                point=0 if one.timeline else one.point,
                 is_verified=one.load == "verified",
                 load_problem="it did not load" * (one.load == "failed"),
             )

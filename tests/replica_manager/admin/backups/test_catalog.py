@@ -21,7 +21,17 @@ def at(sequence: int, timeline: int = OLD) -> int:
 
 
 def base(number: int, point: int, timeline: int = OLD) -> Base:
-    return Base(timeline, number, point, "00", at(point - 1, timeline), timeline + (point if timeline else number), 1, "verified", 1)
+    return Base(
+        timeline,
+        number,
+        point,
+        "00",
+        at(point - 1, timeline),
+        timeline + (point if timeline else number),
+        1,
+        "verified",
+        1,
+    )
 
 
 def volume(after: int, through: int, timeline: int = OLD) -> Volume:
@@ -123,6 +133,11 @@ def test_a_former_timeline_keeps_its_last_backup_and_the_updates_after_it() -> N
     old = (base(1, 11), base(2, 31), volume(5, 20), volume(20, 35), volume(35, 40))
     found = catalog(*old, base(3, 3, NEW), volume(0, 9, NEW), volume(0, 4, NEW + 1))
     assert spans(found.expired(ONLY_LAST)) == [1, (5, 20)]
+
+
+def test_the_backup_before_a_reset_stays_after_archiving_was_switched_off() -> None:
+    found = catalog(base(1, 11), base(2, 400, 0), base(3, 500, 0), base(4, 2, 0), base(5, 3, 0), base(6, 4, 0))
+    assert spans(found.expired(ONLY_LAST)) == [2, 5]
 
 
 def test_snapshots_of_other_cells_are_left_alone_and_newer_formats_are_refused() -> None:
