@@ -43,6 +43,19 @@ def inspect(layout: Any) -> dict[str, Any]:
     return {"changed": is_due, "needs_restic": needs_restic, "progress": step * is_due}
 
 
+def write_files(directory: Path, files: dict[str, bytes]) -> None:
+    """Make `directory` contain exactly these files."""
+    for name, content in files.items():
+        with (staged := directory / f".{name}.new").open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        staged.replace(directory / name)
+    for path in directory.iterdir():
+        if path.name not in files:
+            path.unlink()
+
+
 def change(layout: Any, text: str) -> dict[str, Any]:
     """Start or remove the archiver. `text` has a word `NAME:CONTENT` for each of its files, in Base64."""
     directory, unit = Path(layout["directory"]), layout["unit"]
@@ -55,18 +68,16 @@ def change(layout: Any, text: str) -> dict[str, Any]:
     os.umask(0o022)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     os.umask(0o077)
-    for name, content in files.items():
-        with (staged := directory / f".{name}.new").open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        staged.replace(directory / name)
-    for path in directory.iterdir():
-        if path.name not in files:
-            path.unlink()
+    former = {path.name: path.read_bytes() for path in directory.glob("[!.]*")}
+    write_files(directory, files)
     hint = "the cell serves, but this host cannot write backups; check `repository` in [backup] and backup-keys/"
     variables = {"SPARE_CELL_NAME": layout["cell"], "XDG_CACHE_HOME": layout["cache"]}
-    run(hint, "/usr/bin/spare", "backup", "--list", **variables)
+    try:
+        run(hint, "/usr/bin/spare", "backup", "--list", **variables)
+    except Failure:
+        if former:  # The running archiver reads them, and they may be the last copy of the right password.
+            write_files(directory, former)
+        raise
     for action in ("enable", "restart"):
         run(f"see `journalctl -u {unit}` there", "systemctl", action, unit)
     os.sync()

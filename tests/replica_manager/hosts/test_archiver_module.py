@@ -1,0 +1,34 @@
+"""What a deployment does to the secrets of the repository on a host. The host is a directory."""
+
+import importlib.util
+import sys
+from base64 import b64encode
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from replica_manager.hosts.playbook import ANSIBLE
+
+
+def test_secrets_that_do_not_open_the_repository_leave_the_former_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "ansible.module_utils.basic", Mock())
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    spec = importlib.util.spec_from_file_location("module", ANSIBLE / "roles/spare/library/spare_archiver.py")
+    module: Any = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    module.run, module.os = Mock(), Mock(wraps=module.os, sync=Mock(), umask=Mock())
+
+    def deploy(digest: str, **secrets: bytes) -> None:
+        layout = {"cell": "shop", "unit": "unit", "directory": str(tmp_path), "cache": "", "digest": digest}
+        module.change(layout, " ".join(f"{name}:{b64encode(one).decode()}" for name, one in secrets.items()))
+
+    deploy("1", password=b"right", environment=b"KEY=1")
+    module.run.side_effect = module.Failure("wrong password", "")
+    with pytest.raises(module.Failure):
+        deploy("2", password=b"wrong")
+    found = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
+    assert found == {"password": b"right", "environment": b"KEY=1", "deployed": b"DEPLOYED=1\n"}
