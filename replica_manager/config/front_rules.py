@@ -37,6 +37,8 @@ def check_front(config: Config, report: Report) -> None:
     if front.admin_address and not re.fullmatch(r"(127\.0\.0\.1|0\.0\.0\.0|\[::1?\]):[0-9]+", front.admin_address):
         hint = "write 127.0.0.1:PORT, or 0.0.0.0:PORT to scrape it from another machine"
         report.error(_key("admin_address"), "every front host must be able to listen there", hint)
+    for network in (one for one in config.http.trusted_proxies if "%" in one):  # a zone may be any text
+        report.error(("http", "trusted_proxies"), f"the front cannot match the zone in {network!r}", "remove the zone")
     _check_servers(config, report)
     _check_address(front, report)
     _check_certificate(front, report)

@@ -91,6 +91,13 @@ def test_a_wrong_key_is_named(tmp_path: Path, lines: str, cause: str) -> None:
     assert [cause in one.message for one in examine(file)[1].findings if one.severity == "error"] == [True]
 
 
+def test_a_trusted_proxy_cannot_add_lines_to_the_file_of_haproxy(tmp_path: Path) -> None:
+    file = init(tmp_path, "--hosts", "a,b,c", *FRONT)
+    text = file.read_text() if "\n[http]\n" in file.read_text() else f"{file.read_text()}\n[http]\n"
+    file.write_text(text.replace("\n[http]\n", '\n[http]\ntrusted_proxies = ["fe80::1%a\\n  mode tcp"]\n'))
+    assert ["the zone" in one.message for one in examine(file)[1].findings if one.severity == "error"] == [True]
+
+
 class Desk:
     """A workstation whose hosts only record what they are told."""
 
