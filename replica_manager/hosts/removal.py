@@ -10,10 +10,12 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from images.manifest import file_digest, stored_image_name
+from replica_manager.admin.backups.restic import KEY_FILES, keys_directory
 from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.loader import read_text
 from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
+from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.hosts.cell_file import Host, sections
 from replica_manager.hosts.errors import DeployError, HostUnreachable
 from replica_manager.hosts.facts import Request
@@ -97,12 +99,15 @@ def removal_layouts(local: Config, *, purge: bool) -> dict[str, dict[str, Any]]:
     names, beside = HostNames.of(config), local.path.parent
     copies = {names.cell_file.parent / path: beside / path for path in referenced_files(config)}
     copies[CellPaths.of(config).keys / AUTHORITY_KEY] = keys / AUTHORITY_KEY
+    secrets = {host_keys_directory(config) / name: keys_directory(local) / name for name in KEY_FILES}
+    copies |= secrets
     common = {
         "cell": names.cell,
         "purge": purge,
         "authority": base64.b64encode(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).decode(),
         "workstation": _MACHINE_ID.read_text() if _MACHINE_ID.exists() else "",
         "copies": {str(there): file_digest(here) for there, here in copies.items() if here.is_file()},
+        "repository_secrets": [*map(str, secrets)],
     }
     return {name: common | _layout(config, name) for name in _hosts(local)}
 

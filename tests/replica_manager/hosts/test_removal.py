@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -122,3 +123,19 @@ def test_the_command_needs_consent_known_hosts_and_the_keys(host: FakeHost) -> N
     assert "its hosts are c, a, b" in refusal("--yes", "--without", "d")
     (host.file.parent / "keys/authority.crt").unlink()
     assert "the cell's keys are not in" in refusal("--yes")
+
+
+@pytest.mark.parametrize("purge", [False, True])
+def test_secrets_of_the_repository_stay_unless_the_workstation_has_them(host: FakeHost, purge: bool) -> None:
+    there, here = host.root / "etc/spare/cells/shop/backup", host.file.parent / "backup-keys"
+    for directory in (there, here):
+        directory.mkdir()
+        (directory / "ssh-key").write_text("the same")
+        (directory / "environment").write_text(directory.name)
+    (there / "password").write_text("the last copy")
+    assert "backup/environment, of which the workstation has no copy" in host.remove(purge=purge)
+    kept = {f"etc/spare/cells/shop/backup/{name}" for name in ("password", "environment")}
+    assert host.files() - DATA == FOREIGN | kept
+    shutil.copytree(there, here, dirs_exist_ok=True)
+    host.remove(purge=purge)
+    assert not there.parent.exists()

@@ -87,20 +87,38 @@ def stop(units: list[str], *, is_dry_run: bool) -> list[str]:
     return running
 
 
+def is_copy(layout: Any, name: str) -> bool:
+    """Return whether the workstation has the same file. One that differs may be the only one of its kind."""
+    digest = layout["copies"].get(name)
+    return os.path.isfile(name) and hashlib.sha256(Path(name).read_bytes()).hexdigest() == digest
+
+
+def last_secrets(layout: Any) -> list[Path]:
+    """Return the secrets of the repository that the workstation lacks. The backups may be unreadable without them."""
+    return [Path(name) for name in layout["repository_secrets"] if os.path.isfile(name) and not is_copy(layout, name)]
+
+
+def all_except(path: Path, kept: list[Path]) -> Iterator[Path]:
+    """Yield what must be deleted so that only `kept` remains of `path`."""
+    if any(path in one.parents for one in kept):
+        for entry in path.iterdir():
+            yield from all_except(entry, kept)
+    elif path not in kept:
+        yield path
+
+
 def settings(layout: Any) -> Iterator[Path]:
     """Yield what another deployment would create again."""
     for unit in (unit for units in layout["units"].values() for unit in units):
         yield from (SYSTEMD / f"{unit}.d" / name for name in DROP_INS)
         yield TIMERS / f"stamp-{unit}"
     if member := layout["member"]:
-        # A file that differs from the workstation's may be the only one of its kind.
-        for name, digest in layout["copies"].items():
-            if os.path.isfile(name) and hashlib.sha256(Path(name).read_bytes()).hexdigest() == digest:
-                yield Path(name)
+        yield from (Path(name) for name in layout["copies"] if is_copy(layout, name))
         yield from directories(member, "runtime_dir")
         yield Path(member["cell_file"])
     yield PROGRAM / "cells" / layout["cell"]
-    yield from map(Path, layout["paths"])
+    for name in layout["paths"]:
+        yield from all_except(Path(name), last_secrets(layout))
 
 
 def data(layout: Any) -> Iterator[Path]:
@@ -148,7 +166,9 @@ def delete(layout: Any, *, is_dry_run: bool) -> str:
     parts += [f"its data in {', '.join(roots(places, stored)) or stored[0]}"] if stored else []
     report = f"{'would delete' if is_dry_run else 'deleted'} {' and '.join(parts)}"
     kept = [] if is_dry_run and purges else roots(places, list(filter(os.path.exists, places)))
-    return report + (f"; keeping {'other files in ' * purges}{', '.join(kept)}" if kept else "")
+    report += f"; keeping {'other files in ' * purges}{', '.join(kept)}" if kept else ""
+    secrets = ", ".join(map(str, last_secrets(layout)))
+    return report + (f"; keeping {secrets}, of which the workstation has no copy" if secrets else "")
 
 
 def roots(places: list[Path], paths: list[Path]) -> list[str]:
