@@ -107,6 +107,9 @@ def removal_layouts(local: Config, *, purge: bool) -> dict[str, dict[str, Any]]:
         "authority": base64.b64encode(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).decode(),
         "workstation": _MACHINE_ID.read_text() if _MACHINE_ID.exists() else "",
         "copies": {str(there): file_digest(here) for there, here in copies.items() if here.is_file()},
+        "gateway_cell_file": str(names.directory / "gateway/cell.toml"),
+        "member_cell_files": [str(HostNames(names.cell, slot).cell_file) for slot in (0, 1)],
+        "server_addresses": [server.private_address for server in config.server],
         "repository_secrets": [*map(str, secrets)],
     }
     return {name: common | _layout(config, name) for name in _hosts(local)}

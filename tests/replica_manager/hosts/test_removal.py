@@ -52,8 +52,8 @@ class FakeHost:
             (self.root / name).parent.mkdir(parents=True, exist_ok=True)
             (self.root / name).write_text(texts.get(name, ""))
 
-    def layout(self, purge: bool = False) -> Any:
-        layout = removal_layouts(load(self.file), purge=purge)["a"]
+    def layout(self, purge: bool = False, name: str = "a") -> Any:
+        layout = removal_layouts(load(self.file), purge=purge)[name]
         return json.loads(json.dumps(layout | {"authority": ""}).replace('"/', f'"{self.root}/')) | {
             "authority": layout["authority"]
         }
@@ -139,3 +139,16 @@ def test_secrets_of_the_repository_stay_unless_the_workstation_has_them(host: Fa
     shutil.copytree(there, here, dirs_exist_ok=True)
     host.remove(purge=purge)
     assert not there.parent.exists()
+
+
+@pytest.mark.parametrize(("name", "file"), [("front", "gateway/cell.toml"), ("front", "cell.toml"), ("a", "gateway/cell.toml")])
+def test_a_namesake_with_other_servers_is_refused(host: FakeHost, name: str, file: str) -> None:
+    (host.file.parent / "keys/gateway-hosts").write_text("front\n")
+    deployed, text = host.root / "etc/spare/cells/shop" / file, TEXT
+    for server in load(host.file).server:
+        deployed.write_text(text)
+        host.module.check(host.layout(name=name))  # one common server is enough
+        text = text.replace(server.private_address, f"production-{server.id}.test:7100")
+    deployed.write_text(text)
+    with pytest.raises(host.module.Failure, match="another cell named shop, with servers at production-0"):
+        host.module.check(host.layout(name=name))

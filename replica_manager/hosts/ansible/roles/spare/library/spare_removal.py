@@ -54,9 +54,23 @@ def directories(member: Any, key: str) -> list[Path]:
     return [Path(path) for path, found in claims["directories"].items() if found == key]
 
 
+def check_servers(layout: Any, cell_file: Path) -> None:
+    """Refuse a cell file with this cell's name and none of its servers. A copied directory has the same keys."""
+    found = tomllib.loads(cell_file.read_text("utf-8")) if cell_file.exists() else None
+    if not found or found["cell"]["name"] != layout["cell"]:
+        return
+    addresses = [server["private_address"] for server in found["server"]]
+    if set(addresses).isdisjoint(layout["server_addresses"]):
+        cause = f"{cell_file} belongs to another cell named {layout['cell']}, with servers at {', '.join(addresses)}"
+        raise Failure(cause, _OTHER_CELL)
+
+
 def check(layout: Any) -> None:
     """Refuse a host on which the names in `layout` belong to another cell."""
+    check_servers(layout, Path(layout["gateway_cell_file"]))
     if not (member := layout["member"]):
+        for name in layout["member_cell_files"]:
+            check_servers(layout, Path(name))
         return
     cell, slot, cell_file = layout["cell"], member["claims"]["slot"], Path(member["cell_file"])
     for file in matching(Path(member["claims_file"]).parent, r".*\.json"):
