@@ -128,7 +128,10 @@ def _layout(config: Config, host: str) -> dict[str, Any]:
         "slice": [names.slice],
     }
     paths += [f"{names.run_prefix(member)}.toml" for member in members]
+    own = CellPaths.of(config)
+    runtimes = [own.runtime("server", one.number) for one in members if one.is_server]
     details = {
+        "sockets": [str(path.relative_to(own.runtime_dir) / "control.sock") for path in runtimes],
         "cell_file": str(names.cell_file),
         "claims_file": str(names.claims_file),
         "claims": msgspec.to_builtins(claims_of(config, host)),

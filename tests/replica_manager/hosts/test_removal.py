@@ -6,7 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -15,6 +15,7 @@ from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.keys import init
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import load
+from replica_manager.config.paths import CellPaths
 from replica_manager.hosts.playbook import ANSIBLE
 from replica_manager.hosts.removal import removal_layouts
 from tests.replica_manager.hosts.fake_hosts import IMAGE, TEXT
@@ -152,3 +153,17 @@ def test_a_namesake_with_other_servers_is_refused(host: FakeHost, name: str, fil
     deployed.write_text(text)
     with pytest.raises(host.module.Failure, match="another cell named shop, with servers at production-0"):
         host.module.check(host.layout(name=name))
+
+
+def test_a_server_is_asked_to_stop_before_it_gets_sigterm(host: FakeHost) -> None:
+    calls = MagicMock()
+    host.module.run, host.module.socket, host.module.subprocess = calls.run, calls.socket, Mock()
+    calls.run.return_value = unit = "spare-server@0.service"
+    host.module.perform("servers", host.layout(), is_dry_run=True)
+    calls.socket.socket.assert_not_called()
+    host.module.perform("servers", host.layout(), is_dry_run=False)
+    connection = calls.socket.socket.return_value.__enter__.return_value
+    path = CellPaths.of(load(host.file)).runtime("server", 0) / "control.sock"
+    connection.connect.assert_called_once_with(f"{host.root}{path}")
+    assert json.loads(connection.sendall.call_args.args[0])["method"] == "stop"
+    assert calls.mock_calls[-1].args == ("systemctl", "stop", unit)

@@ -12,6 +12,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import tomllib
 from collections.abc import Iterator
@@ -88,10 +89,28 @@ def check(layout: Any) -> None:
         raise Failure(f"nothing shows that {found[0]} belongs to this cell", "correct state_dir in the cell file")
 
 
-def stop(units: list[str], *, is_dry_run: bool) -> list[str]:
-    """Stop the units that run, one after the other, and return them. They no longer start with the host."""
+def ask_servers_to_stop(member: Any) -> None:
+    """Make the servers stop without leaving the cell. After SIGTERM alone, only the last one keeps current domains."""
+    request = {"id": 1, "method": "stop", "params": {"reason": "the cell is being removed"}}
+    for directory in directories(member, "runtime_dir"):
+        for name in member["sockets"]:
+            # A server that does not answer is stopped by systemd.
+            with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(10)
+                connection.connect(str(directory / name))
+                connection.sendall(json.dumps(request).encode() + b"\n")
+                connection.recv(4096)
+
+
+def stop(units: list[str], *, is_dry_run: bool, member: Any = None) -> list[str]:
+    """Stop the units that run, one after the other, and return them. They no longer start with the host.
+
+    Pass `member` if the units are its servers.
+    """
     rows = run("systemctl", "list-units", "--plain", "--no-legend", "--full", "--", *units) if units else ""
     running = [unit for unit in units if unit in rows.split()]
+    if member and running and not is_dry_run:
+        ask_servers_to_stop(member)
     for unit in () if is_dry_run else units:
         for link in SYSTEMD.glob(f"*.wants/{unit}"):
             link.unlink()
@@ -216,7 +235,8 @@ def perform(step: str, layout: Any, *, is_dry_run: bool) -> dict[str, Any]:
     if step == "delete":
         progress = delete(layout, is_dry_run=is_dry_run)
     else:
-        units = stop(layout["units"].get(step, []), is_dry_run=is_dry_run)
+        member = layout["member"] if step == "servers" else None
+        units = stop(layout["units"].get(step, []), is_dry_run=is_dry_run, member=member)
         progress = f"{'would stop' if is_dry_run else 'stopped'} {', '.join(units)}" if units else ""
     return {"changed": bool(progress), "progress": progress}
 
