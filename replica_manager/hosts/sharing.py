@@ -23,7 +23,7 @@ SYSTEMD = "/etc/systemd/system"
 _WRITTEN = "# Written by `spare deploy`, which overwrites changes.\n"
 
 
-class Claims(msgspec.Struct, frozen=True):
+class Claims(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one cell uses on one host. Every release must be able to read this."""
 
     slot: int
@@ -31,6 +31,8 @@ class Claims(msgspec.Struct, frozen=True):
     """The key of the cell file that sets each `address:port`, by that address."""
     directories: dict[str, str] = {}
     """The same for directories."""
+    further_keys: dict[str, list[str]] = {}
+    """The other keys that name one of these directories."""
 
     def __post_init__(self) -> None:
         for text in self.addresses:  # a host may report anything
@@ -45,12 +47,17 @@ def claims_of(config: Config, host: str) -> Claims:
         values = msgspec.structs.asdict(section)
         addresses |= {text: key for key, text in values.items() if key.endswith("_address") and text}
     addresses |= _client_addresses(config, host)
-    directories = {config.cell.state_dir: "state_dir", config.cell.runtime_dir: "runtime_dir"}
+    uses = [(config.cell.state_dir, "state_dir")]
     for server in (one for one in config.server if one.host == host):
-        directories |= dict.fromkeys(server.storage, "storage")
-        directories |= {config.hypervisor.image_dir: "image_dir"} if server.image else {}
-        directories |= {config.service.record: "record"} if config.service.record else {}
-    return Claims(config.cell.slot, addresses, directories)
+        uses += [(path, "storage") for path in server.storage]
+        uses += [(config.hypervisor.image_dir, "image_dir")] if server.image else []
+        uses += [(config.service.record, "record")] if config.service.record else []
+    directories, further_keys = dict[str, str](), dict[str, list[str]]()
+    for path, key in dict.fromkeys(uses):
+        if directories.setdefault(path, key) != key:
+            further_keys.setdefault(path, []).append(key)
+    directories.setdefault(config.cell.runtime_dir, "runtime_dir")  # a removal deletes it, so not if it holds data
+    return Claims(config.cell.slot, addresses, directories, further_keys)
 
 
 def _client_addresses(config: Config, host: str) -> dict[str, str]:

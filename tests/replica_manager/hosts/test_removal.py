@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import MagicMock, Mock
 
 import pytest
+import tomlkit
 from click.testing import CliRunner
 
 from replica_manager.admin.pki.cell_keys import ensure_keys
@@ -167,3 +168,15 @@ def test_a_server_is_asked_to_stop_before_it_gets_sigterm(host: FakeHost) -> Non
     connection.connect.assert_called_once_with(f"{host.root}{path}")
     assert json.loads(connection.sendall.call_args.args[0])["method"] == "stop"
     assert calls.mock_calls[-1].args == ("systemctl", "stop", unit)
+
+
+def test_storage_and_images_may_be_in_the_state_directory_itself(host: FakeHost) -> None:
+    text = host.file.read_text().replace('"/srv/a"', f'"/{STATE}"')
+    document: Any = tomlkit.parse(text)
+    document.setdefault("hypervisor", {})["image_dir"] = f"/{STATE}"
+    host.file.write_text(tomlkit.dumps(document))
+    (host.root / CLAIMS / "shop.json").write_text(json.dumps(host.layout()["member"]["claims"]))
+    for name in ("srv/a/s0.g1.qcow2", "srv/a/.spare-cell-s0", f"var/lib/spare/images/{IMAGE}"):
+        shutil.move(host.root / name, host.root / STATE)
+    host.remove(purge=True)
+    assert host.files() == FOREIGN

@@ -52,7 +52,8 @@ def directories(member: Any, key: str) -> list[Path]:
     """Return the cell's directories for one key of the cell file."""
     file = Path(member["claims_file"])
     claims = json.loads(file.read_text()) if file.exists() else member["claims"]
-    return [Path(path) for path, found in claims["directories"].items() if found == key]
+    further = claims.get("further_keys", {})
+    return [Path(path) for path, first in claims["directories"].items() if key in (first, *further.get(path, ()))]
 
 
 def check_servers(layout: Any, cell_file: Path) -> None:
