@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from replica_manager.admin.backups.archiver import Archiver
 from replica_manager.admin.backups.catalog import Base, Catalog, Target, moment_text, timeline_name
+from replica_manager.admin.backups.collecting import has_running_server
+from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.off_site import OffSite, Stored
 from replica_manager.admin.backups.replay import replay
 from replica_manager.admin.backups.repository import Repository, scratch_directory
@@ -163,14 +165,37 @@ def _span_text(span: dict[str, Any]) -> str:
     return f"{head}: from after sequence {span['after']} through {span['through']}{last}"
 
 
+def _push(config: Config, repository: Repository, report: Callable[[str], None]) -> None:
+    with scratch_directory() as scratch:
+        Archiver(config, repository, Path(scratch), report).push(may_begin=False)
+
+
+def archive_last_updates(config: Config) -> None:
+    """Upload the updates of a cell whose state is about to be replaced. A cell that is down is left as it is.
+
+    Raises:
+        BackupError: the cell runs, and its updates cannot be uploaded.
+    """
+    if not config.backup.is_archiving or not has_running_server(config):
+        return
+    repository = open_repository(config)
+    try:
+        if repository.catalog(accepts_other=True).cell == config.cell.name:
+            _push(config, repository, progress())
+    except ControlError as error:
+        stop = "spare deploy --stop" if config.cell.kind == "hosts" else "spare cell down"
+        message = f"the cell was not replaced, because its newest writes cannot be archived: {error}"
+        hint = f"save them with `spare backup`, or give them up by stopping the cell with `{stop}`; then restore again"
+        raise BackupError(message, hint) from error
+
+
 def _current_catalog(config: Config, repository: Repository, report: Callable[[str], None]) -> Catalog:
     """Return the catalog, with the updates that a running cell has not uploaded yet."""
     catalog = repository.catalog(accepts_other=True)
     if not config.backup.is_archiving or catalog.cell != config.cell.name or not catalog.bases:
         return catalog
     try:
-        with scratch_directory() as scratch:
-            Archiver(config, repository, Path(scratch), report).push(may_begin=False)
+        _push(config, repository, report)
     except ControlError as error:
         report(f"note: no newer updates were fetched from the cell: {error}")
     return repository.catalog()

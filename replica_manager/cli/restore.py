@@ -3,6 +3,8 @@
 import contextlib
 import shutil
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -66,15 +68,17 @@ def restore(
     if not source and not config.backup.repository:
         raise click.UsageError("name a state file or a directory of backups, or set `repository` in [backup]")
     with contextlib.ExitStack() as stack:
+        before_stop: Callable[[], None] = _do_nothing
         if source:
             file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
         else:
-            from replica_manager.cli.backup_repository import state_until
+            from replica_manager.cli.backup_repository import archive_last_updates, state_until
 
+            before_stop = partial(archive_last_updates, config)
             file = stack.enter_context(state_until(config, until, timeline, options.images))
         imported = read_import(config, file, digest, lambda _: None)
         if not to_file:
-            return _restore(context, config, options, imported, fresh=fresh, yes=yes, dry_run=dry_run)
+            return _restore(context, config, options, imported, before_stop, fresh=fresh, yes=yes, dry_run=dry_run)
         if not dry_run:
             to_file.touch(0o600, exist_ok=False)
             shutil.copyfile(file, to_file)
@@ -82,11 +86,16 @@ def restore(
         return ExitCode.OK
 
 
+def _do_nothing() -> None:
+    """A restore from a file must work without the repository."""
+
+
 def _restore(
     context: click.Context,
     config: "Config",
     options: "Options",
     imported: "ImportedState",
+    before_stop: Callable[[], None],
     *,
     fresh: bool,
     yes: bool,
@@ -95,9 +104,9 @@ def _restore(
     file = imported.path
     click.echo(_describe(file, config), err=True)
     if config.cell.kind == "one-machine":
-        code = _restore_here(context, config, imported, fresh=fresh, yes=yes, dry_run=dry_run)
+        code = _restore_here(context, config, imported, before_stop, fresh=fresh, yes=yes, dry_run=dry_run)
     else:
-        code = _restore_on_hosts(config, options, imported, fresh=fresh, yes=yes, dry_run=dry_run)
+        code = _restore_on_hosts(config, options, imported, before_stop, fresh=fresh, yes=yes, dry_run=dry_run)
     if not dry_run:
         click.echo(f"cell {config.cell.name} is restored from {file.name}\ndigest {imported.digest}")
     return code
@@ -117,7 +126,7 @@ def _describe(file: Path, config: "Config") -> str:
 
 
 def _restore_here(
-    context: click.Context, config: "Config", imported: "ImportedState", *, fresh: bool, yes: bool, dry_run: bool
+    context: click.Context, config: "Config", imported: "ImportedState", before_stop: Callable[[], None], *, fresh: bool, yes: bool, dry_run: bool
 ) -> int:
     from replica_manager.cli.cell import checked_config, down, up
     from replica_manager.config.paths import CellPaths
@@ -141,6 +150,7 @@ def _restore_here(
         ]
         if not confirm_plan(plan, yes=yes, dry_run=dry_run):
             return ExitCode.OK
+        before_stop()
         context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
         yes = True
     code: int = context.invoke(
@@ -150,7 +160,7 @@ def _restore_here(
 
 
 def _restore_on_hosts(
-    config: "Config", options: "Options", imported: "ImportedState", *, fresh: bool, yes: bool, dry_run: bool
+    config: "Config", options: "Options", imported: "ImportedState", before_stop: Callable[[], None], *, fresh: bool, yes: bool, dry_run: bool
 ) -> int:
     from replica_manager.hosts.deployment import deploy
     from replica_manager.lab.import_state import confirm_import
@@ -161,6 +171,7 @@ def _restore_on_hosts(
             f"start it from {imported.path.name}, without the writes since then",
         ]
         confirm_plan(plan, yes=yes, dry_run=False)
+        before_stop()
     deploy(config, options, wrapped_progress(), imported=imported, discard_state=fresh, dry_run=dry_run)
     if not dry_run:
         confirm_import(config, imported, progress())

@@ -107,6 +107,12 @@ def survey(config: Config) -> Survey:
     raise BackupError(f"too few servers answer: {reasons}", "see `spare status`")
 
 
+def has_running_server(config: Config) -> bool:
+    """Return whether any server answers, even if only with a refusal."""
+    results = in_parallel(servers_of(config), lambda one: _call(config, one, "archive"), 2 * ASK_S)
+    return any(isinstance(one, RequestRefused) or not isinstance(one, Exception) for one in results.values())
+
+
 def tell(config: Config, method: str, parameters: Mapping[int, Mapping[str, Any]]) -> None:
     """Call a method with each server's parameters. A server that misses the call gets it in the next round."""
     members = map(MemberId.server, parameters)

@@ -1,0 +1,42 @@
+"""`spare restore --fresh` archives the newest updates after the question and before the stop."""
+
+import contextlib
+import importlib
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from replica_manager.admin.backups import collecting
+from replica_manager.admin.backups.directory import BackupError
+from replica_manager.cli import backup_repository
+from replica_manager.cli.root import spare
+from replica_manager.protocol.control_errors import Unreachable
+from tests.replica_manager.hosts.fake_hosts import TEXT
+
+
+@pytest.mark.parametrize(
+    ("cell", "steps"),
+    [("serves", ["ask", "push", "deploy"]), ("cannot upload", ["ask", "push"]), ("is down", ["ask", "deploy"])],
+)
+def test_a_running_cell_is_replaced_only_after_an_upload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cell: str, steps: list[str]
+) -> None:
+    (file := tmp_path / "spare.toml").write_text(f'{TEXT}\n[backup]\nrepository = "sftp:backup.test:/shop"\n')
+    calls, repository = Mock(), Mock()
+    repository.catalog.return_value.cell = "shop"
+    calls.push.side_effect = BackupError("the repository is full") if cell == "cannot upload" else None
+    monkeypatch.setattr(collecting, "_call", Mock(side_effect=Unreachable("down") if cell == "is down" else None))
+    monkeypatch.setattr(backup_repository, "open_repository", lambda _: repository)
+    monkeypatch.setattr(backup_repository, "state_until", lambda *_: contextlib.nullcontext(file))
+    monkeypatch.setattr(backup_repository, "_push", calls.push)
+    command = importlib.import_module("replica_manager.cli.restore")
+    monkeypatch.setattr(command, "_describe", lambda *_: "")
+    monkeypatch.setattr(command, "confirm_plan", calls.ask)
+    monkeypatch.setattr("replica_manager.lab.import_state.read_import", Mock())
+    monkeypatch.setattr("replica_manager.lab.import_state.confirm_import", Mock())
+    monkeypatch.setattr("replica_manager.hosts.deployment.deploy", calls.deploy)
+    result = CliRunner().invoke(spare, ["restore", "-c", str(file), "--fresh"])
+    assert [call[0] for call in calls.mock_calls] == steps, result.output
+    assert bool(result.exit_code) == ("`spare deploy --stop`" in result.output) == (cell == "cannot upload")
