@@ -126,7 +126,14 @@ def _describe(file: Path, config: "Config") -> str:
 
 
 def _restore_here(
-    context: click.Context, config: "Config", imported: "ImportedState", before_stop: Callable[[], None], *, fresh: bool, yes: bool, dry_run: bool
+    context: click.Context,
+    config: "Config",
+    imported: "ImportedState",
+    before_stop: Callable[[], None],
+    *,
+    fresh: bool,
+    yes: bool,
+    dry_run: bool,
 ) -> int:
     from replica_manager.cli.cell import checked_config, down, up
     from replica_manager.config.paths import CellPaths
@@ -160,7 +167,14 @@ def _restore_here(
 
 
 def _restore_on_hosts(
-    config: "Config", options: "Options", imported: "ImportedState", before_stop: Callable[[], None], *, fresh: bool, yes: bool, dry_run: bool
+    config: "Config",
+    options: "Options",
+    imported: "ImportedState",
+    before_stop: Callable[[], None],
+    *,
+    fresh: bool,
+    yes: bool,
+    dry_run: bool,
 ) -> int:
     from replica_manager.hosts.deployment import deploy
     from replica_manager.lab.import_state import confirm_import

@@ -16,7 +16,6 @@ from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.keys import init
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import load
-from replica_manager.config.paths import CellPaths
 from replica_manager.hosts.playbook import ANSIBLE
 from replica_manager.hosts.removal import removal_layouts
 from tests.replica_manager.hosts.fake_hosts import IMAGE, TEXT
@@ -143,7 +142,9 @@ def test_secrets_of_the_repository_stay_unless_the_workstation_has_them(host: Fa
     assert not there.parent.exists()
 
 
-@pytest.mark.parametrize(("name", "file"), [("front", "gateway/cell.toml"), ("front", "cell.toml"), ("a", "gateway/cell.toml")])
+@pytest.mark.parametrize(
+    ("name", "file"), [("front", "gateway/cell.toml"), ("front", "cell.toml"), ("a", "gateway/cell.toml")]
+)
 def test_a_namesake_with_other_servers_is_refused(host: FakeHost, name: str, file: str) -> None:
     (host.file.parent / "keys/gateway-hosts").write_text("front\n")
     deployed, text = host.root / "etc/spare/cells/shop" / file, TEXT
@@ -164,8 +165,7 @@ def test_a_server_is_asked_to_stop_before_it_gets_sigterm(host: FakeHost) -> Non
     calls.socket.socket.assert_not_called()
     host.module.perform("servers", host.layout(), is_dry_run=False)
     connection = calls.socket.socket.return_value.__enter__.return_value
-    path = CellPaths.of(load(host.file)).runtime("server", 0) / "control.sock"
-    connection.connect.assert_called_once_with(f"{host.root}{path}")
+    connection.connect.assert_called_once_with(f"{host.root}/run/spare/shop/s0/control.sock")
     assert json.loads(connection.sendall.call_args.args[0])["method"] == "stop"
     assert calls.mock_calls[-1].args == ("systemctl", "stop", unit)
 
