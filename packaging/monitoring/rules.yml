@@ -49,9 +49,13 @@ groups:
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#member_keeps_ending'
 
       # Repairs normally end sooner. Maintenance counts as soon as something else is missing too.
+      # One serving server is enough, so that another one cannot silence the alert. One that does not serve reports 0.
       - alert: SpareRedundancyReduced
         expr: |
-          max by (cell) (spare_faults_tolerated_now) < max by (cell) (spare_faults_tolerated)
+          min by (cell) (
+            spare_faults_tolerated_now < spare_faults_tolerated
+              unless on (cell, instance) sum without (state) (spare_server_state{state=~"serving|degraded"}) == 0
+          )
             unless on (cell) (spare:maintenance unless on (cell) spare_conditions{kind=~".*_missing"} > 0)
         for: 5m
         labels: {severity: critical}

@@ -72,6 +72,34 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareRedundancyReduced"}', value: 1}
 
+  - name: one server claims that nothing is missing
+    interval: 1m
+    input_series:
+      - {series: 'spare_server_state{cell="shop", instance="a", state="degraded"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="a"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="a"}', values: '0x9'}
+      - {series: 'spare_server_state{cell="shop", instance="b", state="serving"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="b"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="b"}', values: '1x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SpareRedundancyReduced"}', value: 1}
+
+  - name: the figure of a server that does not serve is ignored
+    interval: 1m
+    input_series:
+      - {series: 'spare_server_state{cell="shop", instance="a", state="serving"}', values: '0x9'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="a"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="a"}', values: '0x9'}
+      - {series: 'spare_server_state{cell="shop", instance="b", state="serving"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated{cell="shop", instance="b"}', values: '1x9'}
+      - {series: 'spare_faults_tolerated_now{cell="shop", instance="b"}', values: '1x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+
   - name: three planned restarts fire nothing
     interval: 1m
     input_series:
