@@ -5,6 +5,7 @@ import json
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,15 +13,24 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_append
 from replica_manager.admin.backups.catalog import Target
-from replica_manager.admin.backups.off_site import OffSite
+from replica_manager.admin.backups.collecting import survey
+from replica_manager.admin.backups.off_site import OffSite, Turn
 from replica_manager.admin.backups.replay import replay
 from replica_manager.admin.backups.repository import Repository
+from replica_manager.admin.connections import client_context, connect_tls
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.lab.cell import ignore, kill_and_wait
+from replica_manager.config.key_files import MEMBER_SERVER_NAME, member_files
+from replica_manager.config.paths import CellPaths
+from replica_manager.lab.cell import ignore, kill_and_wait, write_config
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.archive.segment import Kind, Record, Segment, decode_segment, encode_segment
+from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.operations import test_image_roll
 from tests.operations.live_cell import COMMAND, REPOSITORY, SERVICE, LiveCell, SteadyClient
+from tests.operations.mailing_site import create_mailing_site, domain_command
 from tests.replica_manager.admin.backups.fake_restic import FakeRestic
+from tests.replica_manager.hosts_cell import S0, S1, W0, running_hosts_cell
 
 pytestmark = pytest.mark.slow
 BACKUP = '[backup]\nrepository = "repository"\narchive_interval_s = 1\n'
@@ -211,3 +221,53 @@ def test_an_operator_undoes_a_request_with_the_commands_and_restic(
     password.write_text("not the password")
     code, _, error = cell.spare("backup", "--list")
     assert (code, "wrong password" in error, "not the password" in error) == (1, True, False)
+
+
+@pytest.mark.long
+def test_the_archiver_on_a_host_reads_from_the_other_server_but_a_witness_cannot(tmp_path: Path) -> None:
+    with running_hosts_cell(BACKUP) as cell:
+        config = cell.host(S0)
+        off_site = OffSite(config, config.backup, Repository(FakeRestic(tmp_path), "hosts"), tmp_path, ignore)
+        assert off_site.take().trial.result == "verified"
+        assert sorted(survey(config).current) == [0, 1]
+        assert all(cell.call(S1, "status")[key] for key in ("last_backup_s", "archive_pushed_s"))
+        assert [Turn(cell.host(one)).may_push() for one in (S0, S1)] == [True, False]
+
+        files = member_files(CellPaths.of(cell.host(W0)).keys, W0)
+        context = client_context(files.certificate, files.key, files.authority)
+        with (
+            connect_tls(config, S1, context, 30, MEMBER_SERVER_NAME) as client,
+            pytest.raises(RequestRefused, match="needs the role admin"),
+        ):
+            client.call("archive")
+
+
+@pytest.mark.long
+def test_no_server_of_a_cell_with_pbft_may_touch_the_archive_of_another(make_cell: MakeCell) -> None:
+    cell = make_cell(rest=BACKUP, mode="pbft")
+    address = f'[[server]]\nmanagement_address = "127.0.0.1:{free_port()}"\n'
+    config = write_config(cell.file, cell.file.read_text().replace("[[server]]\n", address, 1))
+    cell.ok("cell", "up")
+    files = member_files(CellPaths.of(config).keys, S1)
+    context = client_context(files.certificate, files.key, files.authority)
+    with (
+        connect_tls(config, S0, context, 30, MEMBER_SERVER_NAME) as client,
+        pytest.raises(RequestRefused, match="needs the role admin"),
+    ):
+        client.call("archive_pushed", timeline=0, through=99, age_s=0, has_gap=False)
+
+
+@pytest.mark.long
+@pytest.mark.netns
+def test_the_updates_of_a_wrapped_service_are_replayed(make_cell: MakeCell, tmp_path: Path, shim_library: str) -> None:  # noqa: F811
+    create_mailing_site(tmp_path, shim_library, sys.executable)
+    command = json.dumps(domain_command(tmp_path / "domain", sys.executable))
+    lines = f'command = {command}\nlisten = "http"\ndeterminism = "best-effort"'
+    (cell := make_cell(is_http=True, service_lines=lines, rest=BACKUP, crash_ms=20_000)).up()
+    repository = Repository(FakeRestic(tmp_path), cell.config.cell.name)
+    off_site = OffSite(cell.config, cell.config.backup, repository, tmp_path, ignore)
+    first = off_site.take().base
+    for number in range(3):
+        urllib.request.urlopen(f"http://{cell.addresses[0]}/quotes", b"email=%d@example.test" % number).close()
+    second = off_site.take()
+    assert (second.archive_trial.result, second.base.digest != first.digest) == ("verified", True)

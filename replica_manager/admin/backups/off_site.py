@@ -187,7 +187,7 @@ class OffSite:
     def run(self, on_stored: Callable[[Stored], object], on_failure: Callable[[Exception], None]) -> NoReturn:
         """Write backups and archive updates until the process is interrupted. Uploads go on during a backup."""
         rules, needs_base, done_interval = self._rules, self._archiver.needs_base, None
-        turn, has_ended = _Turn(self._config), threading.Event()
+        turn, has_ended = Turn(self._config), threading.Event()
         pusher = threading.Thread(target=self._keep_pushing, args=(turn, on_failure, has_ended), daemon=True)
         if rules.is_archiving:
             pusher.start()
@@ -210,7 +210,7 @@ class OffSite:
         finally:
             has_ended.set()
 
-    def _keep_pushing(self, turn: "_Turn", on_failure: Callable[[Exception], None], has_ended: threading.Event) -> None:
+    def _keep_pushing(self, turn: "Turn", on_failure: Callable[[Exception], None], has_ended: threading.Event) -> None:
         due_s, last_failure = time.monotonic(), ""
         while not has_ended.wait(max(0.0, due_s - time.monotonic())):
             due_s = time.monotonic() + self._rules.archive_interval_s
@@ -226,16 +226,18 @@ class OffSite:
                 last_failure = str(error)
 
 
-class _Turn:
+class Turn:
     """Every server's host runs a schedule. That of the lowest live server works, and the others stand by."""
 
     def __init__(self, config: Config) -> None:
         self._config, self._started_s = config, time.monotonic()
 
     def may_push(self) -> bool:
+        """Return whether this process should upload updates now."""
         return self._is_ours("archive_age_s", STANDBY_INTERVALS * self._config.backup.archive_interval_s + 10)
 
     def may_back_up(self) -> bool:
+        """Return whether this process should write the backup that is due."""
         return self._is_ours("backup_age_s", self._config.backup.interval_s + STANDBY_BACKUP_S)
 
     def _is_ours(self, age_name: str, age_s_max: float) -> bool:
