@@ -25,7 +25,9 @@ LIMITS = {
     "*/log/*.console": 144,
     "*/agreement.db": 32,
     "/var/log/journal": 4096,
-    "/srv/*": 64,
+    "*/s?/archive": 8,
+    "/var/tmp/*/volume": 64,
+    "/srv/shop": 64,
     "/var/cache/spare-archive": 64,
 }
 AUDIT_LOG, AUDIT_BYTES_PER_OPERATION = "*/log/*audit-*", 16 * 1024
@@ -41,6 +43,8 @@ def subject_of(path: str) -> str:
     """Return the name under which a file is counted. Names that change during a run are not part of it."""
     if path.endswith(".console"):
         return f"{os.path.dirname(path)}/*.console"
+    if fnmatchcase(path, "/var/tmp/spare-backup-*/volume/*"):
+        return "/var/tmp/*/volume"
     found = _GROUPS.match(path)
     return found[0] if found else "/".join(os.path.dirname(path).split("/")[:4])
 

@@ -42,6 +42,11 @@ def test_files_with_ever_new_names_are_counted_together() -> None:
         assert subject_of(pattern.replace("#", "1")) == subject_of(pattern.replace("#", "2"))
 
 
+def test_of_the_archivers_files_only_the_volume_has_a_limit() -> None:
+    assert subject_of("/var/tmp/spare-backup-x/volume/1-2.updates") in growth.LIMITS
+    assert subject_of("/var/tmp/spare-backup-x/spare-backup-y/state") == "/var/tmp"
+
+
 def test_leaks_of_a_real_process_are_found(tmp_path: Path) -> None:
     samples = []
     with contextlib.ExitStack() as leaked:
