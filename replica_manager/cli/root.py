@@ -39,7 +39,6 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "deploy": _Lazy(".deploy", "deploy", "Install, upgrade or reconfigure a cell of hosts."),
         "status": _Lazy(".status", "status", "Show the health of the cell, its servers and domains."),
         "events": _Lazy(".history", "events", "Show the event log, or follow it with -f."),
-        "logs": _Lazy(".logs", "logs", "Show the output of the service, the members and the front."),
         "explain": _Lazy(".history", "explain", "Show the votes on one request."),
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
@@ -49,6 +48,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "doctor": _Lazy(".about", "doctor", "Show what this machine lacks, and how to get it."),
     },
     "Inspect a cell": {
+        "logs": _Lazy(".logs", "logs", "Show the output of the service, the members and the front."),
         "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
         "replicas": _Lazy(".status", "replicas", "Show every domain with its role and resource usage."),
         "history": _Lazy(".history", "history", "Show the audit log: changes of roles and members."),

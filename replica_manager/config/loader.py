@@ -20,7 +20,7 @@ from replica_manager.config.defaults import complete, derive_sizes, with_image_d
 from replica_manager.config.findings import ConfigError, Finding, Report
 from replica_manager.config.member_rules import check_members
 from replica_manager.config.positions import find_positions
-from replica_manager.config.schema import Config
+from replica_manager.config.schema import Config, FrontSection
 from replica_manager.config.value_rules import check_paths, check_values
 
 FILE_BYTES_MAX = 1024 * 1024
@@ -73,7 +73,7 @@ def examine(path: Path) -> tuple[Config, Report]:
         from replica_manager.config.byzantine_rules import check_byzantine  # other cells do not load it
 
         check_byzantine(config, report)
-    if report.is_given(("front",)):
+    if config.front != FrontSection():
         from replica_manager.config.front_rules import check_front
 
         check_front(config, report)

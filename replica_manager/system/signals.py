@@ -1,6 +1,5 @@
 """The signals that request a shutdown or a reload."""
 
-import asyncio
 import signal
 from collections.abc import Callable, Sequence
 
@@ -16,6 +15,8 @@ def handle_member_signals(
     *, stop: Callable[[str], None], stop_as_planned: Callable[[str], None], reload: Callable[[], None]
 ) -> None:
     """Handle SIGINT, SIGTERM and SIGHUP, in this order, in the running event loop. The first two get a reason."""
+    import asyncio  # `spare --help` loads this module, and must stay fast
+
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGINT, stop, "signal SIGINT")
     loop.add_signal_handler(signal.SIGTERM, stop_as_planned, "signal SIGTERM")

@@ -34,6 +34,7 @@ from exec_wrapper.protocol.wire import (
 from exec_wrapper.session import Session
 from replica_manager.core.cell import entries
 from replica_manager.protocol import control_messages, framed_messages
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.peer_messages import (
     ClockReading,
     FetchPart,
@@ -206,6 +207,7 @@ def peer_messages() -> list[PeerMessage]:
         ResultReceived(1, 4),
         ClockReading(1_700_000_000_000_000, -250, is_steady=True),
         Links(1, [MemberId.server(1), MemberId.witness(0)]),
+        Maintenance(is_on=True),
     ]
 
 
