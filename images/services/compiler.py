@@ -223,7 +223,7 @@ def read_prefixes(service: ServiceDescription) -> list[str]:
     return [method + prefix for prefix in service.reads for method in methods[prefix]]
 
 
-def database_server(kind: str, database: Database, release: str) -> tuple[guest.Process, guest.StoreSpec]:
+def database_server(kind: str, database: Database, release: str = "bookworm") -> tuple[guest.Process, guest.StoreSpec]:
     """Return the process and the store of the preset `kind` in a Debian release.
 
     Raises:
