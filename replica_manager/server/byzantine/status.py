@@ -21,7 +21,8 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import in_maintenance
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.clock_monitor import ClockMonitor
-from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
+from replica_manager.server.control.backup_mark import BackupMark
+from replica_manager.server.control.member_status import member_report, usage_report
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.storage.update_archive import UpdateArchive

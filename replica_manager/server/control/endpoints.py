@@ -14,6 +14,7 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.clock_monitor import ClockMonitor
+from replica_manager.server.control.backup_mark import BackupMark
 from replica_manager.server.control.commands import ClockExchange, OperatorCommands, refuse_injection
 from replica_manager.server.control.control_socket import Handler
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
@@ -21,7 +22,7 @@ from replica_manager.server.control.evidence import list_disputes, show_dispute
 from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
-from replica_manager.server.control.member_status import BackupMark, member_report, usage_report
+from replica_manager.server.control.member_status import member_report, usage_report
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.server.control.status import cell_report, domain_reports, explanation
 from replica_manager.server.domains.set_aside import SetAside

@@ -1,6 +1,5 @@
-"""The parts of the status that members of all kinds share: links, disks, log latency, alarms, usage and backups."""
+"""The parts of the status that members of all kinds share: links, disks, log latency, alarms and usage."""
 
-import asyncio
 import os
 import resource
 from collections.abc import Callable, Iterator, Mapping
@@ -11,68 +10,10 @@ from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import private_addresses
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.events.file import alarm_ages_s
-from replica_manager.server.control.archive_requests import archive_handlers
-from replica_manager.server.control.control_socket import Handler
-from replica_manager.server.storage.update_archive import UpdateArchive
-from replica_manager.system.durable_files import replace_file
 from replica_manager.system.histogram import DurationHistogram
 
 IsUp = Callable[[MemberId], bool]
-
-
-class BackupMark:
-    """What a server knows about backups.
-
-    Two empty files in its state directory have the times of the last good backup and of the last test restore.
-    """
-
-    def __init__(self, config: Config, server: int, archive: UpdateArchive | None) -> None:
-        self._directory, self._archive = CellPaths.of(config).state("server", server), archive
-        self.configure(config)
-
-    def configure(self, config: Config) -> None:
-        """Apply a reloaded cell file."""
-        self._interval_s = config.backup.interval_s if config.backup.directory or config.backup.repository else 0
-        self._archive_interval_s = config.backup.archive_interval_s if config.backup.is_archiving else 0
-
-    def handlers(self, is_serving: Callable[[], bool]) -> dict[str, Handler]:
-        """Return the control methods for backups and for the archive."""
-        notes: dict[str, Handler] = {
-            "note_backup": self.note,
-            "note_restore_test": lambda _: self._note("last-restore-test"),
-        }
-        return notes | ({} if self._archive is None else archive_handlers(self._archive, is_serving))
-
-    def report(self) -> dict[str, Any]:
-        """Return the keys of the status."""
-        return {
-            "last_backup_s": self._time_s("last-backup"),
-            "last_restore_test_s": self._time_s("last-restore-test"),
-            "backup_interval_s": self._interval_s,
-            "archive_interval_s": self._archive_interval_s,
-            **({} if self._archive is None else self._archive.report()),
-        }
-
-    async def note(self, _parameters: dict[str, Any]) -> dict[str, Any]:
-        """Remember that a backup of the cell has just been written and has passed its checks."""
-        return await self._note("last-backup")
-
-    def _time_s(self, name: str) -> float | None:
-        try:
-            return round((self._directory / name).stat().st_mtime, 3)
-        except OSError:
-            return None
-
-    async def _note(self, name: str) -> dict[str, Any]:
-        try:
-            await asyncio.to_thread(replace_file, self._directory / name, b"")
-        except OSError as error:
-            raise RequestRefused(
-                "not_ready", f"{self._directory / name} cannot be written: {error.strerror}"
-            ) from error
-        return {"last_backup_s": self._time_s("last-backup")}
 
 
 def usage_report() -> dict[str, Any]:
