@@ -81,7 +81,7 @@ class Components:
         # Execution and voting.
         self.requests = requests = RequestLog()
         requests.restart_at(cell.sequence + 1)
-        self.buffer = buffer = UpdateBuffer(cell.sequence, hooks.update_store)
+        self.buffer = buffer = UpdateBuffer(cell.sequence, hooks.update_store, hooks.before_skip)
         first_domains = cell.domains_of(server) if member_state is MemberState.SERVING else ()
         self.feeds = feeds = {record.domain: self._make_feed(record.domain, record.role) for record in first_domains}
         votes = VoteHandler(self)

@@ -85,8 +85,7 @@ class CoreStatus(NamedTuple):
 class ManagerCore:
     """One server's replica manager without its I/O.
 
-    The caller uses the methods, and may read `settings`, `cell` and `feeds`. Only the core, its tests and the
-    server's `ArchiveFeed` use `parts`.
+    The caller uses the methods, and may read `settings`, `cell` and `feeds`. Only the core and its tests use `parts`.
     """
 
     def __init__(
@@ -458,6 +457,11 @@ class ManagerCore:
         return Position(self.cell.sequence, self.parts.buffer.prefix)
 
     @property
+    def stable(self) -> int:
+        """The stable prefix of this server."""
+        return self.parts.buffer.prefix
+
+    @property
     def durable(self) -> int:
         """The sequence number up to which every local domain has all effects on its disk."""
         return self.parts.retention.durable
@@ -514,6 +518,10 @@ class ManagerCore:
     def request(self, sequence: int) -> RequestRecord | None:
         """See `RequestLog.get`."""
         return self.parts.requests.get(sequence)
+
+    def is_command(self, sequence: int) -> bool:
+        """See `RequestLog.is_command`."""
+        return self.parts.requests.is_command(sequence)
 
     def unanswered(self) -> list[RequestRecord]:
         """Return the requests that follow the newest one with an outcome, oldest first."""

@@ -79,6 +79,8 @@ class CoreHooks:
     """Returns the incarnation under which this server joins, or has joined (L9)."""
     on_prefix: Callable[[RequestRecord], None] | None
     """Receives each request and its value when the stable prefix reaches it. None if nothing records them."""
+    before_skip: Callable[[int], None] | None
+    """Receives the new stable prefix before the prefix jumps there without `on_prefix`. None if nothing archives."""
     new_buffer: NewBuffer
     """Creates a buffer for a large value."""
     update_store: SegmentStore

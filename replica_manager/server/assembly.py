@@ -26,6 +26,7 @@ from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.health import Kind
+from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import LogReport, PeerMessage
 from replica_manager.records.events.file import EventFile
@@ -115,8 +116,8 @@ class ServerAssembly:
         self._stack = stack
         self._options = options or StartOptions()
         self._sockets = sockets or ProcessSockets()
-        self._reloader = reloader or Reloader(config, MemberId.server(server_id))
-        self._maintenance = maintenance or MaintenanceState(config, MemberId.server(server_id))
+        self._reloader = reloader or Reloader(config, MemberId.server(server_id), self.record)
+        self._maintenance = maintenance or MaintenanceState(config, MemberId.server(server_id), lambda: self)
         self._paths = CellPaths.of(config)
         self._loop = asyncio.get_running_loop()
         self._core: ManagerCore | None = None
@@ -124,9 +125,9 @@ class ServerAssembly:
         self._fencing: Fencing | None = None
         self._archive_feed: ArchiveFeed | None = None
         self._outage: OutageWatch | None = None
-        self.lifecycle = Lifecycle(self._log_event, self._options.former_incarnation)
+        self.lifecycle = Lifecycle(self.record, self._options.former_incarnation)
         self._log = ServerLog(
-            config, server_id, member_state, self._options, stack, self._log_event, self._on_storage_failure
+            config, server_id, member_state, self._options, stack, self.record, self._on_storage_failure
         )
 
     @property
@@ -155,7 +156,6 @@ class ServerAssembly:
         )
         self._stack.callback(self.events.close)
         self.events.is_planned = self._is_planned
-        self._reloader.record = self.events.record
         self._reloader.deliver_alarms(self.events, self._stack)
         self.events.record("manager_started", pid=os.getpid(), standing=self._log.member_state.value)
         self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
@@ -260,6 +260,7 @@ class ServerAssembly:
             frontier=lambda: self.driver.core.accepted_sequence,
             incarnation=lambda: self.driver.core.identity.incarnation,
             on_prefix=self._on_prefix if self._config.service.record or self._config.backup.is_archiving else None,
+            before_skip=self._before_skip,
             new_buffer=self._spool.new_buffer,
             update_store=update_store,
         )
@@ -290,6 +291,10 @@ class ServerAssembly:
             self._recorder.record(record)
         if self._archive_feed is not None:
             self._archive_feed.on_prefix(record)
+
+    def _before_skip(self, prefix: int) -> None:
+        if self._archive_feed is not None:
+            self._archive_feed.before_skip(prefix)
 
     def _open_archive(self, core: ManagerCore) -> UpdateArchive | None:
         is_born, report = self._log.member_state is MemberState.SERVING, self.events.report
@@ -344,8 +349,7 @@ class ServerAssembly:
             is_born=is_born,
         )
         self._channel: PeerChannel[PeerMessage] = self._exchange.channel
-        peers = partial(linked_peers, self._channel.transport, sorted(addresses.keys() - {own}))
-        self._maintenance.attach(self.events.record, peers, self._channel.post)
+        self._others = sorted(addresses.keys() - {own})
         self._log.begin()
         self.driver: AgreementDriver = AgreementDriver(
             node,
@@ -498,9 +502,17 @@ class ServerAssembly:
         else:
             self._sockets.kept.close()
 
-    def _log_event(self, kind: str, **data: Any) -> None:
-        """For the parts that are created before the event log is open."""
+    def record(self, kind: str, /, **data: Any) -> None:
+        """Log an event. This is for the parts that are created before the event log is open."""
         self.events.record(kind, **data)
+
+    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+        """See `Run.linked_peers`."""
+        return linked_peers(self._channel.transport, self._others)
+
+    def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
+        """See `Run.post_maintenance`."""
+        self._channel.post(member, message)
 
     def _on_spool_failure(self, reason: str) -> None:
         self.events.record("limit_reached", limit="spool", detail=reason)

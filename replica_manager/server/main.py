@@ -60,11 +60,12 @@ async def run_server(
     former_incarnation, loss = 0, ""
     sockets = ProcessSockets(_take_published_socket())
     systemd, own = ServiceManager(), MemberId.server(server_id)
-    reloader, maintenance = Reloader(config, own), MaintenanceState(config, own)
     # The handlers look up the current assembly when they run, so a signal that arrives between two runs stops the next.
     # They also keep SIGINT from raising KeyboardInterrupt in a protocol's `get_buffer`, which uvloop reports as
     # "unhandled error (or an empty buffer) in get_buffer()".
     assembly: ServerAssembly
+    reloader = Reloader(config, own, lambda kind, **data: assembly.record(kind, **data))
+    maintenance = MaintenanceState(config, own, lambda: assembly)
     handle_member_signals(
         stop=lambda reason: assembly.lifecycle.stop(reason),
         stop_as_planned=lambda reason: assembly.stop_as_planned(reason),

@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol
 
 from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
@@ -19,20 +19,30 @@ LOOK_S = 1.0
 REPLACEMENT_VARIABLE = "SPARE_REPLACEMENT"
 """`spare server replace` and `spare witness replace` set this for the first start on the new host."""
 
-Peers = Callable[[], Iterable[tuple[MemberId, bool]]]
-"""Returns each connected member, and whether its release knows maintenance."""
+
+class Run(Protocol):
+    """The event log and the links of one run of a member."""
+
+    def record(self, kind: str, /, **data: Any) -> None:
+        """Log an event."""
+
+    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+        """Return each connected member, and whether its release knows maintenance."""
+
+    def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
+        """Send `message` to `member`."""
 
 
 def linked_peers(transport: PeerTransport, others: Iterable[MemberId]) -> list[tuple[MemberId, bool]]:
-    """Implement `Peers` for a cell of mode `spare`."""
+    """Implement `Run.linked_peers` for a cell of mode `spare`."""
     links = ((member, transport.version_with(member)) for member in others)
     return [(member, link.version >= MAINTENANCE_SINCE) for member, link in links if link is not None]
 
 
 class MaintenanceState:
-    """One per process. It outlives the runs of a member that rejoins, and each run calls `attach`."""
+    """One per process. It outlives the runs of a member that rejoins; `run` returns the current one."""
 
-    def __init__(self, config: Config, own: MemberId) -> None:
+    def __init__(self, config: Config, own: MemberId, run: Callable[[], Run]) -> None:
         """Take the mark of a planned stop, so that a crash of this process makes the next start an unplanned one."""
         self._own, self._mark = own, CellPaths.of(config).maintenance_mark(own)
         self._windows = Windows(config.timeouts.maintenance_ms)
@@ -45,13 +55,7 @@ class MaintenanceState:
             if age_ms < self._windows.limit_ms:
                 self._since_ms = monotonic_ms() - age_ms
         self._is_planned_start, self.is_stopping = self.is_own, False
-        self._record: Callable[..., None] = lambda _kind, **_data: None
-        self._peers: Peers = tuple
-        self._post: Callable[[MemberId, Maintenance], None] = lambda _member, _message: None
-
-    def attach(self, record: Callable[..., None], peers: Peers, post: Callable[[MemberId, Maintenance], None]) -> None:
-        """Use the event log and the links of a new run."""
-        self._record, self._peers, self._post = record, peers, post
+        self._run = run
 
     def configure(self, config: Config) -> None:
         """Apply a reloaded cell file, also to the open windows."""
@@ -82,14 +86,14 @@ class MaintenanceState:
     def announce(self) -> None:
         """Tell the others that this member is about to stop."""
         self._since_ms, self.is_stopping = monotonic_ms(), True
-        self._record("maintenance_began", member=str(self._own))
+        self._run().record("maintenance_began", member=str(self._own))
         self._tell(is_on=True)
 
     def end(self) -> None:
         """Tell the others that this member is back, or stays after all."""
         if self.is_own:
             self._since_ms, self.is_stopping, self._is_replacement = None, False, False
-            self._record("maintenance_ended", member=str(self._own))
+            self._run().record("maintenance_ended", member=str(self._own))
         self._tell(is_on=False)
 
     def leave_mark(self) -> None:
@@ -99,26 +103,26 @@ class MaintenanceState:
                 make_mark(self._mark)
 
     def _tell(self, *, is_on: bool) -> None:
-        for member, knows_maintenance in self._peers():
+        for member, knows_maintenance in self._run().linked_peers():
             if knows_maintenance:
-                self._post(member, Maintenance(is_on))
+                self._run().post_maintenance(member, Maintenance(is_on))
 
     # -- the others --------------------------------------------------------------------------------------------
 
     def on_message(self, member: MemberId, message: Maintenance) -> None:
         """Open or close the window of the sender. No member can speak for another."""
         if message.is_on and self._windows.open(member, monotonic_ms()):
-            self._record("maintenance_began", member=str(member))
+            self._run().record("maintenance_began", member=str(member))
         elif not message.is_on and self._windows.close(member, monotonic_ms()):
-            self._record("maintenance_ended", member=str(member))
+            self._run().record("maintenance_ended", member=str(member))
 
     def look(self, is_back: Callable[[], bool]) -> None:
         """End what is finished or overdue. Call this every `LOOK_S`. `is_back`: whether this member serves again."""
         now_ms, limit_ms = monotonic_ms(), self._windows.limit_ms
-        for member, knows_maintenance in self._peers():
+        for member, knows_maintenance in self._run().linked_peers():
             if not knows_maintenance:  # it was downgraded, and will never say that it is back
                 self.on_message(member, Maintenance(is_on=False))
         for member in self._windows.close_overdue(now_ms):
-            self._record("maintenance_overdue", member=str(member))
+            self._run().record("maintenance_overdue", member=str(member))
         if self._since_ms is None or now_ms - self._since_ms >= limit_ms or (not self.is_stopping and is_back()):
             self.end()

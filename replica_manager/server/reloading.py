@@ -22,10 +22,9 @@ from replica_manager.system.event_loop import start_task
 class Reloader:
     """One per process. It outlives the runs of a member that rejoins, and each run starts with `config`."""
 
-    def __init__(self, config: Config, own: MemberId) -> None:
-        self.config, self._own = config, own
-        self.record: Callable[..., None] = lambda _kind, **_data: None
-        """Logs an event. Each run sets it."""
+    def __init__(self, config: Config, own: MemberId, record: Callable[..., None]) -> None:
+        """`record` logs an event in the current run."""
+        self.config, self._own, self._record = config, own, record
         self._followers: list[Callable[[Config], None]] = []
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -82,10 +81,10 @@ class Reloader:
                 self.config = wanted
                 for apply in self._followers:
                     apply(wanted)
-                self.record("settings_reloaded", settings=changed)
+                self._record("settings_reloaded", settings=changed)
         return {"changed": changed, "needs_restart": fixed}
 
     def _refusal(self, reason: str, hint: str, *, is_logged: bool) -> RequestRefused:
         if is_logged:
-            self.record("reload_refused", reason=reason)
+            self._record("reload_refused", reason=reason)
         return RequestRefused("refused", f"the former settings stay: {reason}", hint)

@@ -8,7 +8,6 @@ import contextlib
 import random
 import time
 from collections.abc import Coroutine
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -98,11 +97,11 @@ async def run_witness(
     """
     loss, systemd, loop = "", ServiceManager(), asyncio.get_running_loop()
     own = MemberId.witness(witness_id)
-    reloader, maintenance = Reloader(config, own), MaintenanceState(config, own)
-    reloader.record = lambda kind, **data: report(kind, data)
+    server: WitnessServer
+    reloader = Reloader(config, own, lambda kind, **data: report(kind, data))
+    maintenance = MaintenanceState(config, own, lambda: server)
     if events is not None:
         events.is_planned = maintenance.explains
-    server: WitnessServer
     # The handlers look up the current server when they run, so a signal that arrives between two runs stops the next.
     handle_member_signals(
         stop=lambda reason: server.stop(reason),
@@ -218,7 +217,7 @@ class WitnessServer:
         self._report, self._config, self._started_s = report, config, time.monotonic()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Resolves to the reason when the witness must stop."""
-        self._maintenance = maintenance or MaintenanceState(config, own)
+        self._maintenance = maintenance or MaintenanceState(config, own, lambda: self)
         self._look_timer: asyncio.TimerHandle | None = None
         self.has_failed = self._is_open = self._has_met_server = False
         self.older_copy = ""
@@ -269,8 +268,6 @@ class WitnessServer:
             is_born=is_born,
         )
         self.channel: PeerChannel[ToWitness] = self._exchange.channel
-        peers = partial(linked_peers, self.channel.transport, self._others)
-        self._maintenance.attach(lambda kind, **data: report(kind, data), peers, self.channel.post)
         # Change the markers only after every check that may refuse this start, so that a refusal changes nothing.
         self.marks.begin()
         self.driver = MemberDriver(
@@ -290,6 +287,18 @@ class WitnessServer:
         self._exchange.begin()
         self._is_open = True
         self._look()
+
+    def record(self, kind: str, /, **data: Any) -> None:
+        """Log an event."""
+        self._report(kind, data)
+
+    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+        """See `Run.linked_peers`."""
+        return linked_peers(self.channel.transport, self._others)
+
+    def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
+        """See `Run.post_maintenance`."""
+        self.channel.post(member, message)
 
     def _look(self) -> None:
         self._look_timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)

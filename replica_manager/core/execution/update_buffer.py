@@ -78,15 +78,17 @@ class UpdateBuffer:
     the queries about a cursor inside a segment count the whole segment as waiting.
     """
 
-    def __init__(self, prefix: int = 0, store: SegmentStore | None = None) -> None:
+    def __init__(
+        self, prefix: int = 0, store: SegmentStore | None = None, before_skip: Callable[[int], None] | None = None
+    ) -> None:
         """No update up to `prefix` will be needed. `spool` moves segments to `store`; without one, it moves none."""
         self.prefix = prefix
         """Every sequence number up to and including this one is stable here, and its update was added."""
         self.wanted_on_disk = 0
         """The log is too long, so domains must sync everything up to here without waiting for their next refresh."""
         self._store = store
-        self.before_skip: Callable[[int], None] | None = None
-        """Called with the new prefix before `restart_at` moves it. The archive of updates sets it."""
+        self._before_skip = before_skip
+        """Called with the new prefix before `restart_at` moves it."""
         self.is_filling_up = False
         """Whether the last `spool` found half of the disk limit used, or the disk full."""
         self.memory_count = 0
@@ -106,8 +108,8 @@ class UpdateBuffer:
     def restart_at(self, prefix: int) -> None:
         """Empty the buffer and continue after `prefix`. The domains have, or will receive, the state up to there."""
         assert prefix >= self.prefix, f"the prefix would move back from {self.prefix} to {prefix}"
-        if self.before_skip is not None:
-            self.before_skip(prefix)
+        if self._before_skip is not None:
+            self._before_skip(prefix)
         self.prefix = prefix
         self.drop_below(prefix + 1)
 

@@ -44,13 +44,12 @@ async def open_endpoints(
     server: ByzantineServer,
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
-    reloader: Reloader | None = None,
+    reloader: Reloader,
     archive: UpdateArchive | None = None,
 ) -> None:
     """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
     own, source = MemberId.server(server.id), StatusSource(server, archive)
     methods = Methods(server, source, lifecycle)
-    reloader = reloader or Reloader(config, own)
     reloader.follow(source.backups.configure, stack)
 
     handlers: dict[str, Handler] = {

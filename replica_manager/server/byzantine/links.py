@@ -239,9 +239,7 @@ class Links:
         else:
             (self.counters if name in _SERVER_IDS else self.client_counters).dropped_frame_count += 1
 
-    def reply(
-        self, client: str, message: ToClient, sequence_of: Callable[[bytes], int | None] = lambda _: None
-    ) -> None:
+    def reply(self, client: str, message: ToClient, sequence_of: Callable[[bytes], int | None]) -> None:
         """Like `send`. Servers submit requests too, but read the results from their logs, and would refuse a reply."""
         if client in _SERVER_IDS:
             return

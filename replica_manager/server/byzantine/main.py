@@ -94,8 +94,9 @@ class _Assembly:
         self._events = events = EventLog(server_id, self._wall_us, EventFile(self._paths.event_file(server_id)))
         stack.callback(events.close)
         own = MemberId.server(server_id)
-        self._reloader, self.maintenance = Reloader(config, own), MaintenanceState(config, own)
-        events.is_planned, self._reloader.record = self.maintenance.explains, events.record
+        self._reloader = Reloader(config, own, events.record)
+        self.maintenance = MaintenanceState(config, own, self._opened_server)
+        events.is_planned = self.maintenance.explains
         self._reloader.deliver_alarms(events, stack)
         self._reloader.follow(self.maintenance.configure, stack)
         self.lifecycle = Lifecycle(events.record, 0)
@@ -163,6 +164,10 @@ class _Assembly:
         if self.lifecycle.has_failed:  # while the state file was verified
             server.halt()
         return server
+
+    def _opened_server(self) -> ByzantineServer:
+        assert self._server is not None, "maintenance is announced and followed only after `open_server`"
+        return self._server
 
     def _report_differences(self, membership: Membership) -> None:
         if names := differences(self._config, membership):

@@ -72,7 +72,6 @@ class ByzantineServer:
         self.id = core.own
         self.links = Links(self.id, core.epochs, keys.signer, self, self.record)
         self.maintenance = maintenance
-        maintenance.attach(self.record, self._linked_peers, self._post)
         self.following: Collection[int] = ()
         """The servers that have recently kept up. Only these may begin maintenance (Q5)."""
         self._connect, self.service_watch, self.state_import = connect, service_watch, state_import
@@ -111,11 +110,13 @@ class ByzantineServer:
         self.audit.note(kind, data)
         self.events.record(kind, **data)
 
-    def _linked_peers(self) -> list[tuple[MemberId, bool]]:
+    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+        """See `Run.linked_peers`."""
         linked = filter(self.links.is_up, self.core.membership.weights)
         return [(MemberId.server(server), not self.links.is_of_version_1(server)) for server in linked]
 
-    def _post(self, member: MemberId, message: Maintenance) -> None:
+    def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
+        """See `Run.post_maintenance`."""
         self.links.send(client_name_of(member.number), message)
         self.touch()
 

@@ -11,10 +11,10 @@ class ArchiveFeed:
     """Follows the update buffer, whose prefix either passes a sequence number or jumps over it."""
 
     def __init__(self, archive: UpdateArchive, core: ManagerCore) -> None:
-        self._archive, self._requests, self._buffer = archive, core.parts.requests, core.parts.buffer
+        self._archive, self._core = archive, core
         self._is_strict = not core.cell.mode.is_best_effort
-        archive.skip_to(self._buffer.prefix)
-        self._buffer.before_skip, archive.before_flush = self._before_skip, self._catch_up
+        archive.skip_to(self._core.stable)
+        archive.before_flush = self._catch_up
 
     def on_prefix(self, record: RequestRecord) -> None:
         """Take a request that has its stable value."""
@@ -24,9 +24,9 @@ class ArchiveFeed:
 
     def _catch_up(self) -> None:
         """Cover the commands and reads since the last update."""
-        self._archive.advance(self._buffer.prefix)
+        self._archive.advance(self._core.stable)
 
-    def _before_skip(self, prefix: int) -> None:
+    def before_skip(self, prefix: int) -> None:
         """Save what the log knows about the sequence numbers that the buffer will not see.
 
         After a cell restart, the domains execute the settled requests again without a vote, so these never get a stable
@@ -34,13 +34,13 @@ class ArchiveFeed:
         """
         self._catch_up()
         for sequence in range(self._archive.through + 1, prefix + 1):
-            record = self._requests.get(sequence)
+            record = self._core.request(sequence)
             if record is not None and record.is_complete and record.stable_digest in record.values:
                 self.on_prefix(record)
             elif record is not None and self._is_repeatable(record):
                 label, data = request_line(record.payload), record.seed + bytes(record.payload)
                 self._archive.add(Record(Kind.REQUEST, sequence, record.timestamp_us, label, data))
-            elif not self._requests.is_command(sequence):
+            elif not self._core.is_command(sequence):
                 break
             self._archive.advance(sequence)
         self._archive.skip_to(prefix)

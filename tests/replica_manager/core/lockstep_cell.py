@@ -97,6 +97,7 @@ def new_core(
         frontier=lambda: core.cell.sequence,
         incarnation=lambda: 1,
         on_prefix=None,
+        before_skip=None,
         new_buffer=MemoryBuffer,
         update_store=UpdateSpool(MemorySpool()),
     )

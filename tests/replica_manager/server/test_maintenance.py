@@ -24,10 +24,18 @@ class Member:
     """One process of server 0."""
 
     def __init__(self, config: Config) -> None:
-        self.state, self.log = MaintenanceState(config, S0), EventLog(0, lambda: 0)
+        self.state, self.log = MaintenanceState(config, S0, lambda: self), EventLog(0, lambda: 0)
         self.links, self.sent = {S1: True, W0: True}, list[tuple[MemberId, bool]]()
         self.log.is_planned = self.state.explains
-        self.state.attach(self.log.record, self.links.items, lambda to, one: self.sent.append((to, one.is_on)))
+
+    def record(self, kind: str, /, **data: Any) -> None:
+        self.log.record(kind, **data)
+
+    def linked_peers(self) -> list[tuple[MemberId, bool]]:
+        return list(self.links.items())
+
+    def post_maintenance(self, member: MemberId, message: Maintenance) -> None:
+        self.sent.append((member, message.is_on))
 
     def severity(self, kind: str, **data: Any) -> str:
         self.log.record(kind, **data)

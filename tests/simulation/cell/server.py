@@ -122,6 +122,7 @@ class SimulatedServer(SimulatedMember):
             frontier=partial(frontier, self),
             incarnation=self._incarnation,
             on_prefix=self._on_stable,
+            before_skip=None,
             new_buffer=MemoryBuffer,
             update_store=UpdateSpool(self.spool),
         )

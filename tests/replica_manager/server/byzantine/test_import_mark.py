@@ -82,7 +82,7 @@ def test_the_mark_is_removed_only_after_the_record(
         )
         file = AuditFile(paths.audit_log(0), paths.audit_head(0))
         audit = AuditLog(0, SystemClock().wall_us, file, events.report, is_synced=False)
-        server = ByzantineServer(
+        server: ByzantineServer = ByzantineServer(
             config,
             core,
             log,
@@ -94,7 +94,7 @@ def test_the_mark_is_removed_only_after_the_record(
             connect=Mock(),
             service_watch=ServiceWatch(events.record, on_failed_fill=None),
             state_import=None,
-            maintenance=MaintenanceState(config, MemberId.server(0)),
+            maintenance=MaintenanceState(config, MemberId.server(0), lambda: server),
         )
         with contextlib.closing(server.worker), contextlib.closing(audit):
             server.begin()
