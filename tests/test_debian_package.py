@@ -17,6 +17,8 @@ from tests.hosts.package import BUILD, build_package
 pytestmark = pytest.mark.slow
 UNITS = BUILD.parent / "systemd"
 SERVICES = sorted(path.name for path in UNITS.glob("*.service"))
+# These two units start programs of Debian. A drop-in of HAProxy's unit runs a command of SPARE first.
+WITH_COMMAND = sorted({*SERVICES, "site-certificate.conf"} - {"spare-haproxy@.service", "spare-keepalived@.service"})
 
 
 def output(*command: str | Path, **variables: str) -> str:
@@ -54,7 +56,7 @@ def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
     """systemd-analyze exits with 0 even if it ignores a setting, so it must also be silent."""
     output("cp", "-r", root / "lib/systemd/system", tmp_path)
     units = [path for path in (tmp_path / "system").iterdir() if path.is_file()]
-    for unit in units:
+    for unit in (*units, *tmp_path.glob("system/*.d/*.conf")):
         unit.write_text(unit.read_text().replace("=/usr/bin/spare", f"={root}/usr/bin/spare"))
     names = [unit.name.replace("@.", "@0.") for unit in units]
     templates = {f"spare-{job}@.{kind}" for job in ("renew", "backup") for kind in ("service", "timer")}
@@ -65,15 +67,19 @@ def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", SERVICES)
 def test_a_unit_stays_confined(root: Path, name: str) -> None:
     """The exposure is in tenths, from 0 to 100."""
-    limit = {"spare-server@.service": 73, "spare-backup.service": 25}.get(name, 20)
+    limit = {"spare-server@.service": 73, "spare-backup.service": 25, "spare-keepalived@.service": 25}.get(name, 20)
     options = ("--offline=yes", f"--threshold={limit}", name.replace("@.", "@0."))
     output("systemd-analyze", "security", *options, SYSTEMD_UNIT_PATH=f"{root}/lib/systemd/system:")
 
 
-@pytest.mark.parametrize("name", SERVICES)
-def test_the_command_of_a_unit_exists_with_its_options(name: str) -> None:
+@pytest.mark.parametrize("name", WITH_COMMAND)
+def test_the_command_of_a_unit_exists_with_its_options(name: str, tmp_path: Path) -> None:
     text = (UNITS / name).read_text()
-    (line,) = re.findall(r"^ExecStart=/usr/bin/spare (.*)", text, re.MULTILINE)
+    (line,) = re.findall(r"^ExecStart(?:Pre)?=/usr/bin/spare (.*)", text, re.MULTILINE)
+    # systemd starts the command only when these directories exist.
+    for setting, parent in (("StateDirectory", "/var/lib/"), ("ReadWritePaths", "")):
+        for directory in re.findall(rf"(?m)^{setting}=(.+)", text):
+            line = line.replace(f" {parent}{directory}", f" {tmp_path}")
     defaults = "".join(re.findall(r'^Environment="ARGUMENTS=(.*)"', text, re.MULTILINE))
     for variable, value in re.findall(r"(\w+)=(\S+)", " ".join(re.findall(r"(?m)^Environment=(\w.*)", text))):
         line = line.replace(f"${{{variable}}}", value)
