@@ -65,7 +65,7 @@ class BackupMark:
     Two empty files in its state directory have the times of the last good backup and of the last test restore.
     """
 
-    def __init__(self, config: Config, server: int, archive: UpdateArchive | None) -> None:
+    def __init__(self, config: Config, server: int, archive: UpdateArchive | None = None) -> None:
         self._directory, self._archive = CellPaths.of(config).state("server", server), archive
         self.configure(config)
 

@@ -17,7 +17,7 @@ from replica_manager.admin.backups.repository import Repository
 from replica_manager.config.schema import BackupSection, CellSection, Config, ServerSection, ServiceSection
 from replica_manager.protocol.control_errors import ControlUnavailable
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record, Segment, decode_segment, encode_segment
-from replica_manager.server.control.archive_requests import archive_handlers
+from replica_manager.server.control.backup_mark import archive_handlers
 from replica_manager.server.storage.update_archive import UpdateArchive
 from tests.replica_manager.admin.backups.fake_restic import FakeRestic
 
