@@ -171,7 +171,7 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
 
 def stamp_of(haproxy: str) -> str:
     """Return what `Ports.vote` answers to `GET /healthz` once HAProxy has read that configuration."""
-    return re.findall(r"string (file-\w+)", haproxy)[0]
+    return str(re.findall(r"string (file-\w+)", haproxy)[0])
 
 
 def _socket(host: str, port: int) -> str:

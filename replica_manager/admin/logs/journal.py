@@ -88,7 +88,8 @@ def entry_of(record: Mapping[str, Any], units: HostUnits) -> LogEntry | None:
     values = {name: _bytes_of(record.get(name)) for name in (*FIELDS, "__REALTIME_TIMESTAMP")}
     message = values.pop("MESSAGE")
     fields = {name: value.decode(errors="replace") for name, value in values.items()}
-    level = next((one for one, number in PRIORITIES.items() if (fields["PRIORITY"] or "6") <= str(number)), "debug")
+    priority = fields["PRIORITY"] or "6"
+    level: Severity = next((one for one, number in PRIORITIES.items() if priority <= str(number)), "debug")
     unit = fields["UNIT" if fields["_PID"] == "1" else "_SYSTEMD_UNIT"]
     if fields["_SYSTEMD_UNIT"] == units.forwarder and fields["SPARE_SOURCE"]:
         return _forwarded_entry(fields, level, message, units)

@@ -97,7 +97,8 @@ class SetAside:
         The next process could not know that, and a cell that keeps restarting would fill the host with such disks.
         """
         fresh = self._core.fresh_domain
-        if fresh in self._cleared and fresh in self._core.feeds and not self._core.feeds[fresh].is_filled:
+        feed = self._core.feeds.get(fresh) if fresh is not None and fresh in self._cleared else None
+        if feed is not None and not feed.is_filled:
             disks = await asyncio.to_thread(DomainStorage(self._config, self._server).disks)
             await asyncio.to_thread(delete_disks, [disk for disk, owner in disks if owner == fresh])
 
