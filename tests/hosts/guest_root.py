@@ -15,7 +15,7 @@ INSTALLED = ("systemd-sysv", "dbus", "openssh-server", "python3", "iproute2", "p
 OFFERED = (
     *("python3-libvirt", "e2fsprogs", "ansible-core", "python3-apt", "rsync", "sudo"),
     *("qemu-system-x86", "qemu-utils", "libvirt-daemon-system", "libvirt-daemon-driver-lxc"),
-    *("keepalived", "haproxy", "lego", "dehydrated", "pebble", "restic", "curl", "ca-certificates"),
+    *("keepalived", "haproxy", "lego", "pebble", "restic", "curl", "ca-certificates"),
 )
 """What apt can install in a guest, with all dependencies."""
 REPOSITORY = "/srv/debian"
