@@ -197,6 +197,7 @@ class Gateways:
         layout = {
             "action": action,
             "cell": self._config.cell.name,
+            "server_addresses": [server.private_address for server in self._config.server],
             "digests": {one.template: [_digest(one.files), _digest(one.reloaded_files)] for one in units},
             "public": [name for one in units for name in one.reloaded_files],
             "unwanted": sorted(unwanted),

@@ -4,6 +4,7 @@ import importlib.util
 import signal
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 from unittest.mock import Mock
@@ -37,6 +38,20 @@ def test_no_member_restarts_during_a_drill(module: ModuleType) -> None:
 
     assert module.gap_of(status(""), "whole") == "waits for the end of a drill"
     assert module.gap_of(status("restored"), "whole") == ""
+
+
+@pytest.mark.parametrize("action", ["stop", "remove"])
+def test_a_copied_directory_cannot_end_the_front_of_the_original(
+    module: ModuleType, tmp_path: Path, action: str
+) -> None:
+    module.CELLS = tmp_path
+    (tmp_path / "shop/gateway").mkdir(parents=True)
+    (tmp_path / "shop/gateway/cell.toml").write_text(TEXT)
+    own = config_of(TEXT).server[0].private_address
+    layout = {"action": action, "cell": "shop", "server_addresses": ["staging:7800"]}
+    with pytest.raises(module.Failure, match=f"another cell named shop, with servers at {own}"):
+        module.inspect_gateway(layout, [])
+    module.require_own_gateway(layout | {"server_addresses": [own, "replacement:7800"]})
 
 
 def test_a_wait_says_why_domains_cannot_boot(module: ModuleType) -> None:

@@ -17,6 +17,7 @@ import shutil
 import socket
 import subprocess
 import time
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -574,9 +575,21 @@ def gateway_title(layout: Any, template: str) -> str:
     return "the gateway" if template == "gateway" and not layout["front"] else GATEWAY_UNITS[template]
 
 
+def require_own_gateway(layout: Any) -> None:
+    """Refuse a gateway that serves none of the cell's servers. A copy of another cell's directory names its hosts."""
+    cell_file = gateway_unit(layout, "gateway")[1] / "cell.toml"
+    servers = tomllib.loads(cell_file.read_text("utf-8"))["server"] if cell_file.exists() else []
+    addresses = [server["private_address"] for server in servers]
+    if addresses and set(addresses).isdisjoint(layout["server_addresses"]):
+        cause = f"its gateway belongs to another cell named {layout['cell']}, with servers at {', '.join(addresses)}"
+        raise Failure(cause, "delete this host's line from `gateway-hosts` in the key directory")
+
+
 def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
     """Report what the host needs to reach the state in `layout`; `progress` is empty if it needs nothing."""
     is_start = layout["action"] == "start"
+    if layout["action"] in ("stop", "remove"):
+        require_own_gateway(layout)
     needs_package = is_start and bool(layout["package"]) and build_of(layout) != layout["build"]
     if is_start and not layout["package"] and not installed(PACKAGE):
         raise Failure("the gateway needs the package, and none was found", "run `make deb`, or pass --package FILE")
