@@ -29,6 +29,7 @@ from replica_manager.byzantine.passive import body_digest
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.client.voting_core import Decided, Send, VotingCore, VotingSettings
+from replica_manager.protocol.maintenance import Maintenance
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
 from tests.agreement.pbft.recorded import recorded_cell
 from tests.replica_manager.byzantine import test_best_effort
@@ -125,6 +126,7 @@ def strict_cell() -> Cell:
     cell.run_until(lambda: any(isinstance(one, StateFetched) and one.index for _, _, one in cell.sent))
     cell.send(0, 1, Stuck(cell[0].core.status().delivered_slot))
     cell.send(0, 1, Cosigned(1, bytes(32), bytes(64)))
+    cell.send(0, 1, Maintenance(is_on=False))
     cell.network = lambda _, __, message: None if isinstance(message, Commit) else message
     cell.submit(b"set open 1")
     cell.network = lambda _, __, message: message
