@@ -36,11 +36,13 @@ READS = {"status", "events", "set_aside", "drill_check", "read_log", "approvals"
 READS |= {"explain", "disputes", "dispute"}
 """All that a viewer may call. It is listed here so that a change of the rules cannot widen it unnoticed."""
 RENEWAL = {"certificates", "revocations", "install_certificate", "install_revocation"}
+BACKUPS = {"note_backup", "note_restore_test", "archive", "archive_begin", "archive_read", "archive_pushed"}
+"""What a server's certificate may also call, because its host writes the backups. A witness's may not."""
 
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[HostsCell]:
-    with running_hosts_cell("[drills]\nenabled = true\n") as cell:
+    with running_hosts_cell('[drills]\nenabled = true\n[backup]\nrepository = "/var/lib/spare/unused"\n') as cell:
         yield cell
 
 
@@ -48,8 +50,8 @@ def context_of(hosts: HostsCell, file: Path) -> ssl.SSLContext:
     return connections.client_context(file, file, hosts.keys / "authority.crt")
 
 
-def member_context(hosts: HostsCell) -> ssl.SSLContext:
-    files = member_files(CellPaths.of(hosts.host(S1)).keys, S1)
+def member_context(hosts: HostsCell, member: MemberId = S1) -> ssl.SSLContext:
+    files = member_files(CellPaths.of(hosts.host(member)).keys, member)
     return connections.client_context(files.certificate, files.key, files.authority)
 
 
@@ -137,9 +139,13 @@ def test_without_a_valid_certificate_no_method_runs(hosts: HostsCell, strangers:
 
 
 @BOTH_KINDS
-def test_a_viewer_only_reads_and_a_member_only_renews(hosts: HostsCell, member: MemberId) -> None:
+def test_a_viewer_only_reads_and_a_member_only_renews_and_backs_up(hosts: HostsCell, member: MemberId) -> None:
     methods, viewer = methods_of(hosts, member), context_of(hosts, add(hosts, "vera", "viewer"))
-    for context, name, allowed in ((viewer, None, READS), (member_context(hosts), MEMBER_SERVER_NAME, RENEWAL)):
+    for context, name, allowed in (
+        (viewer, None, READS),
+        (member_context(hosts), MEMBER_SERVER_NAME, RENEWAL | BACKUPS),
+        (member_context(hosts, W0), MEMBER_SERVER_NAME, RENEWAL),
+    ):
         outcomes = {method: outcome(hosts, member, context, method, name) for method in methods}
         assert {method for method, code in outcomes.items() if code != "forbidden"} == methods & allowed
         assert "closed" not in outcomes.values()
