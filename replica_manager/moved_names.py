@@ -377,7 +377,6 @@ NAMES: dict[str, str] = {
     ".recovery.state_digests:part_digest": ".protocol.state_digest:part_digest",
     ".replica_server:MANAGER_MESSAGES": ".server.peers.messaging:MANAGER_MESSAGES",
     ".server.storage.log_database:RECORD": ".server.storage.stable_log:SCHEMA",
-    ".server.control.member_status:BackupMark": ".server.control.backup_mark:BackupMark",
     ".server.storage.log_database:compile_sql": ".moved_names:compile_sql",
     ".server.storage.log_database:driver_message": ".moved_names:driver_message",
     ".server_settings:MESSAGE_BYTES_MAX": ".server.ordering.settings:MESSAGE_BYTES_MAX",

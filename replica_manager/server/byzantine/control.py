@@ -44,12 +44,13 @@ async def open_endpoints(
     server: ByzantineServer,
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
-    reloader: Reloader,
+    reloader: Reloader | None = None,
     archive: UpdateArchive | None = None,
 ) -> None:
     """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
     own, source = MemberId.server(server.id), StatusSource(server, archive)
     methods = Methods(server, source, lifecycle)
+    reloader = reloader or Reloader(config, own, server.events.record)
     reloader.follow(source.backups.configure, stack)
 
     handlers: dict[str, Handler] = {

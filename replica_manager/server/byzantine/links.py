@@ -239,15 +239,18 @@ class Links:
         else:
             (self.counters if name in _SERVER_IDS else self.client_counters).dropped_frame_count += 1
 
-    def reply(self, client: str, message: ToClient, sequence_of: Callable[[bytes], int | None]) -> None:
+    def reply(self, client: str, message: ToClient) -> None:
         """Like `send`. Servers submit requests too, but read the results from their logs, and would refuse a reply."""
-        if client in _SERVER_IDS:
-            return
+        if client not in _SERVER_IDS:
+            self.send(client, message)
+
+    def reply_with_sequence(self, client: str, message: ToClient, sequence_of: Callable[[bytes], int | None]) -> None:
+        """Like `reply`. A client that wants sequence numbers first gets that of the request."""
         link = self._named.get(client)
-        is_wanted = link is not None and link.session.wants_sequences
+        is_wanted = client not in _SERVER_IDS and link is not None and link.session.wants_sequences
         if is_wanted and isinstance(message, Reply) and message.results and (sequence := sequence_of(message.request)):
             self.send(client, Ordered(message.request, sequence))
-        self.send(client, message)
+        self.reply(client, message)
 
     def _post(self, link: Link, message: object) -> None:
         if not link.session.reads_version_2 and (message := in_version_1(message)) is None:

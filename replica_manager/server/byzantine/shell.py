@@ -227,7 +227,7 @@ class ByzantineServer:
             self._has_answered = True
         # A faulty server could still have a client's request ordered, after the export for which this one is paused.
         for client, reply in () if self.pause.is_drained else output.replies:
-            links.reply(client, reply, self.core.sequence_of)
+            links.reply_with_sequence(client, reply, self.core.sequence_of)
         links.flush()
 
     def _run_domains(self, output: Output) -> None:

@@ -55,7 +55,7 @@ async def open_endpoints(
     lifecycle: Lifecycle,
     stack: contextlib.AsyncExitStack,
     audit: AuditLog,
-    reloader: Reloader,
+    reloader: Reloader | None = None,
     archive: UpdateArchive | None = None,
 ) -> None:
     """Open the endpoints of `server` and start its periodic jobs and the check of its clock.
@@ -63,6 +63,7 @@ async def open_endpoints(
     `stack` closes the endpoints.
     """
     server_id = server.core.settings.server
+    reloader = reloader or Reloader(config, MemberId.server(server_id), server.events.record)
 
     def leave() -> None:
         leave_on_request(server, lifecycle, reloader.config.timeouts)

@@ -1,5 +1,6 @@
 """The parts of the status that members of all kinds share: links, disks, log latency, alarms and usage."""
 
+import importlib
 import os
 import resource
 from collections.abc import Callable, Iterator, Mapping
@@ -14,6 +15,13 @@ from replica_manager.records.events.file import alarm_ages_s
 from replica_manager.system.histogram import DurationHistogram
 
 IsUp = Callable[[MemberId], bool]
+
+
+def __getattr__(name: str) -> Any:
+    """Provide `BackupMark`, which release 0.2.0 had here. A witness must not load the archive with it."""
+    if name != "BackupMark":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return importlib.import_module("replica_manager.server.control.backup_mark").BackupMark
 
 
 def usage_report() -> dict[str, Any]:

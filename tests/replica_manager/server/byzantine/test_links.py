@@ -274,7 +274,7 @@ async def test_replies_to_a_client_that_does_not_read_are_dropped(bench: Bench) 
 async def test_a_server_gets_no_reply_to_its_own_request(bench: Bench) -> None:
     end = await bench.join("s1")
     await until(lambda: bench.links.is_up(1))
-    bench.links.reply("s1", Reply(0, bytes(32), 0, ()), lambda _: None)
+    bench.links.reply("s1", Reply(0, bytes(32), 0, ()))
     bench.links.send("s1", Fetch(1))
     bench.flush()
     assert await end.receive() == Fetch(1)
