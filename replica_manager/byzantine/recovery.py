@@ -394,7 +394,7 @@ class Recovery:
         return elapsed_ms < max(interval_ms // count // TURN_DIVISOR, 2 * context.heartbeat_ms)
 
     def restart_schedule(self) -> None:
-        """Count the turns anew. Otherwise a changed period would look like a new turn on all servers at once."""
+        """Reset the turn count. Otherwise a changed period would look like a new turn on all servers at once."""
         self._turns = self._due_turns()
 
     def _due_turns(self) -> tuple[int, ...]:

@@ -16,7 +16,7 @@ from replica_manager.config.schema import Config
 def default_images(catalog: Catalog, config: Config | None) -> list[str]:
     """Return the images that the cell runs, or else the newest of each name.
 
-    A newer image in the catalog protects nobody until it is rolled out, so the running ones come first.
+    A newer image in the catalog has no effect until it is rolled out, so the running ones come first.
 
     Raises:
         ImageUnknown: the catalog has no image.

@@ -1,4 +1,4 @@
-"""Generated columns of MariaDB: which of them another replica computes anew, and events that lack their values.
+"""Generated columns of MariaDB: which of them another replica recomputes, and events that lack their values.
 
 MariaDB 10.11 logs all generated values, and stores the logged ones when it applies an event. MariaDB 11.8 logs them
 only for inserted rows, and always computes them again (`Connection.recomputes_generated`).
@@ -12,7 +12,7 @@ from exec_wrapper.adapters.stores.mariadb_connection import quote
 
 
 def recomputed_columns(table: Table, recomputes_stored: bool) -> List[Column]:
-    """Return the generated columns that another replica computes anew, and where another value could do harm.
+    """Return the generated columns that another replica recomputes, and where another value could do harm.
 
     It could be stored, violate a unique key or fit no partition. In any other index it can only mislead a query, so
     such a column is worth the check only if the table computes something from a `TIMESTAMP`.
