@@ -27,16 +27,24 @@ def cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
 
 
 def test_help_names_every_command_and_imports_none() -> None:
-    """`spare --help` must be fast, so it imports no large library."""
+    """`spare --help` must be fast, so it adds only small modules to the libraries that it needs."""
     program = (
-        "import sys; from replica_manager.cli.root import spare\n"
-        "try: spare.main(['--help'])\n"
-        "except SystemExit: pass\n"
-        "print(sorted({'rich', 'msgspec', 'libvirt', 'pyroute2', 'sqlalchemy', 'cryptography', 'prometheus_client',"
-        " 'asyncio'} & set(sys.modules)))"
+        "import sys, click, importlib.metadata\n"
+        "import dataclasses, difflib, json, pathlib, runpy, signal, traceback\n"
+        "needed = set(sys.modules)\n"
+        "try: runpy.run_module('replica_manager', run_name='__main__')\n"
+        "finally: print(*set(sys.modules) - needed)"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines()[-1] == "[]"
+    done = subprocess.run([sys.executable, "-c", program, "--help"], capture_output=True, text=True, check=True)
+    imported = {name for name in done.stdout.splitlines()[-1].split() if not name.startswith("click.")}
+    assert imported == {
+        *("agreement", "agreement.import_aliases"),
+        *("benchmarks", "benchmarks.commands"),
+        *(f"benchmarks.commands.{name}" for name in ("bench", "chaos", "demo", "options")),
+        *("replica_manager", "replica_manager.cli", "replica_manager.system"),
+        *(f"replica_manager.cli.{name}" for name in ("exit_codes", "options", "output", "root", "streams")),
+        *(f"replica_manager.system.{name}" for name in ("directories", "release", "signals")),
+    }
     assert all(f"  {name} " in done.stdout for name in COMMANDS)
 
 

@@ -95,21 +95,6 @@ def short_directory() -> Iterator[Path]:
         yield Path(directory)
 
 
-def test_help_costs_little() -> None:
-    """Under 1.7 times the CPU time of importing the libraries that it needs. Absolute times depend on the machine."""
-
-    def cpu_s(*arguments: str) -> float:
-        before = os.times()
-        subprocess.run([sys.executable, *arguments], check=True, capture_output=True)
-        after = os.times()
-        return after.children_user + after.children_system - before.children_user - before.children_system
-
-    pairs = [
-        (cpu_s("-m", "replica_manager", "--help"), cpu_s("-c", "import click, importlib.metadata")) for _ in range(7)
-    ]
-    assert min(help_s for help_s, _ in pairs) < 1.7 * min(libraries_s for _, libraries_s in pairs), pairs
-
-
 @pytest.mark.parametrize("words", [("events", "-f", "--server", "0"), ("status", "-w", "0.1", "-o", "json")])
 def test_ctrl_c_ends_watching_silently_with_code_0(fake_cell: FakeCell, words: tuple[str, ...]) -> None:
     fake_cell.servers[0].log.record("tick")
