@@ -15,8 +15,9 @@ from replica_manager.admin.backups.collecting import has_running_server
 from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.off_site import OffSite, Stored
 from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import Repository, scratch_directory
+from replica_manager.admin.backups.repository import Repository
 from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_directory
+from replica_manager.admin.backups.scratch import remove_abandoned, scratch_directory
 from replica_manager.admin.backups.writing import tell_servers
 from replica_manager.admin.services.loading import NoInstance, Trial
 from replica_manager.cli.exit_codes import ExitCode
@@ -53,7 +54,7 @@ def initialize(config: Config, output: str) -> int:
 @contextlib.contextmanager
 def _off_site(config: Config, rules: BackupSection, *, may_load: bool) -> Iterator[OffSite]:
     with scratch_directory() as scratch:
-        yield OffSite(config, rules, open_repository(config), Path(scratch), progress(), may_load=may_load)
+        yield OffSite(config, rules, open_repository(config), scratch, progress(), may_load=may_load)
 
 
 def back_up(config: Config, rules: BackupSection, output: str, *, if_due: bool, may_load: bool) -> int | None:
@@ -120,6 +121,7 @@ def list_backups(config: Config, rules: BackupSection, output: str, *, verify: b
     catalog = open_repository(config).catalog(accepts_other=True)
     tests: dict[Base, tuple[Trial, Trial | None]] = {}
     if verify:
+        remove_abandoned(config.backup.repository, catalog)
         with _off_site(config, rules, may_load=may_load) as off_site:
             tests = {one: (off_site.test_base(one), off_site.test_archive(catalog, one)) for one in catalog.bases}
     rows, remarks = list[dict[str, Any]](), list[str]()
@@ -167,7 +169,7 @@ def _span_text(span: dict[str, Any]) -> str:
 
 def _push(config: Config, repository: Repository, report: Callable[[str], None]) -> None:
     with scratch_directory() as scratch:
-        Archiver(config, repository, Path(scratch), report).push(may_begin=False)
+        Archiver(config, repository, scratch, report).push(may_begin=False)
 
 
 def archive_last_updates(config: Config) -> None:
@@ -238,12 +240,13 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
     """Give a temporary state file with everything in the repository before `until`."""
     repository, report, target = open_repository(config), progress(), until or Target()
     catalog = _current_catalog(config, repository, report)
+    remove_abandoned(config.backup.repository, catalog)
     plan = catalog.plan(timeline := catalog.choose_timeline(target, timeline_text), target)
     if images:
         config = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(images.absolute())))
     with scratch_directory() as scratch:
         try:
-            found = replay(config, repository, plan, Path(scratch), report, image=config.server[0].image)
+            found = replay(config, repository, plan, scratch, report, image=config.server[0].image)
         except NoInstance as error:
             hint = f"run this as root, with the cell's image; --until {plan.base.point} restores the backup alone"
             raise NoInstance(f"the updates cannot be applied, because {error}", hint) from error

@@ -43,7 +43,7 @@ def subject_of(path: str) -> str:
     """Return the name under which a file is counted. Names that change during a run are not part of it."""
     if path.endswith(".console"):
         return f"{os.path.dirname(path)}/*.console"
-    if fnmatchcase(path, "/var/tmp/spare-backup-*/volume/*"):
+    if fnmatchcase(path, "/var/tmp/*spare-backup-*/volume/*"):  # also below a unit's private /var/tmp
         return "/var/tmp/*/volume"
     found = _GROUPS.match(path)
     return found[0] if found else "/".join(os.path.dirname(path).split("/")[:4])

@@ -44,7 +44,9 @@ def test_files_with_ever_new_names_are_counted_together() -> None:
 
 def test_of_the_archivers_files_only_the_volume_has_a_limit() -> None:
     assert subject_of("/var/tmp/spare-backup-x/volume/1-2.updates") in growth.LIMITS
-    assert subject_of("/var/tmp/spare-backup-x/spare-backup-y/state") == "/var/tmp"
+    private = "/var/tmp/systemd-private-1-spare-archive@shop.service-x/tmp"
+    assert subject_of(f"{private}/spare-backup-x/volume/1-2.updates") in growth.LIMITS
+    assert subject_of("/var/tmp/spare-backup-x/tmpy/backup/backup.state") == "/var/tmp"
 
 
 def test_leaks_of_a_real_process_are_found(tmp_path: Path) -> None:

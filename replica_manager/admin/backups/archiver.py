@@ -19,6 +19,7 @@ from replica_manager.admin.backups.catalog import Volume, timeline_name
 from replica_manager.admin.backups.collecting import Survey, next_segment, survey, tell
 from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.repository import Repository, segment_name
+from replica_manager.admin.backups.scratch import Content
 from replica_manager.config.schema import Config
 from replica_manager.records.archive.segment import Segment, encode_segment
 from replica_manager.records.processes import Reporter
@@ -145,6 +146,8 @@ class Archiver:
         return Volume(timeline, after, after, 0)
 
     def _add(self, volume: Volume, segment: Segment) -> Volume:
+        if segment.records:
+            self._repository.note(self._directory.parent, Content(volume.timeline, segment.through))
         self._sizes.append((self._directory / segment_name(segment)).write_bytes(encode_segment(segment)))
         last_us = max([volume.last_us, *(one.time_us for one in segment.records)])
         return replace(volume, through=segment.through, last_us=last_us)

@@ -14,7 +14,8 @@ from replica_manager.admin.backups.catalog import Base, Catalog, Plan
 from replica_manager.admin.backups.collecting import survey
 from replica_manager.admin.backups.directory import BackupError, is_due
 from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import STATE_FILE, Repository, scratch_directory
+from replica_manager.admin.backups.repository import STATE_FILE, Repository
+from replica_manager.admin.backups.scratch import Content, remove_abandoned, subdirectory
 from replica_manager.admin.backups.writing import RETRY_DELAYS_S, export_with_retries, tell_servers
 from replica_manager.admin.cell_view import look_at_servers, servers_here
 from replica_manager.admin.services.errors import InstanceFailed
@@ -84,6 +85,7 @@ class OffSite:
         """Store a backup, read it back and test it. Delete what has expired only if no test has failed."""
         timeline = self._timeline()
         catalog = self._repository.catalog()
+        remove_abandoned(self._repository.restic.location, catalog)
         if only_if_due and not self.is_due(catalog, timeline):
             return None
         base, trial = self._store(timeline, max((one.number for one in catalog.bases), default=0) + 1)
@@ -94,6 +96,11 @@ class OffSite:
         if stored.has_failed:
             return stored
         tell_servers(self._config, "note_backup", *["note_restore_test"] * (trial.result == "verified"))
+        for directory in remove_abandoned(self._repository.restic.location, catalog):
+            self._report(
+                f"warning: an interrupted command has left {directory}, which may have writes that the repository "
+                "lacks; delete it if you do not need them"
+            )
         expired = list(catalog.expired(self._rules))
         deleted = tuple(one for one in expired if isinstance(one, Base))
         try:
@@ -114,13 +121,16 @@ class OffSite:
             return timeline
 
     def _store(self, timeline: int, number: int) -> tuple[Base, Trial]:
-        with scratch_directory(self._scratch) as directory:
-            path, taken_s = Path(directory, STATE_FILE), int(time.time())
+        with subdirectory(self._scratch) as directory:
+            path, taken_s = directory / "backup" / STATE_FILE, int(time.time())
+            path.parent.mkdir()
+            self._repository.note(directory, Content(timeline, 0, number))
             export_with_retries(self._config, path, self._report, RETRY_DELAYS_S)
             if timeline and survey(self._config).timeline != timeline:
                 raise BackupError("the cell has begun a new timeline during the backup", "run the command again")
             with OpenStateFile(path) as file:
                 head, digest = read_summary(file, file.name)
+            self._repository.note(directory, Content(timeline, head.point - 1, number))
             # The result goes into a tag, so the file is loaded first. What is read back must then have its digest.
             trial = try_loading(self._config, path, self._report, may_load=self._may_load)
             base = Base(
@@ -147,9 +157,10 @@ class OffSite:
 
     def test_base(self, base: Base) -> Trial:
         """Read a backup from the repository, and load it."""
-        with scratch_directory(self._scratch) as directory:
+        with subdirectory(self._scratch) as directory:
+            self._repository.note(directory, Content(base.timeline, base.point - 1, base.number))
             try:
-                self._repository.fetch_base(base, path := Path(directory, f"backup-{base.number}.state"))
+                self._repository.fetch_base(base, path := directory / f"backup-{base.number}.state")
             except (ArchiveError, BackupError) as error:
                 return Trial("failed", str(error))
             return try_loading(self._config, path, self._report, may_load=self._may_load)
@@ -172,9 +183,8 @@ class OffSite:
         return Trial("untried", reason)
 
     def _compare(self, plan: Plan, base: Base) -> Trial:
-        with scratch_directory(self._scratch) as directory:
-            place, report = Path(directory), self._report
-            found = replay(self._config, self._repository, plan, place, report, state_format=base.state_format)
+        with subdirectory(self._scratch) as place:
+            found = replay(self._config, self._repository, plan, place, self._report, state_format=base.state_format)
         if found.digest == base.digest:
             return Trial("verified")
         if not found.change_count and plan.base.state_format != base.state_format:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from exec_wrapper.protocol.wire import SEED_BYTES
 from replica_manager.admin.backups.catalog import Plan
 from replica_manager.admin.backups.repository import Repository
+from replica_manager.admin.backups.scratch import Content
 from replica_manager.admin.services.loading import fresh_instance, require_loads
 from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.config.schema import Config
@@ -75,6 +76,7 @@ def replay(
     """
     report(f"reading backup {plan.base.number} from the repository")
     base = scratch / f"{repository.cell}-before-{plan.base.point}.state"
+    repository.note(scratch, Content(plan.base.timeline, plan.point - 1, plan.base.number))
     repository.fetch_base(plan.base, base)
     changes = _Changes(repository, plan)
     if (first := next(rest := iter(changes), None)) is None:

@@ -10,18 +10,14 @@ from msgspec.structs import replace
 
 from replica_manager.admin.backups.catalog import Base, Catalog, Volume, read_catalog, tags_of
 from replica_manager.admin.backups.restic import Restic
+from replica_manager.admin.backups.scratch import Content, note_content
 from replica_manager.records.archive.segment import ArchiveError, Record, Segment, decode_segment
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.system import scratch
 
 STATE_FILE = "backup.state"
-SCRATCH = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 ContentT = TypeVar("ContentT", Base, Volume)
-
-
-def scratch_directory(parent: Path | str = SCRATCH) -> "tempfile.TemporaryDirectory[str]":
-    """Return a private directory for the service's data."""
-    return tempfile.TemporaryDirectory(prefix="spare-backup-", dir=parent, ignore_cleanup_errors=True)
 
 
 def segment_name(segment: Segment) -> str:
@@ -43,6 +39,10 @@ class Repository:
         """Store `directory`, which has `content`. If that names a snapshot, the directory has grown from it."""
         tags = tags_of(self.cell, content)
         return replace(content, snapshot=self.restic.store(directory, self.cell, tags, content.snapshot))
+
+    def note(self, directory: Path, content: Content) -> None:
+        """Record which of this cell's data a scratch directory is about to get."""
+        note_content(directory, self.restic.location, self.cell, content)
 
     def fetch_base(self, base: Base, path: Path) -> None:
         """Write the state file of a base to `path`, and check all of it."""
@@ -70,7 +70,7 @@ class Repository:
 
     def _segments(self, volume: Volume) -> Iterator[Segment]:
         name = f"the snapshot {volume.snapshot[:8]}"
-        with tempfile.TemporaryFile(dir=SCRATCH) as file:
+        with tempfile.TemporaryFile(dir=scratch.PARENT) as file:
             self.restic.fetch(volume.snapshot, "/", file)
             file.seek(0)
             try:

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from replica_manager.admin.backups.directory import BackupError
 from replica_manager.config.schema import Config
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.scratch import locks_around
 
 KEYS_DIRECTORY = "backup-keys"
 PASSWORD, ENVIRONMENT, SSH_KEY, KNOWN_HOSTS = KEY_FILES = ("password", "environment", "ssh-key", "known-hosts")
@@ -94,6 +95,7 @@ class Restic:
             environment["SPARE_SSH"] = shlex.join(self._ssh(location))
             command += ["-o", "sftp.command=sh -fc 'IFS=; eval exec $SPARE_SSH'"]
         streams: Any = {"stdin": subprocess.DEVNULL, "stdout": output or subprocess.PIPE, "stderr": subprocess.PIPE}
+        streams["pass_fds"] = locks_around(directory) if directory else ()  # restic goes on if this process is killed
         for delay_s in (*LOCK_DELAYS_S, None):
             done = subprocess.run([*command, *words], env=environment, cwd=directory, check=False, **streams)
             if not done.returncode:

@@ -16,7 +16,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -29,9 +28,9 @@ from replica_manager.admin.services.wrapper_client import FRAME_BYTES_MAX, PART_
 from replica_manager.hypervisor.lxc.container_disk import UPPER, WORK, create_container_disk
 from replica_manager.hypervisor.process_tree import read_children, signal_all
 from replica_manager.hypervisor.sandbox import GUEST_ENVIRONMENT, INIT, listen_on, sandbox_command
+from replica_manager.system.scratch import disposable_directory
 
 TIMEOUT_S: Final = 300.0
-_SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 _ENDS_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL", "--")
 _CONSOLE_LINES: Final = 12
 _WRAPPER_FRAME: Final = re.compile(r'^  File "[^"]*/exec_wrapper/.*\n(?:    .*\n)*', re.MULTILINE)
@@ -65,7 +64,8 @@ class Instance:
         base = sandbox_root(catalog, image)
         self._binds = dict(binds or {})
         self.environment = {"SPARE_IMAGE": image.image_id, **(environment or {})}
-        self._directory = Path(tempfile.mkdtemp(prefix="spare-instance-", dir=_SCRATCH))
+        self._files = contextlib.ExitStack()
+        self._directory = self._files.enter_context(disposable_directory("spare-instance-"))
         self._disk = self._directory / "disk"
         self._console = self._directory / "console"
         self._channel = self._directory / "channel"
@@ -203,7 +203,7 @@ class Instance:
     def close(self) -> None:
         """Kill all processes and delete the overlay."""
         self.kill()
-        shutil.rmtree(self._directory, ignore_errors=True)
+        self._files.close()
 
     def _sandboxed(self, command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
         shutil.rmtree(self._disk / WORK / "work", ignore_errors=True)

@@ -8,7 +8,6 @@ import contextlib
 import os
 import socket
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
@@ -30,11 +29,11 @@ from replica_manager.protocol.state_digest import StateOrderError, StateReader
 from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import IMPORT_POINT, StateFile
+from replica_manager.system.scratch import disposable_directory
 
 START_TIMEOUT_S: Final = 600.0
 """The limit for each answer of the instance, to which the time for the state's size is added."""
 LOAD_BYTES_PER_S_MIN: Final = 100_000
-_SCRATCH: Final = "/var/tmp"  # noqa: S108 - for mkdtemp; /tmp may be in memory, and a state may be large
 _GENERATION_MIN: Final = 10**12
 """A command may derive a path from `{domain}`, so the instance has a generation that no domain of a cell reaches."""
 
@@ -170,7 +169,7 @@ def _fresh_command(config: Config, state: StateFile, name: str) -> Iterator[Wrap
 
     command = config.service.command
     program = program_image(config, name) if name else None
-    with tempfile.TemporaryDirectory(prefix="spare-instance-", dir=_SCRATCH) as scratch, asyncio.Runner() as runner:
+    with disposable_directory("spare-instance-") as scratch, asyncio.Runner() as runner:
         spec = DomainSpec(
             domain_id=domain_id(0, _GENERATION_MIN + os.getpid()),
             image="" if program is None else program.image_id,
@@ -178,7 +177,7 @@ def _fresh_command(config: Config, state: StateFile, name: str) -> Iterator[Wrap
             disk_path=Path(scratch, "disk"),
             console_path=Path(scratch, "console"),
             command=tuple(with_program(command, program)),
-            environment=wrapper_environment(command, Path(scratch)),
+            environment=wrapper_environment(command, scratch),
         )
         hypervisor = SubprocessHypervisor(isolation="none", start_timeout_s=START_TIMEOUT_S)
         try:
