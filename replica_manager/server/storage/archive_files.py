@@ -115,6 +115,10 @@ class ArchiveFiles:
         """Delete the files that cover nothing above `sequence`. Raises `OSError` if one cannot be deleted."""
         while self._files and self._files[0].through <= sequence:
             self._delete_oldest()
+        if self._files and self._files[-1].after < sequence:
+            # Under steady writes, the newest file is always ahead of the upload. If it stayed open, every later upload
+            # would decode its uploaded records again.
+            self._is_open = False
 
     def _delete_oldest(self) -> None:
         (self._directory / self._files[0].name).unlink(missing_ok=True)
