@@ -95,6 +95,20 @@ def floors(samples: Sequence[Sample], key: str) -> tuple[int, int]:
     return min(values[-2 * third : -third]), min(values[-third:])
 
 
+def floor_table(samples: Mapping[str, Sequence[Sample]], rows_max: int = 12) -> Iterator[str]:
+    """Yield lines with the largest series of memory and bytes on all hosts: the lowest MiB in each sixth of a run."""
+    for measure in ("memory", "bytes"):
+        rows = []
+        for host, own in samples.items():
+            sixths = [part for n in range(6) if (part := own[len(own) * n // 6 : len(own) * (n + 1) // 6])]
+            for key in {key for sample in own for key in sample if key.startswith(measure)}:
+                lowest = [min(sample.get(key, 0) for sample in part) for part in sixths]
+                if measure == "memory" or len(set(lowest)) > 1:  # most directories never change
+                    rows.append((lowest, f"{host}: {key}"))
+        for lowest, name in sorted(rows, key=lambda row: row[0][-1], reverse=True)[:rows_max]:
+            yield "".join(f"{value / MIB:8.1f}" for value in lowest) + f"  {name}"
+
+
 def find_growth(samples: Sequence[Sample], operations: int) -> Iterator[str]:
     """Describe each series that exceeds its bound. `operations` counts the recoveries, backups and renewals."""
     for key in sorted({key for sample in samples for key in sample}):

@@ -63,6 +63,14 @@ def test_leaks_of_a_real_process_are_found(tmp_path: Path) -> None:
     assert {line.partition(" has ")[0] for line in find_growth(samples, 0)} == expected
 
 
+def test_the_table_shows_the_floors_of_the_largest_series() -> None:
+    own = [{"memory a": MIB * n, "memory b": 1, "bytes /same": 9 * MIB, "bytes /c": MIB * (n // 6)} for n in range(12)]
+    assert [" ".join(line.split()) for line in growth.floor_table({"alpha": own, "beta": []}, rows_max=1)] == [
+        "0.0 2.0 4.0 6.0 8.0 10.0 alpha: memory a",
+        "0.0 0.0 0.0 1.0 1.0 1.0 alpha: bytes /c",
+    ]
+
+
 def test_the_manual_states_every_bound() -> None:
     page = (Path(__file__).parents[2] / "docs/reference/growth.md").read_text()
     checked = page.partition("## How this is tested")[2]

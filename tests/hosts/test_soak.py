@@ -1,11 +1,13 @@
 """A site runs under load with frequent recoveries, backups and renewals, and nothing grows beyond its bound.
 
-It lasts an hour, or `SPARE_TEST_SOAK_S` seconds. `pytest -s` prints the figures; the samples stay in `tmp_path`.
+It lasts an hour, or `SPARE_TEST_SOAK_S` seconds. `pytest -s` prints the figures; each sample is appended to
+`samples.jsonl` in `tmp_path`.
 """
 
 import json
 import os
 import shutil
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -28,6 +30,8 @@ DURATION_S = float(os.environ.get("SPARE_TEST_SOAK_S", "3600"))
 RECOVERY_S, BACKUP_S, ARCHIVE_S, RENEWAL_S, KEEP_LAST = 30, 60, 10, 120, 2
 SAMPLE_S = min(15.0, DURATION_S / 36)
 UNITS = "spare-server@* spare-witness@* spare-gateway@* spare-haproxy@* spare-keepalived@* spare-archive@* spare-logs@*"
+SUBJECTS = ("spare-server@0.service:domains", "spare-haproxy@shop.service:haproxy")
+"""Processes that the samples of the first host must see."""
 
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(DURATION_S + 3600)]
 
@@ -46,13 +50,17 @@ def accelerate(site: Site, vault: Guest) -> None:
     site.run("backup", "--init")
 
 
-def repeat(work: Callable[[], object], interval_s: float, end_s: float) -> int:
-    """Run `work` at this interval until `end_s`, and return how often."""
+def repeat(work: Callable[[], object], interval_s: float, end_s: float, has_failed: threading.Event) -> int:
+    """Run `work` at this interval until `end_s`, and return how often. A failure also ends the other loops."""
     count = 0
-    while (began_s := time.monotonic()) < end_s:
-        work()
-        count += 1
-        time.sleep(max(0.0, min(began_s + interval_s, end_s) - time.monotonic()))
+    try:
+        while (began_s := time.monotonic()) < end_s and not has_failed.is_set():
+            work()
+            count += 1
+            has_failed.wait(max(0.0, min(began_s + interval_s, end_s) - time.monotonic()))
+    except BaseException:
+        has_failed.set()
+        raise
     return count
 
 
@@ -67,35 +75,40 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, package: Path, 
     def sample() -> None:
         for name, host in bed.guests.items():
             samples[name].append(json.loads(host.run(f"python3 -I {program}")))
-        (tmp_path / "samples.json").write_text(json.dumps(samples))
+        with (tmp_path / "samples.jsonl").open("a") as file:
+            print(json.dumps({name: own[-1] for name, own in samples.items()}), file=file)
 
     def renew() -> None:
         assert "server-0, server-1, witness-0" in alpha.run("spare keys renew --always --require-all")
         certificate(site, "renew")
+        load.requests()  # a failed request ends the run now
 
     def starts() -> list[list[str]]:
         """A restart would hide a leak."""
         return [sorted(one.split()) for one in site.show(f"set -f; systemctl show --value -p InvocationID {UNITS}")]
 
     def backups() -> list[int]:
-        return [row["number"] for row in json.loads(site.run("backup", "--list", "-o", "json"))["backups"]]
+        output = site.run("backup", "--list", "-o", "json")  # a slow command also reports progress
+        return [row["number"] for row in json.JSONDecoder().raw_decode(output, output.index("{"))[0]["backups"]]
 
-    load = load_on(front, OVERWRITING.decode())
+    load, has_failed = load_on(front, OVERWRITING.decode()), threading.Event()
     with load.running(), ThreadPoolExecutor() as pool:
         wait_for("the first backup", lambda: front.status()["backup"]["backup_age_s"] is not None)
         started, orders, end_s = starts(), pebble.orders, time.monotonic() + DURATION_S
-        renewing = pool.submit(repeat, renew, RENEWAL_S, end_s)
-        repeat(sample, SAMPLE_S, end_s)
-        done = Counter(renewals=renewing.result())
+        sample()
+        assert {f"memory {subject}" for subject in SUBJECTS} <= samples[alpha.name][0].keys()
+        renewing = pool.submit(repeat, renew, RENEWAL_S, end_s, has_failed)
+        try:
+            repeat(sample, SAMPLE_S, end_s, has_failed)
+            done = Counter(renewals=renewing.result())
+        finally:
+            print(f"the lowest values in each sixth of the run, in MiB, from {tmp_path / 'samples.jsonl'}:")
+            print(*growth.floor_table(samples), sep="\n", flush=True)
         load.require_progress()
     kept, status = backups(), front.status()
     events = json.loads(alpha.run("spare events --kind recovery_complete -n 1 -o json"))["events"]
     done.update(backups=max(kept), recoveries=events[-1]["data"]["number"])
     print(f"in {DURATION_S:.0f} s: {len(load.requests())} requests, none failed; {dict(done)}")
-    for name, own in samples.items():
-        for key in sorted(key for key in own[-1] if "spare" in key or "/srv" in key):
-            before, after = growth.floors(own, key)
-            print(f"{name}: {key}: {before} -> {after}\n" * (before != after), end="")
     found = [f"{name}: {line}" for name, own in samples.items() for line in growth.find_growth(own, done.total())]
     assert (found, starts()) == ([], started)
 
@@ -105,5 +118,5 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, package: Path, 
     assert len(kept) <= KEEP_LAST + 1
     assert status["backup"]["archive_age_s"] < 2 * BACKUP_S
     assert pebble.orders - orders >= 2 * done["renewals"] > 0
-    for subject in ("spare-server@0.service:domains", "spare-haproxy@shop.service:haproxy"):
+    for subject in SUBJECTS:
         assert min(growth.floors(samples[alpha.name], f"memory {subject}")) > 0
