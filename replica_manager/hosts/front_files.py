@@ -24,6 +24,8 @@ LOOPBACK = "127.0.0.1"
 HEALTH_PATH = "/.well-known/spare-health"
 PEER_KEY = "front-peers.pem"
 """The key and certificate that all front hosts share, and accept from each other."""
+KEEPALIVED_USER = "spare-keepalived"
+"""The user of `spare-keepalived@.service`. keepalived would drop any check that it had to run as another user."""
 _CLAIMS = r"^(forwarded|x[-_]forwarded([-_].*)?|x[-_]real[-_]ip|(x[-_]|true[-_])?client[-_]ip)$"
 """The headers that `intake.forwarding` believes, or removes, as a description of the client."""
 _STAMP = "<stamp>"
@@ -228,8 +230,9 @@ def keepalived_file(config: Config, own: Place, peers: Sequence[str]) -> str:
     # A packet that a router has forwarded has a lower TTL, so no sender outside the network can claim the address.
     others = "".join(f"\n        {peer} min_ttl 255" for peer in peers)
     text = f"""
-# The scripts run as the unit's own user. `enable_script_security` would need the privilege to change users.
 global_defs {{
+    enable_script_security
+    script_user {KEEPALIVED_USER}
     vrrp_version 3
     vrrp_startup_delay 2
     vrrp_garp_master_refresh 60

@@ -98,6 +98,15 @@ def test_a_trusted_proxy_cannot_add_lines_to_the_file_of_haproxy(tmp_path: Path)
     assert ["the zone" in one.message for one in examine(file)[1].findings if one.severity == "error"] == [True]
 
 
+def test_keepalived_runs_its_checks_as_the_user_of_its_unit(tmp_path: Path) -> None:
+    config = load(init(tmp_path, "--hosts", "a,b,c", *FRONT))
+    text = front_files.keepalived_file(config, Place("192.0.2.10", "eth0"), ["192.0.2.11"])
+    packaging, user = Path(__file__).parents[3] / "packaging", front_files.KEEPALIVED_USER
+    assert f"enable_script_security\n    script_user {user}\n" in text
+    assert f"\nUser={user}\n" in (packaging / "systemd/spare-keepalived@.service").read_text()
+    assert f"nologin {user}\n" in (packaging / "debian/postinst").read_text()
+
+
 class Desk:
     """A workstation whose hosts only record what they are told."""
 
