@@ -77,7 +77,7 @@ def run_gateway_tasks(
 
     Return whether that took a step, and the host's last answer.
     """
-    values = {"gateway": {key: _literal(value) for key, value in layout.items()}, "gateway_files": files}
+    values = {"gateway": dict(layout), "gateway_files": files}
     progress = _play("gateway.yml", {"gateway": (host.name, host)}, values, request, options, report)
     return progress.has_lines, progress.answer
 
@@ -86,7 +86,7 @@ def run_certificate_tasks(
     host: Host, layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
 ) -> tuple[bool, object]:
     """Act on the site's certificate on `host` as `layout` says; returns and raises as `run_gateway_tasks`."""
-    values = {"certificate": {key: _literal(value) for key, value in layout.items()}, "certificate_files": files}
+    values = {"certificate": dict(layout), "certificate_files": files}
     progress = _play("certificate.yml", {"front": (host.name, host)}, values, request, options, report)
     return progress.has_lines, progress.answer
 
@@ -104,7 +104,7 @@ def run_archiver_tasks(
     hosts: list[Host], layout: Mapping[str, Any], files: str, request: Request, options: Options, report: Report
 ) -> bool:
     """Bring the archivers to the state in `layout`. Return whether that took a step; raises as `run_role`."""
-    values = {"archiver": {key: _literal(value) for key, value in layout.items()}, "archiver_files": files}
+    values = {"archiver": dict(layout), "archiver_files": files}
     targets = {f"server-{number}": (host.name, host) for number, host in enumerate(hosts)}
     return _play("archiver.yml", targets, values, request, options, report).has_lines
 
@@ -172,7 +172,7 @@ def _arguments(
 
 def _literal(value: Any) -> Any:
     """Keep Ansible from evaluating templates in a path or in the cell file."""
-    if isinstance(value, dict) and "__ansible_unsafe" not in value:
+    if isinstance(value, dict):
         return {key: _literal(one) for key, one in value.items()}
     if isinstance(value, list):
         return [*map(_literal, value)]

@@ -1,25 +1,16 @@
 """What a deployment does to the secrets of the repository on a host. The host is a directory."""
 
-import importlib.util
-import sys
 from base64 import b64encode
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from replica_manager.hosts.playbook import ANSIBLE
+from tests.replica_manager.hosts.role_modules import load_module
 
 
-def test_secrets_that_do_not_open_the_repository_leave_the_former_ones(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(sys.modules, "ansible.module_utils.basic", Mock())
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    spec = importlib.util.spec_from_file_location("module", ANSIBLE / "roles/spare/library/spare_archiver.py")
-    module: Any = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+def test_secrets_that_do_not_open_the_repository_leave_the_former_ones(tmp_path: Path) -> None:
+    module = load_module("spare_archiver")
     module.run, module.os = Mock(), Mock(wraps=module.os, sync=Mock(), umask=Mock())
 
     def deploy(digest: str, **secrets: bytes) -> None:

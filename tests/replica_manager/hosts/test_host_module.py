@@ -1,13 +1,10 @@
 """The role's module restarts a member without harm to the cell."""
 
-import importlib.util
 import signal
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -15,21 +12,16 @@ from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.hosts.facts import Request
 from replica_manager.hosts.layout import layout_of
-from replica_manager.hosts.playbook import ANSIBLE
 from replica_manager.protocol.reasons import BOOT_FAILED
 from tests.operations.conftest import make_cell as make_cell
 from tests.operations.live_cell import LiveCell
 from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
+from tests.replica_manager.hosts.role_modules import load_module
 
 
 @pytest.fixture
-def module(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.setitem(sys.modules, "ansible.module_utils.basic", Mock())
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    spec = importlib.util.spec_from_file_location("spare_host", ANSIBLE / "roles/spare/library/spare_host.py")
-    found = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(found)
-    return found
+def module() -> ModuleType:
+    return load_module("spare_host")
 
 
 def test_no_member_restarts_during_a_drill(module: ModuleType) -> None:

@@ -1,5 +1,6 @@
-"""What a host answers to a task never becomes a variable of the role."""
+"""The role in Ansible itself: its modules run, and what a host answers never becomes a variable."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -49,3 +50,9 @@ def test_the_role_refuses_a_playbook_in_which_facts_are_variables(tmp_path: Path
     words = ("-i", "hosts", "--limit", "a,b,c,d", "--check", "-e", variables)
     settings = {"ANSIBLE_INJECT_FACT_VARS": "true", "PYTHONPATH": str(Path(__file__).parents[3])}
     assert "get another host's keys" in play(tmp_path, ANSIBLE / "site.yml", *words, **settings)
+
+
+def test_a_module_runs_with_the_code_that_the_role_shares(tmp_path: Path) -> None:
+    variables = json.dumps({"spare_archiver": {"digest": "", "directory": str(tmp_path)}})
+    output = play(tmp_path, ANSIBLE / "archiver.yml", "--check", "-v", "-e", variables)
+    assert "plan: remove the archiver" in output

@@ -1,9 +1,7 @@
 """What `spare undeploy` deletes on a host, and what it refuses. The host is a directory; tests/hosts has real ones."""
 
-import importlib.util
 import json
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock, Mock
@@ -16,9 +14,9 @@ from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.keys import init
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import load
-from replica_manager.hosts.playbook import ANSIBLE
 from replica_manager.hosts.removal import removal_layouts
 from tests.replica_manager.hosts.fake_hosts import IMAGE, TEXT
+from tests.replica_manager.hosts.role_modules import load_module
 
 STATE, CLAIMS = "var/lib/spare/shop", "var/lib/spare/.claims"
 SETTINGS = {"etc/spare/cell.toml", "etc/spare/cells/shop/gateway/secret", f"{STATE}/keys/authority.key"}
@@ -39,9 +37,7 @@ class FakeHost:
         self.root, self.file = directory / "host", directory / "spare.toml"
         self.file.write_text(TEXT.replace("id = 0", 'id = 0\nstorage = ["/srv/a", "/srv/b"]', 1))
         ensure_keys(load(self.file), directory / "keys")
-        spec = importlib.util.spec_from_file_location("module", ANSIBLE / "roles/spare/library/spare_removal.py")
-        self.module: Any = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(self.module)
+        self.module = load_module("spare_removal")
         self.module.run, self.module.os = Mock(return_value=""), Mock(wraps=self.module.os, sync=Mock())
         for name in ("SYSTEMD", "PROGRAM", "MACHINE_ID", "TIMERS"):
             setattr(self.module, name, self.root / name)
@@ -68,9 +64,7 @@ class FakeHost:
 
 
 @pytest.fixture
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHost:
-    monkeypatch.setitem(sys.modules, "ansible.module_utils.basic", Mock())
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+def host(tmp_path: Path) -> FakeHost:
     return FakeHost(tmp_path)
 
 

@@ -3,7 +3,6 @@
 The archiver is judged by what its process started with, so that an interrupted deployment is completed by the next one.
 """
 
-import base64
 import contextlib
 import os
 import shutil
@@ -12,10 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-
-
-class Failure(Exception):
-    """The arguments are the cause and the next step."""
+from ansible.module_utils.spare_common import Failure, decode_files, respond, write_directory
 
 
 def run(hint: str, *command: str, **variables: str) -> str:
@@ -43,40 +39,25 @@ def inspect(layout: Any) -> dict[str, Any]:
     return {"changed": is_due, "needs_restic": needs_restic, "progress": step * is_due}
 
 
-def write_files(directory: Path, files: dict[str, bytes]) -> None:
-    """Make `directory` contain exactly these files."""
-    for name, content in files.items():
-        with (staged := directory / f".{name}.new").open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        staged.replace(directory / name)
-    for path in directory.iterdir():
-        if path.name not in files:
-            path.unlink()
-
-
 def change(layout: Any, text: str) -> dict[str, Any]:
-    """Start or remove the archiver. `text` has a word `NAME:CONTENT` for each of its files, in Base64."""
+    """Start or remove the archiver. `text` has its files."""
     directory, unit = Path(layout["directory"]), layout["unit"]
     if not layout["digest"]:
         run("", "systemctl", "disable", "--now", unit)
         shutil.rmtree(directory)
         return {"changed": True, "progress": "removed the archiver and its secrets"}
-    files = {name: base64.b64decode(content) for name, content in (word.split(":") for word in text.split())}
+    files = decode_files(text)
     files["deployed"] = f"DEPLOYED={layout['digest']}\n".encode()
-    os.umask(0o022)
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    os.umask(0o077)
     former = {path.name: path.read_bytes() for path in directory.glob("[!.]*")}
-    write_files(directory, files)
+    write_directory(directory, files)
+    os.umask(0o077)  # for restic's cache
     hint = "the cell serves, but this host cannot write backups; check `repository` in [backup] and backup-keys/"
     variables = {"SPARE_CELL_NAME": layout["cell"], "XDG_CACHE_HOME": layout["cache"]}
     try:
         run(hint, "/usr/bin/spare", "backup", "--list", **variables)
     except Failure:
         if former:  # The running archiver reads them, and they may be the last copy of the right password.
-            write_files(directory, former)
+            write_directory(directory, former)
         raise
     for action in ("enable", "restart"):
         run(f"see `journalctl -u {unit}` there", "systemctl", action, unit)
@@ -89,12 +70,7 @@ def main() -> None:
     arguments = {"layout": {"type": "dict", "required": True}, "text": {"no_log": True}}
     module = AnsibleModule(arguments, supports_check_mode=True)
     layout, text = module.params["layout"], module.params["text"] or ""
-    try:
-        module.exit_json(**(inspect(layout) if module.check_mode else change(layout, text)))
-    except Failure as failure:
-        module.fail_json(msg=failure.args[0], hint=failure.args[1])
-    except OSError as error:
-        module.fail_json(msg=str(error), hint="check the host's disks")
+    respond(module, lambda: inspect(layout) if module.check_mode else change(layout, text))
 
 
 if __name__ == "__main__":

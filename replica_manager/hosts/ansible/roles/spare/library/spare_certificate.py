@@ -3,7 +3,6 @@
 `replica_manager.hosts.certificates` supplies `layout`. The `answer` is the host's status: JSON text, or empty.
 """
 
-import base64
 import os
 import secrets
 import shutil
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.spare_common import decode_files, respond, write_directory
 
 REQUEST_FILE = "request"
 STATUS_BYTES_MAX = 1 << 16
@@ -69,7 +69,7 @@ def change(module: Any, layout: Any, files: dict[str, bytes]) -> dict[str, Any]:
     try:
         # The unit carries out each request once, and recognizes it by its random part.
         request = f"{'renew' if layout['action'] == 'renew' else 'retry'} {secrets.token_hex(8)}"
-        write(directory, {**files, REQUEST_FILE: request.encode()})
+        write_directory(directory, {**files, REQUEST_FILE: request.encode()})
         module.run_command(["systemctl", "reset-failed", unit])
         is_failed = module.run_command(["systemctl", "start", unit])[0]
         code = module.run_command(["systemctl", "show", "--value", "--property=ExecMainStatus", unit])[1].strip()
@@ -81,37 +81,16 @@ def change(module: Any, layout: Any, files: dict[str, bytes]) -> dict[str, Any]:
     return {"changed": True, "answer": found}
 
 
-def write(directory: Path, files: dict[str, bytes]) -> None:
-    """Make `directory` contain exactly these files, for root only."""
-    directory.parent.mkdir(parents=True, exist_ok=True)
-    os.umask(0o077)
-    directory.mkdir(exist_ok=True)
-    for name, content in files.items():
-        with (staged := directory / f".{name}.new").open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        staged.replace(directory / name)
-    for path in directory.iterdir():
-        if path.name not in files:
-            path.unlink()
-
-
 def main() -> None:
-    """Read the arguments from Ansible, and answer it. `text` has a word `NAME:CONTENT` for each file, in Base64."""
+    """Read the arguments from Ansible, and answer it. `text` has the files."""
     arguments = {
         "operation": {"required": True},
         "layout": {"type": "dict", "required": True},
         "text": {"no_log": True},
     }
     module = AnsibleModule(arguments, supports_check_mode=True)
-    pairs = (word.split(":") for word in (module.params["text"] or "").split())
-    files = {name: base64.b64decode(content) for name, content in pairs}
     operation = inspect if module.params["operation"] == "inspect" else change
-    try:
-        module.exit_json(**operation(module, module.params["layout"], files))
-    except OSError as error:
-        module.fail_json(msg=str(error), hint="check the host's disks")
+    respond(module, lambda: operation(module, module.params["layout"], decode_files(module.params["text"])))
 
 
 if __name__ == "__main__":

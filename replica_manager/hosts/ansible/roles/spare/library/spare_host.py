@@ -4,7 +4,6 @@ It runs before SPARE is installed, so it uses only the standard library. It deci
 from the planner. `replica_manager.hosts.facts` describes the result of `inspect`, which changes nothing.
 """
 
-import base64
 import contextlib
 import fcntl
 import hashlib
@@ -22,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.spare_common import Failure, decode_files, respond, write_directory
 
 PACKAGE = "spare-replication"
 FIRST_CELL_FILE, CELLS = Path("/etc/spare/cell.toml"), Path("/etc/spare/cells")
@@ -40,10 +40,6 @@ RESTARTS_MAX = 2
 SERVES = ("serving", "degraded")
 BOOT_FAILED = "it could not be booted: "
 BUSY = {"repair": "a repair", "recovery": "a recovery", "roll_out": "a roll-out"}
-
-
-class Failure(Exception):
-    """The arguments are the cause and the next step."""
 
 
 def run(*command: str) -> "subprocess.CompletedProcess[str]":
@@ -603,9 +599,8 @@ def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
 
 
 def change_gateway(layout: Any, text: str) -> dict[str, Any]:
-    """Carry out `gateway_steps`. `text` has a word `TEMPLATE/NAME:CONTENT` for each file, in Base64."""
-    files = {name: base64.b64decode(content) for name, content in (word.split(":") for word in (text or "").split())}
-    steps = gateway_steps(layout)
+    """Carry out `gateway_steps`. The names of the files in `text` are `TEMPLATE/NAME`."""
+    files, steps = decode_files(text), gateway_steps(layout)
     for verb, template in steps:
         (unit, directory, stamp), title = gateway_unit(layout, template), gateway_title(layout, template)
         if verb in ("stop", "remove"):
@@ -629,23 +624,6 @@ def change_gateway(layout: Any, text: str) -> dict[str, Any]:
     past = {"stop": "stopped", "remove": "removed"}
     lines = [f"{past.get(verb, f'{verb}ed')} {gateway_title(layout, template)}" for verb, template in steps]
     return {**done(", ".join(lines)), **front_place(layout)}
-
-
-def write_directory(directory: Path, files: dict[str, bytes], public: list[str]) -> None:
-    """Make `directory` contain exactly these files. Only root can read those whose names are not in `public`."""
-    directory.mkdir(mode=0o700, exist_ok=True)
-    directory.chmod(0o755 if files.keys() & public else 0o700)
-    for name, content in files.items():
-        staged, mode = directory / f".{name}.new", 0o644 if name in public else 0o600
-        with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            os.fchmod(file.fileno(), mode)
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        staged.replace(directory / name)
-    for path in entries(directory):
-        if path.name not in files:
-            path.unlink()
 
 
 def await_front(layout: Any, verb: str, template: str) -> None:
@@ -763,12 +741,7 @@ def main() -> None:
     module = AnsibleModule(arguments, supports_check_mode=True)
     if module.check_mode and not module.params["operation"].startswith("inspect"):
         module.exit_json(skipped=True)
-    try:
-        module.exit_json(**perform(**module.params))
-    except Failure as failure:
-        module.fail_json(msg=failure.args[0], hint=failure.args[1])
-    except OSError as error:
-        module.fail_json(msg=str(error), hint="check the host's disks")
+    respond(module, lambda: perform(**module.params))
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.spare_common import Failure
 
 SYSTEMD, PROGRAM, MACHINE_ID = Path("/etc/systemd/system"), Path("/usr/lib/spare"), Path("/etc/machine-id")
 TIMERS = Path("/var/lib/systemd/timers")
@@ -28,10 +29,6 @@ DATA_KEYS = ("storage", "image_dir", "record", "state_dir")
 DISKS = r"s\d+\.g\d+(\.qcow2)?(\.(new|aside-.*|former-cell-.*))?"
 STORAGE_MARK = r"\.spare-cell-s\d+"
 _OTHER_CELL = "use the directory from which this host was deployed, or leave the host out with --without"
-
-
-class Failure(Exception):
-    """The arguments are the cause and the next step."""
 
 
 def run(*command: str) -> str:
