@@ -106,6 +106,7 @@ def check_requests(front: Front, hosts: list[Guest]) -> None:
     assert status["hosts"] == [{"host": host.address, "state": "ready"} for host in hosts]
     for host in hosts:
         assert "0" not in host.run("ps -o uid= -C keepalived; ps -o uid= -p $(pgrep -f 'cells/shop/haprox[y]')").split()
+        assert host.attempt("systemctl is-active haproxy || systemctl is-enabled haproxy").returncode
         journal = host.run("journalctl --unit spare-keepalived@shop")
         assert ("VRRP_Script(may_hold) succeeded" in journal, "SECURITY VIOLATION" in journal) == (True, False)
 

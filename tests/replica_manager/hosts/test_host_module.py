@@ -1,10 +1,12 @@
 """The role's module restarts a member without harm to the cell."""
 
+import contextlib
 import signal
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -44,6 +46,20 @@ def test_a_copied_directory_cannot_end_the_front_of_the_original(
     with pytest.raises(module.Failure, match=f"another cell named shop, with servers at {own}"):
         module.inspect_gateway(layout, [])
     module.require_own_gateway(layout | {"server_addresses": [own, "replacement:7800"]})
+
+
+@pytest.mark.parametrize("exit_code", [0, 100])
+@pytest.mark.parametrize(
+    ("version", "state", "is_disabled"), [("", "inactive", True), ("2.6", "inactive", False), ("", "active", False)]
+)
+def test_only_an_haproxy_that_the_role_installs_is_disabled(
+    module: ModuleType, version: str, state: str, is_disabled: bool, exit_code: int
+) -> None:
+    module.installed, module.unit_state = lambda _: version, lambda _: {"ActiveState": state}
+    module.run = Mock(return_value=Mock(returncode=exit_code, stdout=""))
+    with pytest.raises(module.Failure) if exit_code else contextlib.nullcontext():
+        module.apt_install(["haproxy", "curl"], may_downgrade=False)
+    assert (module.run.call_args.args == ("systemctl", "disable", "--now", "haproxy.service")) == is_disabled
 
 
 def test_a_wait_says_why_domains_cannot_boot(module: ModuleType) -> None:

@@ -257,7 +257,19 @@ def apt_install(names: list[str], *, may_downgrade: bool) -> None:
     options = ["--no-install-recommends", "--no-remove", *["--reinstall"] * any(one.startswith("/") for one in names)]
     options += ["--allow-downgrades"] * may_downgrade
     hint = "check the host's apt sources and free space; a downgrade needs --package"
-    require("the installation failed", hint, *apt, *options, "install", *names)
+    # Debian's package starts its own unit, which a front does not use. A unit that the operator has is left alone.
+    is_haproxy_new = "haproxy" in names and not installed("haproxy") and not is_in_use("haproxy.service")
+    try:
+        require("the installation failed", hint, *apt, *options, "install", *names)
+    finally:  # after a partial installation, the next deployment would take the unit for the operator's
+        if is_haproxy_new:
+            run("systemctl", "disable", "--now", "haproxy.service")
+
+
+def is_in_use(unit: str) -> bool:
+    """Return whether a unit runs, or starts with the host."""
+    state = unit_state(unit)
+    return state["ActiveState"] not in ("inactive", "failed") or state.get("UnitFileState") == "enabled"
 
 
 def is_older(version: str, other: str) -> bool:
