@@ -272,6 +272,7 @@ class _Migration:
         self._commands = commands or self._mover.default_commands()
         self._mover.require_commands(self._commands)
         _require_gateway(config)
+        _require_approved(config, self.image)
         stem = (keep_in or config.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         self.old, self.new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
 
@@ -291,6 +292,18 @@ class _Migration:
         digest = self._mover.migrate(self.old, self._commands, _target(self._config, self.new))
         read_import(self._config, self.new, digest, self._report)
         return digest
+
+
+def _require_approved(config: "Config", image: str) -> None:
+    """Refuse unless the servers will boot `image`. Without its approval, its name selects an older image."""
+    from images.errors import ImageNotApproved
+    from replica_manager.hypervisor.boot_image import image_name
+
+    for server in config.server if config.approval.public_key else ():
+        booted = image_name(config, server.id, server.image)
+        if booted != image and server.image == image.rpartition("-")[0]:
+            message = f"The state would be migrated for {image}, but server {server.id} would boot {booted}."
+            raise ImageNotApproved(message, f"Run `spare image approve {image}`.")
 
 
 def _show_way_back(config: "Config", image: str, command: str, state: Path) -> None:
@@ -329,7 +342,8 @@ def _upgrade_on_hosts(
             files = str(migration.old), str(migration.new)
             return service_upgrade.Upgrade(pause_id, migration.image, migration.former_image, *files, migration.run())
 
-        deploy(config, options, report)  # whatever is slow or may be refused comes before the pause
+        # Whatever is slow or may be refused comes before the pause.
+        deploy(config, options, report, prepares_upgrade=True)
         found = service_upgrade.begin(config, migrate, report)
     _show_way_back(config, found.former_image, "spare restore --fresh", Path(found.before))
     try:

@@ -37,6 +37,7 @@ def deploy(
     discard_state: bool = False,
     dry_run: bool = False,
     pause_id: str = "",
+    prepares_upgrade: bool = False,
 ) -> bool:
     """Make the hosts run the cell in `config`, and wait until it serves. Return whether there was anything to do.
 
@@ -48,6 +49,7 @@ def deploy(
         discard_state: set any existing state aside, and bootstrap again.
         dry_run: only report the plan.
         pause_id: refuse unless every server is paused under this id.
+        prepares_upgrade: deliver the images of the cell file, even if the running cell could do without them.
 
     Raises:
         DeployError: the deployment was refused, or a step failed.
@@ -57,7 +59,8 @@ def deploy(
     gateways = Gateways(config, _request(config, options, dry_run=dry_run), options, report)
     gateways.check()
     archiver_files(config)  # refuses before anything is changed
-    has_steps = _run(config, options, report, discard_state=discard_state, dry_run=dry_run, pause_id=pause_id, **state)
+    flags = {"discard_state": discard_state, "dry_run": dry_run, "prepares_upgrade": prepares_upgrade}
+    has_steps = _run(config, options, report, pause_id=pause_id, **flags, **state)
     has_membership = fault_model(config.cell).has_membership
     if has_membership and dry_run:
         report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")

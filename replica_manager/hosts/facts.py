@@ -40,6 +40,8 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pause_id: str = ""
     may_be_alive: bool = False
     """With `replace`: if the member still runs on its former host, only prepare the new one, instead of refusing."""
+    prepares_upgrade: bool = False
+    """Deliver the images of the cell file now, because `spare service upgrade` is about to bootstrap with them."""
 
 
 class MemberFacts(msgspec.Struct, frozen=True):

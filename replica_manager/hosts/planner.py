@@ -211,7 +211,8 @@ def _plan_server_files(survey: Survey, supplies: Supplies, plan: Plan, server: M
     wanted = next(one.image for one in survey.config.server if one.id == server.number)
     chosen, used = supplies.chosen_images.get(server.number), _images_in_use(survey, server)
     has_one = any(wanted in (image, image.rpartition("-")[0]) for image in host.images)
-    if wanted and not chosen and (plan.bootstrap or not (has_one or used)) and wanted not in plan.build:
+    will_boot = plan.bootstrap or survey.request.prepares_upgrade
+    if wanted and not chosen and (will_boot or not (has_one or used)) and wanted not in plan.build:
         plan.build.append(wanted)
     for image in dict.fromkeys([*used, *([chosen] if chosen else [])]):
         if image in host.images or supplies.images.get(image) in work.images:
@@ -222,7 +223,7 @@ def _plan_server_files(survey: Survey, supplies: Supplies, plan: Plan, server: M
         work.images.append(supplies.images[image])
     if plan.bootstrap and chosen:
         work.boot_images.append(supplies.images[chosen].target)
-    elif chosen and used and chosen not in used:
+    elif chosen and used and chosen not in used and not will_boot:
         plan.notes.append(f"{title(server)} runs {used[0]}; `spare image roll` changes it to {chosen}")
 
 

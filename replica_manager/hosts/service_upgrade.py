@@ -83,7 +83,7 @@ def begin(config: Config, migrate: Callable[[str], Upgrade], report: Report) -> 
         # Only now may a server stop answering. Until all refuse new requests, one could be executed without a reply.
         _call_servers(config, "drain_pause", "finish its open requests", "see `spare status`")
         report("requests are paused")
-        upgrade = migrate(pause_id)
+        _write(config, upgrade := migrate(pause_id))
     except BaseException:
         try:
             _call_servers(config, "end_pause", "resume", STILL_PAUSED, id=pause_id)
@@ -91,7 +91,6 @@ def begin(config: Config, migrate: Callable[[str], Upgrade], report: Report) -> 
         except DeployError as error:
             report(f"warning: {error}\n{error.hint}")
         raise
-    _write(config, upgrade)
     return upgrade
 
 

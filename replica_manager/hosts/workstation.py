@@ -122,7 +122,7 @@ def _choose_image(survey: Survey, catalog: Path, server: int, wanted: str) -> st
     except ImageUnknown:
         return ""
     except ImageNotApproved:
-        if survey.serving and not survey.request.discard_state:
+        if survey.serving and not (survey.request.discard_state or survey.request.prepares_upgrade):
             return ""  # the cell keeps the images that it has
         raise
 

@@ -107,6 +107,15 @@ def test_an_image_is_built_only_for_a_cell_that_has_none() -> None:
     assert (FakeHosts().plan(bare).build, deployed().plan(bare).build) == (["kv"], [])
 
 
+def test_an_upgrade_gets_its_images_before_it_bootstraps() -> None:
+    cell = deployed()
+    assert cell.plan(Supplies(cell.supplies().package), prepares_upgrade=True).build == ["kv"]
+    cell.image = "kv-ffffffffffff"
+    assert cell.plan(prepares_upgrade=True).notes == []
+    cell.deploy(prepares_upgrade=True)
+    assert (cell.log, [work.images for work in cell.plan(discard_state=True).hosts.values()]) == ([], [[], [], []])
+
+
 def test_a_wiped_server_joins_instead_of_bootstrapping() -> None:
     cell = deployed()
     cell.hosts["b"] = FRESH

@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -117,3 +118,13 @@ def test_a_migrated_state_is_refused_once_the_pause_has_ended(tmp_path: Path, mo
     with pytest.raises(DeployError, match="server 0 is no longer paused"):
         cell.upgrade()
     assert cell.state == cell.acknowledged
+
+
+def test_the_pause_ends_if_the_upgrade_cannot_be_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = Cell(tmp_path / "cell", monkeypatch)
+    monkeypatch.setattr(service_upgrade, "replace_file", Mock(side_effect=OSError("the disk is full")))
+    with pytest.raises(OSError, match="full"):
+        cell.upgrade()
+    count = len(cell.acknowledged)
+    cell.step()
+    assert len(cell.acknowledged) == count + 1

@@ -9,6 +9,7 @@ from images.approval_files import add_statement, read_ledger
 from images.approval_key import ApprovalKey, make_key
 from images.catalog import Catalog, Image
 from images.errors import ImageCorrupt, ImageNotApproved, ImageUnknown
+from replica_manager.cli.service_moving import _require_approved
 from replica_manager.config.loader import load
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.disks import DomainStorage
@@ -125,3 +126,15 @@ def test_a_disk_on_an_unapproved_image_is_not_booted_again(host: Host) -> None:
     host.catalog.remove(host.old)
     with pytest.raises(ImageUnknown):
         booted(specs, OLD, reuse_disk=True)
+
+
+def test_an_upgrade_is_refused_while_the_former_image_would_boot(host: Host) -> None:
+    """The former image would get the migrated state."""
+    host.specs()
+    config = load(host.directory / "spare.toml")
+    host.say("approve", host.old)
+    host.say("approve", host.new, 0)
+    with pytest.raises(ImageNotApproved, match=f"server 1 would boot {host.old.image_id}"):
+        _require_approved(config, host.new.image_id)
+    host.say("approve", host.new)
+    _require_approved(config, host.new.image_id)

@@ -12,6 +12,7 @@ from ansible.plugins.action import ActionBase
 from ansible.utils.display import Display
 
 _TEXTS = ("cell_file", "action", "member", "package", "images", "state_file", "state_digest", "cell_text", "pause_id")
+_FLAGS = ("discard_state", "may_be_alive", "prepares_upgrade")
 
 
 class ActionModule(ActionBase):  # type: ignore[misc]
@@ -28,7 +29,7 @@ class ActionModule(ActionBase):  # type: ignore[misc]
             return self._templar.template(task_vars.get(f"spare_{name}", ""))
 
         request: dict[str, Any] = {name: str(variable(name)) for name in _TEXTS}
-        request |= {name: str(variable(name)).lower() in ("true", "yes") for name in ("discard_state", "may_be_alive")}
+        request |= {name: str(variable(name)).lower() in ("true", "yes") for name in _FLAGS}
         request["timeout_s"], request["dry_run"] = int(variable("timeout_s")), task_vars["ansible_check_mode"]
         request["left_out"] = [str(name) for name in variable("left_out")]
         everyone = [(name, task_vars["hostvars"][name]) for name in task_vars["ansible_play_hosts"]]

@@ -20,6 +20,8 @@ spare_state_file: ""
 spare_state_digest: ""
 # Set the existing state aside and bootstrap again. This applies to every run: never put it in an inventory.
 spare_discard_state: false
+# Set by `spare service upgrade` before its pause: deliver the images with which it will bootstrap.
+spare_prepares_upgrade: false
 # Set by `spare service upgrade`: refuse unless every server is paused under this id.
 spare_pause_id: ""
 # Set by `spare server replace`: only prepare the new host if the member still runs on its former one.
