@@ -110,7 +110,8 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, package: Path, 
     done.update(backups=max(kept), recoveries=events[-1]["data"]["number"])
     print(f"in {DURATION_S:.0f} s: {len(load.requests())} requests, none failed; {dict(done)}")
     found = [f"{name}: {line}" for name, own in samples.items() for line in growth.find_growth(own, done.total())]
-    assert (found, starts()) == ([], started)
+    assert not found, "\n".join(found)
+    assert starts() == started
 
     # The run proves something only if the work was done, and the samples saw it.
     assert done["recoveries"] >= DURATION_S / (4 * RECOVERY_S)
