@@ -1,8 +1,8 @@
 """Frames: from messages to bytes and back, in pieces of any size, and what hostile bytes do."""
 
+import cProfile
 import itertools
 import struct
-import timeit
 from collections.abc import Callable
 
 import pytest
@@ -43,8 +43,7 @@ from tests.exec_wrapper.message_strategies import from_wrapper, to_wrapper
 FRAME_BYTES_MAX = 4096
 AnyDecoder = FrameDecoder[ToWrapper] | FrameDecoder[FromWrapper]
 BOTH_DECODERS = pytest.mark.parametrize("make_decoder", [decode_to_wrapper, decode_from_wrapper])
-CODING_US_MAX = 12.0
-"""Several times what is wanted (2 to 3 µs), because test machines are busy; a quadratic slip takes far longer."""
+CALLS_PER_FRAME_MAX = 10
 
 
 def decode_in_pieces(decoder: AnyDecoder, data: bytes, cuts: list[int]) -> tuple[list[object], str]:
@@ -222,21 +221,23 @@ def test_a_header_is_five_bytes(message: ToWrapper) -> None:
     assert HEADER_BYTES == 5
 
 
-def microseconds_per_frame(action: Callable[[], object], frames: int) -> float:
-    """Return the best time of many."""
-    return min(timeit.repeat(action, number=50, repeat=20)) / 50 / frames * 1e6
+def count_calls(action: Callable[[], object]) -> int:
+    """Return how many functions, of Python and of C, an action calls."""
+    profile = cProfile.Profile()
+    profile.runcall(action)
+    return sum(entry.callcount for entry in profile.getstats())
 
 
-def test_coding_the_frequent_frames_is_cheap() -> None:
-    """Both are done once a request and domain; see `CODING_US_MAX`."""
+def test_coding_the_frequent_frames_takes_few_calls() -> None:
+    """Both are coded once for each request and domain."""
     payload, seed = b"x" * 128, bytes(32)
     execute, executed = encode_execute(1, 2, 3, seed, payload), encode_executed(2, payload, payload)
     assert execute[4] == KIND_EXECUTE
     to_decoder, from_decoder = decode_to_wrapper(), decode_from_wrapper()
-    assert microseconds_per_frame(lambda: encode_execute(1, 2, 3, seed, payload), 1) < CODING_US_MAX
-    assert microseconds_per_frame(lambda: encode_executed(2, payload, payload), 1) < CODING_US_MAX
-    assert microseconds_per_frame(lambda: to_decoder.feed(execute * 16), 16) < CODING_US_MAX
-    assert microseconds_per_frame(lambda: from_decoder.feed(executed * 16), 16) < CODING_US_MAX
+    assert count_calls(lambda: encode_execute(1, 2, 3, seed, payload)) <= CALLS_PER_FRAME_MAX
+    assert count_calls(lambda: encode_executed(2, payload, payload)) <= CALLS_PER_FRAME_MAX
+    assert count_calls(lambda: to_decoder.feed(execute * 100)) <= 100 * CALLS_PER_FRAME_MAX
+    assert count_calls(lambda: from_decoder.feed(executed * 100)) <= 100 * CALLS_PER_FRAME_MAX
 
 
 def test_a_long_frame_in_short_reads_takes_linear_time() -> None:

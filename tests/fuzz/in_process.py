@@ -83,16 +83,20 @@ def _try(parser: Parser, mutant: bytes, index: int, outcome: Outcome) -> None:
         outcome.refused += 1
     except Exception as error:  # noqa: BLE001  # a supervisor: whatever comes out is the finding
         outcome.findings.append(Finding(index, mutant, f"{type(error).__name__}: {error}"))
-    if time.perf_counter() - started > CPU_SECONDS_MAX and (cpu_s := _cpu_seconds(parser, mutant)) > CPU_SECONDS_MAX:
+    if time.perf_counter() - started > CPU_SECONDS_MAX and (cpu_s := confirm_slow(parser.parse, mutant)):
         outcome.findings.append(Finding(index, mutant, f"{cpu_s:.2f} s of CPU"))
 
 
-def _cpu_seconds(parser: Parser, mutant: bytes) -> float:
-    """Return the CPU time of a second attempt: the first one may have waited for other processes."""
-    started = time.process_time()
+def confirm_slow(parse: Callable[[bytes], object], data: bytes) -> float:
+    """Parse again. Return the CPU time if it exceeds the limit, and otherwise 0.
+
+    The first attempt may have waited for other processes, or for a garbage collection.
+    """
+    started = time.thread_time()
     with contextlib.suppress(Exception):  # noted at the first attempt
-        parser.parse(mutant)
-    return time.process_time() - started
+        parse(data)
+    cpu_s = time.thread_time() - started
+    return cpu_s if cpu_s > CPU_SECONDS_MAX else 0.0
 
 
 def memory_bytes() -> int:

@@ -8,7 +8,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from tests.fuzz.in_process import CPU_SECONDS_MAX
+from tests.fuzz.in_process import CPU_SECONDS_MAX, confirm_slow
 
 RUN_BYTES = (1_000, 30_000)
 """Short runs first: what takes their cube is found there in a second, and never comes back from long ones."""
@@ -28,7 +28,7 @@ def find_slow(parse: Callable[[bytes], object], refusals: type[Exception], sampl
                 started = time.process_time()
                 with contextlib.suppress(refusals):
                     parse(data)
-                if (cpu_s := time.process_time() - started) > CPU_SECONDS_MAX:
+                if time.process_time() - started > CPU_SECONDS_MAX and (cpu_s := confirm_slow(parse, data)):
                     return f"{cpu_s:.2f} s of CPU for {what}"
     return ""
 

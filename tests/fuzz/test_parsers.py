@@ -156,8 +156,8 @@ def test_a_parser_with_quadratic_time_is_found() -> None:
     """Time must stay flat too."""
 
     def parse(data: bytes) -> None:
-        until = time.process_time() + (1.2 * CPU_SECONDS_MAX if len(data) > 1000 else 0)
-        while time.process_time() < until:
+        until = time.thread_time() + (1.2 * CPU_SECONDS_MAX if len(data) > 1000 else 0)
+        while time.thread_time() < until:
             pass
 
     assert "s of CPU" in planted(parse).findings[0].what

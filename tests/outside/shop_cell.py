@@ -127,17 +127,18 @@ def shop_cell(
     network: str = "loopback",
     timeout_s: int = REQUEST_TIMEOUT_S,
     sections: str = "",
+    call_timeout_s: int = CALL_TIMEOUT_S,
     **rule_keys: Any,
 ) -> Iterator[ShopCell]:
     """Run a cell with f = 1, on disks whose power can be cut.
 
-    `deadline_s` is that of an unanswered call, if `timeout_s`, the timeout of a request, has its default.
+    `deadline_s` is that of an unanswered call, if the timeouts of a request and of a call have their defaults.
     `sections` are added to the cell file.
     """
     with tempfile.TemporaryDirectory(prefix="spare-shop-", dir="/var/tmp") as name:
         place = Path(name)
         with PaymentServer(place) as payments, MailServer(place) as relay:
-            rules = payments.rules(**{"timeout_s": CALL_TIMEOUT_S, "per_minute": 100_000} | rule_keys)
+            rules = payments.rules(**{"timeout_s": call_timeout_s, "per_minute": 100_000} | rule_keys)
             site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
             _describe_domain(site, shim, timeout_s)
             (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network) + sections)

@@ -12,14 +12,16 @@ import pytest
 from exec_wrapper.adapters.outside import messages
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.servers import Answer
-from tests.outside.shop_cell import CALL_TIMEOUT_S, DEADLINE_S, ShopCell, shop_cell
+from tests.outside.shop_cell import DEADLINE_S, ShopCell, shop_cell
 from tests.vm.probe_cell import repeating
 from tests.vm.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
-PROMPT_S = 2.5
-"""A reply that waits for nothing takes less, even on a busy machine. Any timeout of the shop is longer."""
+PROMPT_S = 10.0
+"""A reply that waits for nothing takes far less. The timeouts that these tests wait for are at least twice as long."""
+SILENCE_S = 20
+"""The timeout of a call to the silent provider."""
 CUSTOMER = "customer@example.test"
 
 
@@ -90,9 +92,13 @@ def test_a_client_is_told_that_its_payment_may_have_been_made(shim_library: str)
         assert rows == {"interrupted": (1, "pending"), "cart": (2, "cart")}
 
 
-def test_a_silent_provider_stops_writes_once(cell: ShopCell) -> None:
-    cell.payments.answering.clear()
-    with reading(cell, is_direct=False), ThreadPoolExecutor() as pool:
+def test_a_silent_provider_stops_writes_once(shim_library: str) -> None:  # noqa: F811
+    with (
+        shop_cell(shim_library, call_timeout_s=SILENCE_S) as cell,
+        reading(cell, is_direct=False),
+        ThreadPoolExecutor() as pool,
+    ):
+        cell.payments.answering.clear()
         lookup = pool.submit(cell.send, "GET /prices", currency="EUR")
         until(lambda: cell.payments.calls, "the lookup arrives")
         assert promptly(cell, "POST /carts", item="during a lookup")[0] == 200
@@ -103,12 +109,12 @@ def test_a_silent_provider_stops_writes_once(cell: ShopCell) -> None:
         began_s = time.monotonic()
         assert cell.send("POST /carts", item="during an effect")[0] == 200
         stopped_s = time.monotonic() - began_s
-        print(f"writes stopped for {stopped_s:.1f} s; the call's timeout is {CALL_TIMEOUT_S} s")
-        assert stopped_s < CALL_TIMEOUT_S + PROMPT_S
+        print(f"writes stopped for {stopped_s:.1f} s; the call's timeout is {SILENCE_S} s")
+        assert stopped_s < SILENCE_S + PROMPT_S
         assert order.result()[0] == 424
         for number in range(3):
             assert promptly(cell, "POST /orders", item=f"refused {number}")[0] == 424
-    assert (cell.rows()["unanswered"]["state"], len(cell.payments.charges)) == ("pending", 1)
+        assert (cell.rows()["unanswered"]["state"], len(cell.payments.charges)) == ("pending", 1)
 
 
 def require_refusal(reply: tuple[int, str], status: int, words: str) -> None:

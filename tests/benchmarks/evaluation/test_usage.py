@@ -67,10 +67,11 @@ def test_a_child_that_comes_and_goes_is_counted_also_when_the_family_has_ended(t
 
 def test_a_member_is_counted_without_its_children() -> None:
     """A manager's children are its domains."""
+    before_s = time.process_time()
     with Meter([Component("manager 0", "manager", 0, os.getpid(), is_family=False)]) as meter:
-        subprocess.run([sys.executable, "-c", "sum(range(30_000_000))"], check=True)
+        subprocess.run([sys.executable, "-c", "import time\nwhile time.process_time() < 0.3: pass"], check=True)
     (used,) = meter.uses()
-    assert used.cpu_s < 0.2
+    assert used.cpu_s < time.process_time() - before_s + 0.1  # the meter counts whole clock ticks
 
 
 def test_a_component_that_starts_later_is_counted_from_its_beginning() -> None:

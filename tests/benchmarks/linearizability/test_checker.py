@@ -1,7 +1,6 @@
 """The checker accepts exactly the histories that some sequential execution explains."""
 
 import random
-import time
 from itertools import pairwise
 
 import pytest
@@ -242,13 +241,11 @@ def test_replies_swapped_against_real_time_are_rejected(seed: int, count: int) -
 
 @pytest.mark.parametrize("is_wrong", [False, True])
 @pytest.mark.slow
-def test_ten_thousand_operations_over_twenty_keys_take_a_few_seconds(is_wrong: bool) -> None:
+def test_ten_thousand_operations_over_twenty_keys_need_a_short_search(is_wrong: bool) -> None:
     """Ten clients per key; a wrong history must be searched to its end and may take as long."""
     history = overlapping_history(random.Random(1), 10_000, 20, 10)
     if is_wrong:
         reads = [n for n, one in enumerate(history) if one.payload[:1] == GET[:1]]
         history = with_reply(history, max(reads, key=lambda n: history[n].invoked_ns), value(b"nobody"))
-    started = time.process_time()
-    verdict = check(history, MODEL)
+    verdict = check(history, MODEL, positions_max=100_000)
     assert isinstance(verdict, NotLinearizable if is_wrong else Linearizable)
-    assert time.process_time() - started < 10

@@ -1,19 +1,20 @@
 """Framed requests to an HTTP service: a request that the HTTP listener would refuse is refused here too."""
 
-import time
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from replica_manager.intake.http_framing import HttpFramer
 from replica_manager.intake.http_payloads import HttpPayloads, is_one_request
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-from tests.fuzz.in_process import CPU_SECONDS_MAX
 from tests.replica_manager.intake.test_http_listener import GET, post
 
 REQUEST_BYTES_MAX = 1000
 MEGABYTE = 1_000_000
+PARSED_BYTES_MAX = 64 * 1024
 CHUNKED = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
 CLIENT = ClientId(b"c" * 24)
 
@@ -82,9 +83,9 @@ def test_megabytes_of_tiny_pieces_do_not_keep_the_server_from_its_votes(
 ) -> None:
     """Twelve such payloads of one client held up its event loop until the others took the server for crashed."""
     payload = begin + filler * (MEGABYTE // len(filler) - 100) + end
-    started_s = time.process_time()
-    assert not any(is_one_request(payload, MEGABYTE) for _ in range(12))
-    assert time.process_time() - started_s < CPU_SECONDS_MAX
+    with patch.object(HttpFramer, "feed", autospec=True, side_effect=HttpFramer.feed) as feed:
+        assert not is_one_request(payload, MEGABYTE)
+    assert 0 < sum(len(call.args[1]) for call in feed.call_args_list) <= PARSED_BYTES_MAX
 
 
 def test_an_oversized_payload_is_left_to_the_port() -> None:

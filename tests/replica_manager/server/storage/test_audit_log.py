@@ -3,9 +3,10 @@
 import asyncio
 import os
 import resource
-import time
+import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -253,25 +254,27 @@ def test_a_disk_that_refuses_for_long_loses_changes_and_the_log_says_which(log: 
     assert any("6 changes could not be written to disk" in words for words in problems(log))
 
 
-def test_writing_costs_no_more_than_an_ordinary_log(log: ServerLog) -> None:
-    """One write per change and no sync: the median is far below a disk's."""
+def test_a_change_costs_one_write_and_no_sync(log: ServerLog) -> None:
     it = log.start()
-    durations_us = []
-    for number in range(500):
-        began_ns = time.perf_counter_ns()
-        it.note("role_changed", {"domain": "s0.g1", "role": "active", "reason": "offered", "sequence": number})
-        durations_us.append((time.perf_counter_ns() - began_ns) / 1000)
+    with (
+        patch("os.write", wraps=os.write) as write,
+        patch("os.fsync") as fsync,
+        patch("os.fdatasync") as fdatasync,
+    ):
+        for number in range(50):
+            it.note("role_changed", {"domain": "s0.g1", "role": "active", "reason": "offered", "sequence": number})
     it.close()
-    assert sorted(durations_us)[250] < 500
+    assert (write.call_count, fsync.call_count, fdatasync.call_count) == (50, 0, 0)
 
 
 def test_a_slow_sync_does_not_block_the_event_loop(log: ServerLog, monkeypatch: pytest.MonkeyPatch) -> None:
     """The head is written after the file, and is never ahead of it."""
     order: list[str] = []
-    sync = os.fdatasync
+    sync, has_begun, may_end = os.fdatasync, threading.Event(), threading.Event()
 
     def slow(descriptor: int) -> None:
-        time.sleep(0.2)
+        has_begun.set()
+        may_end.wait(60)
         sync(descriptor)
         order.append("synced")
 
@@ -279,9 +282,10 @@ def test_a_slow_sync_does_not_block_the_event_loop(log: ServerLog, monkeypatch: 
 
     async def scenario(it: AuditLog) -> None:
         tending = asyncio.create_task(it.tend())
-        await asyncio.sleep(0.02)
+        assert await asyncio.to_thread(has_begun.wait, 60)
         order.append("the loop went on")
         it.note(*LEFT)
+        may_end.set()
         await tending
 
     it = log.start()
