@@ -1,6 +1,7 @@
-"""What all tests share: one hypothesis profile, without deadlines, since machines are shared and noisy; an order."""
+"""What all tests share: hypothesis profiles without deadlines, since machines are shared and noisy; an order."""
 
 import contextlib
+import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -14,6 +15,10 @@ from tests.long_tests import mark_long
 settings.register_profile("default", deadline=None, print_blob=True)
 settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "default")
+settings.register_profile("quick", max_examples=25)  # for `make check`; otherwise like the loaded profile
+
+# The collected tests are half a million objects. At the default threshold, the collector would scan them too often.
+gc.set_threshold(10_000)
 
 # A run in the background of a shell ignores SIGINT, and every process that a test starts would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

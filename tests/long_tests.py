@@ -1,6 +1,7 @@
 """Reads `long_tests.txt`, the list of the tests that only `make test-long` runs."""
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -52,11 +53,14 @@ def mark_long(config: pytest.Config, items: Sequence[pytest.Item]) -> None:
     """Mark the listed tests among `items`, and record the stale rules of the files that were collected whole."""
     partial = {Path(argument.split("::")[0]).resolve() for argument in config.args if "::" in argument}
     config.stash[STALE_RULES] = []
+    by_path = defaultdict(list)
+    for item in items:
+        by_path[item.path].append(item)
     for path, rules in read_rules().items():
-        by_name = {item.name: item for item in items if item.path == path}
+        by_name = {item.name: item for item in by_path[path]}
         selection = select(rules, list(by_name))
-        for item in items:  # Test classes of one file may share names.
-            if item.path == path and item.name in selection.long:
+        for item in by_path[path]:  # Test classes of one file may share names.
+            if item.name in selection.long:
                 item.add_marker(pytest.mark.long)
         if by_name and path not in partial:
             config.stash[STALE_RULES] += [f"{path.relative_to(TESTS)}: {rule}" for rule in selection.stale_rules]

@@ -6,7 +6,14 @@ The checkers of the simulation must hold after every step. At the end all faults
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from agreement.errors import ProposalError
 from agreement.identifiers import MemberId
@@ -167,11 +174,9 @@ class AgreementMachine(RuleBasedStateMachine):
                 self.cell.propose_change(node.identity.member, ServerJoined(number, incarnation, b""))
 
 
-AgreementMachine.TestCase.settings = settings(
-    max_examples=200,
-    stateful_step_count=60,
-    deadline=None,
-    derandomize=True,
-    suppress_health_check=list(HealthCheck),
-)
-TestAgreement = AgreementMachine.TestCase
+@pytest.mark.parametrize("examples", [50, pytest.param(200, marks=pytest.mark.long)])
+def test_the_cell_is_safe_in_any_order_of_events_and_recovers(examples: int) -> None:
+    search = settings(
+        max_examples=examples, stateful_step_count=60, derandomize=True, suppress_health_check=list(HealthCheck)
+    )
+    run_state_machine_as_test(AgreementMachine, settings=search)

@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from benchmarks.faults.plots import latency_lines, plot_report
 from benchmarks.faults.run import FaultSettings, cell_plan, client_targets, summary_lines, targets, time_left_s
 from benchmarks.harness.cell import cell_text
@@ -110,6 +112,7 @@ def test_each_series_is_a_line_of_the_picture() -> None:
     assert len(lines) == 2
 
 
+@pytest.mark.slow
 def test_the_pictures_are_written_beside_the_report(tmp_path: Path) -> None:
     files = plot_report(document(), tmp_path)
     assert [file.name for file in files] == ["latency.png", "throughput.png"]

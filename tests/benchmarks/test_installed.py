@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from benchmarks.harness.environment import PROJECT
 
 OPTIONAL = "matplotlib flask jinja2 werkzeug gunicorn waitress pymysql psycopg psycopg2 grpc pysyncobj uvloop tests"
@@ -23,6 +25,7 @@ MODULES = (
 """What `spare demo`, `spare chaos quick` and `spare bench null` import, also late or in a child process."""
 
 
+@pytest.mark.slow
 def test_demo_chaos_and_null_import_without_any_extra(tmp_path: Path) -> None:
     """A module that is None in `sys.modules` cannot be imported."""
     program = f"import sys; sys.path.insert(0, {str(PROJECT)!r}); sys.modules.update(dict.fromkeys({OPTIONAL.split()}))"

@@ -70,6 +70,7 @@ def test_the_time_left_is_a_guess_until_something_is_measured() -> None:
     assert seconds_left(10, 2, 6.0, 5.0) == 30
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0.1, 10), min_size=1, max_size=9))
 def test_the_median_lies_in_its_interval_and_the_interval_within_the_values(values: list[float]) -> None:
     found = median_interval(values)
@@ -77,6 +78,7 @@ def test_the_median_lies_in_its_interval_and_the_interval_within_the_values(valu
     assert found.value == statistics.median(values)
 
 
+@pytest.mark.slow
 def test_nineteen_of_twenty_intervals_hold_the_true_median_also_of_seven_values() -> None:
     """The percentile bootstrap alone would hold it in 87 of 100 cases."""
     generator = random.Random(5)

@@ -4,6 +4,8 @@ import asyncio
 import time
 from itertools import pairwise
 
+import pytest
+
 from benchmarks.harness.load.pacing import Pace
 
 TIMEOUT_S = 30
@@ -77,6 +79,7 @@ def test_a_request_that_is_due_at_the_end_is_still_sent_by_a_free_client() -> No
     assert unsent == 0
 
 
+@pytest.mark.slow
 def test_due_requests_that_no_client_sends_are_counted_and_dropped() -> None:
     async def run() -> tuple[int, float | None]:
         pace = Pace(1000.0)

@@ -11,6 +11,7 @@ from replica_manager.lab.directories import claim, require_own
 from tests.replica_manager.lab.test_cell_processes import FILE, Cell
 
 
+@pytest.mark.slow
 def test_a_cell_takes_the_place_of_one_with_another_name(tmp_path: Path) -> None:
     """`spare demo --cell-name other` after `spare demo`, which keeps its state, or after one that was killed."""
     former = Cell(tmp_path)
@@ -26,6 +27,7 @@ def test_a_cell_takes_the_place_of_one_with_another_name(tmp_path: Path) -> None
     assert CellPaths.of(config) == former.paths
 
 
+@pytest.mark.slow
 def test_the_cell_and_the_databases_of_a_killed_run_are_removed(tmp_path: Path) -> None:
     directory = tmp_path / "system"
     directory.mkdir()

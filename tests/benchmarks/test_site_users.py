@@ -70,6 +70,7 @@ def test_the_upload_is_a_picture_of_5_mb_that_depends_on_the_seed() -> None:
     assert Article.of("1").picture.content == content != Article.of("2").picture.content
 
 
+@pytest.mark.slow
 def test_users_of_a_site_that_is_down_report_failures() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

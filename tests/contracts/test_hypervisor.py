@@ -169,6 +169,7 @@ def test_the_channel_can_be_connected_as_soon_as_start_returns(implementation: I
     run(implementation, scenario)
 
 
+@pytest.mark.slow
 @every_with_processes
 def test_a_suspended_domain_uses_no_cpu_time(implementation: Implementation) -> None:
     """SPARE §4.3.2: a passive domain in resource-saving mode costs no CPU; resumed, it continues where it was."""
@@ -191,6 +192,7 @@ def test_a_suspended_domain_uses_no_cpu_time(implementation: Implementation) -> 
     run(implementation, scenario)
 
 
+@pytest.mark.slow
 @every
 def test_a_destroyed_domain_is_gone_with_its_disk(implementation: Implementation) -> None:
     """`destroy` ends it at once, whatever it does; again it does nothing."""
@@ -211,6 +213,7 @@ def test_a_destroyed_domain_is_gone_with_its_disk(implementation: Implementation
     run(implementation, scenario)
 
 
+@pytest.mark.slow
 @every
 def test_a_kept_disk_outlives_its_domain(implementation: Implementation) -> None:
     """`keep_disk` preserves what a faulty domain has written, for forensics."""
@@ -224,6 +227,7 @@ def test_a_kept_disk_outlives_its_domain(implementation: Implementation) -> None
     run(implementation, scenario)
 
 
+@pytest.mark.slow
 @every_with_processes
 def test_a_killed_domain_is_reported_as_stopped(implementation: Implementation) -> None:
     """The hosting server knows of the end of a domain without waiting for a missing vote."""

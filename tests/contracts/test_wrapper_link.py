@@ -73,6 +73,7 @@ def run_with(request: pytest.FixtureRequest) -> Iterator[RunWithWrapper]:
             wrapper.stop()
 
 
+@pytest.mark.slow
 def test_open_returns_the_wrappers_hello(run_with: RunWithWrapper) -> None:
     """The echo names service, image and cursor."""
 
@@ -85,6 +86,7 @@ def test_open_returns_the_wrappers_hello(run_with: RunWithWrapper) -> None:
     run_with(test)
 
 
+@pytest.mark.slow
 def test_open_waits_for_a_wrapper_that_starts_later(run_with: RunWithWrapper) -> None:
     """A virtual machine boots for seconds after its channel can be connected."""
 
@@ -99,6 +101,7 @@ def test_open_waits_for_a_wrapper_that_starts_later(run_with: RunWithWrapper) ->
     run_with(test, is_started=False)
 
 
+@pytest.mark.slow
 def test_open_fails_at_its_deadline(run_with: RunWithWrapper) -> None:
     """The error names the channel that did not answer, and the timeout."""
 
@@ -113,6 +116,7 @@ def test_open_fails_at_its_deadline(run_with: RunWithWrapper) -> None:
     run_with(test)
 
 
+@pytest.mark.slow
 @on_a_machine_too
 def test_requests_are_answered_in_order(run_with: RunWithWrapper) -> None:
     """A thousand requests in one turn of the loop."""
@@ -134,6 +138,7 @@ def test_requests_are_answered_in_order(run_with: RunWithWrapper) -> None:
     run_with(test)
 
 
+@pytest.mark.slow
 def test_large_frames_pass_in_both_directions(run_with: RunWithWrapper) -> None:
     """Frames far longer than any buffer on the way."""
 

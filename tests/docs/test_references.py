@@ -89,6 +89,7 @@ def kinds_in(node: ast.expr) -> set[str]:
     return {str(node.value)} if is_kind else set()
 
 
+@pytest.mark.slow
 def test_every_kind_of_event_is_documented() -> None:
     package = Path(__file__).parents[2] / "replica_manager"
     calls = [

@@ -95,6 +95,7 @@ def test_cancelling_another_point_changes_nothing() -> None:
     assert conversation.say(TakeState(1, 2, 3), CancelState(1), NextPart(1)) == [StatePart(2, 0, True, b"a")]
 
 
+@pytest.mark.slow
 def test_frames_held_back_are_bounded() -> None:
     """A manager that goes on feeding a domain that cannot answer is at fault."""
     conversation = with_effects(b"a", b"b")

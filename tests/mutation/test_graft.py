@@ -77,6 +77,7 @@ def orchard(module: ModuleType, called: list[str]) -> Orchard:
     return Orchard({str(module.__file__): SOURCE}, [f"{module.__file__}:{name}" for name in called])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
@@ -103,6 +104,7 @@ def test_nested_code_is_grafted_with_its_function(module: ModuleType) -> None:
     assert module.twice(4) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "why"),
     [
@@ -122,6 +124,7 @@ def test_no_graft_if_more_than_one_uncalled_function_differs(module: ModuleType,
     assert orchard(module, ["made"]).graft(str(module.__file__), found[0].source) is None
 
 
+@pytest.mark.slow
 def test_no_graft_onto_another_text(module: ModuleType) -> None:
     """A tree that has changed since the mutant was made."""
     source = mutant("Counter.add: self._count += many * self.step → nothing").source

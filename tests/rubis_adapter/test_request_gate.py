@@ -3,6 +3,7 @@
 Source: RFC 9112 (request line, framing); web servers differ in everything else.
 """
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -141,6 +142,7 @@ def test_broken_framing_is_refused() -> None:
     assert refused(request(line, b"Transfer-Encoding: chunked", body=b"2\r\nab\r\n")) == 400
 
 
+@pytest.mark.slow
 def test_no_line_keeps_a_replica_busy() -> None:
     chunked = request(
         b"POST " + VIEW + b"?a=b HTTP/1.1", b"Transfer-Encoding: chunked", body=b"1;a=b\r\nx\r\n0\r\n\r\n"

@@ -157,6 +157,7 @@ def test_what_witnesses_have_written_is_a_memory(version: int) -> None:
             assert witness.identity == stored.identity
 
 
+@pytest.mark.slow
 def test_a_changed_recording_is_noticed() -> None:
     """The comparison can fail: one entry less, one field more."""
     recorded = content(1, "orders")[0]

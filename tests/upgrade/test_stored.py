@@ -71,6 +71,7 @@ def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
         assert set(recorded["event keys"].get(kind, ())) <= set.union(*keys), f"the data of the event {kind}"
 
 
+@pytest.mark.slow
 def test_the_logs_begin_at_a_checkpoint_of_that_version(stored: Path, version: int) -> None:
     for server in ("s0", "s1"):
         with closing(

@@ -1,6 +1,7 @@
 """The words that scripts, files and dashboards use: commands, flags, keys, routes, event kinds and metric names."""
 
 import ast
+import functools
 import re
 from collections.abc import Iterator
 
@@ -21,6 +22,7 @@ from tests.replica_manager.server.control.test_metrics import STATUS
 from tests.upgrade.python_names import ROOT
 
 
+@functools.cache
 def vocabulary() -> dict[str, list[str]]:
     """Return the sorted words of each kind."""
     texts = {node.value for node in _nodes("replica_manager", "exec_wrapper") if isinstance(node, ast.Constant)}

@@ -32,6 +32,7 @@ def wait_for_looks(meter: Meter, number: int) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end_first", [False, True])
 def test_a_child_that_comes_and_goes_is_counted_also_when_the_family_has_ended(tmp_path: Path, end_first: bool) -> None:
     """In a directory on a disk: what is written to memory is written to no disk."""
@@ -65,6 +66,7 @@ def test_a_child_that_comes_and_goes_is_counted_also_when_the_family_has_ended(t
     assert meter.series[-1][1]["x"] == pytest.approx(used.cpu_s, abs=0.01)
 
 
+@pytest.mark.slow
 def test_a_member_is_counted_without_its_children() -> None:
     """A manager's children are its domains."""
     before_s = time.process_time()
@@ -74,6 +76,7 @@ def test_a_member_is_counted_without_its_children() -> None:
     assert used.cpu_s < time.process_time() - before_s + 0.1  # the meter counts whole clock ticks
 
 
+@pytest.mark.slow
 def test_a_component_that_starts_later_is_counted_from_its_beginning() -> None:
     """For a domain that replaces another one under load, the boot is the main cost."""
     code = "import time\nwhile time.process_time() < 0.3: pass\nprint('done', flush=True); input()"

@@ -200,6 +200,7 @@ def test_random_intervals_around_one_execution_are_accepted(
     assert isinstance(verdict, Linearizable), verdict.explain()
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.integers(0, 2**32), st.integers(1, 7), st.data())
 def test_a_changed_reply_is_judged_as_by_trying_every_order(seed: int, count: int, data: st.DataObject) -> None:

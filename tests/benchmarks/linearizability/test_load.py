@@ -49,6 +49,7 @@ def test_without_faults_every_request_is_answered_once(tmp_path: Path) -> None:
     assert len(set(written)) == len(written), "values are unique"
 
 
+@pytest.mark.slow
 def test_a_lost_connection_has_the_same_request_sent_to_the_other_server(tmp_path: Path) -> None:
     """Executed or not before the loss: once in the end."""
     draw = random.Random(5)
@@ -64,6 +65,7 @@ def test_a_lost_connection_has_the_same_request_sent_to_the_other_server(tmp_pat
     assert isinstance(verdict, Linearizable), verdict.explain()
 
 
+@pytest.mark.slow
 def test_an_unanswered_request_stays_pending_and_the_client_continues_under_a_new_id(tmp_path: Path) -> None:
     """It was executed here, which a history without it could not explain."""
     lost: set[bytes] = set()
@@ -89,6 +91,7 @@ def test_a_request_that_was_surely_not_executed_leaves_no_trace(tmp_path: Path) 
     assert isinstance(session.verdict(), Linearizable)
 
 
+@pytest.mark.slow
 def test_a_service_that_executes_repetitions_again_is_found(tmp_path: Path) -> None:
     """Finding this is the purpose of the load."""
     session = Session(tmp_path, lambda number, _request: "lose" if number % 9 == 0 else "", is_forgetful=True)
@@ -108,6 +111,7 @@ def test_the_same_seed_asks_the_same_and_every_client_has_keys_of_its_ten(tmp_pa
     assert [one.payload for one in first.operations] == [one.payload for one in second.operations]
 
 
+@pytest.mark.slow
 def test_an_interrupt_ends_the_session_in_order_and_leaves_a_complete_history(tmp_path: Path) -> None:
     """Requests in progress are answered first; the command says what it did."""
     path = tmp_path / "history.jsonl"

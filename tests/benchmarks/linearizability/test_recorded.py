@@ -86,6 +86,7 @@ def judge(path: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_the_command_says_by_its_exit_code_what_it_found(tmp_path: Path) -> None:
     """0 linearizable, 1 not, 2 no history."""
     good, bad, missing = tmp_path / "good", tmp_path / "bad", tmp_path / "missing"

@@ -123,6 +123,7 @@ def test_a_replay_that_compared_no_state_is_not_equal(tmp_path: Path) -> None:
     assert not replayed(tmp_path, recorded).is_equal
 
 
+@pytest.mark.slow
 def test_a_domain_that_has_executed_before_is_refused(tmp_path: Path) -> None:
     """Only a fresh one shows that everything follows from the log."""
     with contextlib.closing(KeyValueAdapter(tmp_path / "used")) as adapter:
@@ -139,6 +140,7 @@ async def answer_of_a_domain(source: ProcessSource, directory: Path) -> object:
         return await domain.answer()
 
 
+@pytest.mark.slow
 def test_a_domain_that_ends_is_reported_with_the_reason(tmp_path: Path) -> None:
     """Instead of waiting for its answer."""
     ending = ProcessSource(("timeout", "2", *KEY_VALUE.command))

@@ -334,6 +334,7 @@ def test_a_mistyped_command_gets_a_suggestion(cell: FakeCell) -> None:
     assert "it has 0, 1" in cell.run("server", "run", "--id", "7").stderr
 
 
+@pytest.mark.slow
 def test_keys_are_created_shown_and_renewed(cell: FakeCell) -> None:
     """`issue` creates only what is missing or due."""
     assert "authority of cell shop created" in cell.run("keys", "init").output

@@ -62,6 +62,7 @@ def test_one_that_was_halted_has_exit_code_1_and_says_why(cell: FakeCell) -> Non
     assert "s0.g3 became retired: convicted" in result.stderr
 
 
+@pytest.mark.slow
 def test_the_progress_is_told_by_who_counts_the_votes(cell: FakeCell) -> None:
     step = {**row(outcome="under way"), "step": "server 1: s1.g3 is proving the image", "votes_wanted": 100}
     cell.servers[0].more_status = {"roll_out": {**step, "votes": None}, "roll_outs": []}

@@ -95,6 +95,7 @@ def short_directory() -> Iterator[Path]:
         yield Path(directory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("events", "-f", "--server", "0"), ("status", "-w", "0.1", "-o", "json")])
 def test_ctrl_c_ends_watching_silently_with_code_0(fake_cell: FakeCell, words: tuple[str, ...]) -> None:
     fake_cell.servers[0].log.record("tick")
@@ -119,6 +120,7 @@ def test_followed_events_come_as_they_happen(fake_cell: FakeCell) -> None:
     assert finish(process)[0] == 0
 
 
+@pytest.mark.slow
 def test_a_reader_that_closes_the_pipe_is_no_error(fake_cell: FakeCell) -> None:
     """For example, `spare status -w -o json | head -1`."""
     process = start("-c", str(fake_cell.file), "status", "-w", "0.1", "-o", "json")
@@ -175,6 +177,7 @@ def departure(fake_cell: FakeCell) -> Iterator[SlowDeparture]:
     it.close()
 
 
+@pytest.mark.slow
 def test_a_hangup_during_leave_releases_the_server(fake_cell: FakeCell, departure: SlowDeparture) -> None:
     """Otherwise the supervisor would not restart the server after a later crash."""
     process = start("server", "leave", "1", "--yes", "-c", str(fake_cell.file))
@@ -184,6 +187,7 @@ def test_a_hangup_during_leave_releases_the_server(fake_cell: FakeCell, departur
     assert not ProcessRecords(fake_cell.paths.processes).is_held("server", 1)
 
 
+@pytest.mark.slow
 def test_a_command_under_nohup_survives_a_hangup(fake_cell: FakeCell, departure: SlowDeparture) -> None:
     former = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -275,6 +279,7 @@ def namespaces_named(part: str) -> list[str]:
     return sorted(path.name for path in Path("/run/netns").glob(f"*{part}*"))
 
 
+@pytest.mark.slow
 def test_purge_on_a_terminal_shows_the_plan_and_needs_a_yes(fake_cell: FakeCell) -> None:
     fake_cell.close()
     fake_cell.paths.state_dir.mkdir(exist_ok=True)
@@ -302,6 +307,7 @@ def rest_of(leader: int) -> bytes:
     return seen
 
 
+@pytest.mark.slow
 def test_watching_on_a_terminal_redraws_in_place(fake_cell: FakeCell) -> None:
     """It uses the alternate screen, and leaves that at Ctrl-C."""
     leader, follower = os.openpty()

@@ -41,6 +41,7 @@ def test_the_limit_leaves_a_margin_below_15_seconds() -> None:
     assert SILENCE_S_MAX * 13 / 12 < 15
 
 
+@pytest.mark.slow
 def test_a_silent_command_keeps_reporting_and_its_json_stays_intact() -> None:
     out, err = _start("time.sleep(2); print_json({'done': True})").communicate(timeout=60)
     assert json.loads(out)["done"]
@@ -53,11 +54,13 @@ def test_a_command_that_reports_by_itself_gets_no_further_line() -> None:
     assert BEAT not in _start(script, limit_s=3).communicate(timeout=60)[1].partition("step")[2]
 
 
+@pytest.mark.slow
 def test_an_unfinished_line_is_ended_first() -> None:
     _, err = _start("click.echo('50 %', err=True, nl=False); time.sleep(1.5)").communicate(timeout=60)
     assert err.partition("50 %")[2].startswith("\n ")
 
 
+@pytest.mark.slow
 def test_a_prompt_is_not_interrupted_and_the_reports_resume_after_it() -> None:
     user, terminal = pty.openpty()
     process = _start("confirm_plan(['delete it'], yes=False, dry_run=False); time.sleep(1.5)", stdin=terminal)
@@ -91,6 +94,7 @@ def cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
     it.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("events", "-f"), ("status", "-w", "60")])
 def test_a_command_that_streams_stays_silent(cell: FakeCell, words: tuple[str, ...]) -> None:
     cell.servers[0].log.record("manager_started")

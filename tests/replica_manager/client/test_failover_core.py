@@ -149,7 +149,7 @@ class Failover(RuleBasedStateMachine):
         self.cell.check()
 
 
-TestFailover = Failover.TestCase
+TestFailover = pytest.mark.slow(Failover.TestCase)
 TestFailover.settings = settings(max_examples=300)
 
 
@@ -298,6 +298,7 @@ def test_a_cell_that_refuses_all_the_time_has_surely_not_executed(settings: Fail
     assert submitted_ms + settings.deadline_ms <= cell.now_ms <= settings.deadline_ms + 2000
 
 
+@pytest.mark.slow
 def test_a_cell_that_stands_still_is_waited_for_until_the_deadline() -> None:
     """Its machines still accept connections; each is given up for another one after `hangup_ms`."""
     cell = connected_cell(settings=PATIENT)

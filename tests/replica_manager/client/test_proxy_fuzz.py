@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -73,6 +74,7 @@ async def require_served(address: Address) -> None:
         assert (await browser.ask(b"GET", b"/"))[0] == 200
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(seed=st.integers(0, 2**32), anything=st.lists(st.binary(max_size=300), max_size=5))
 def test_whatever_http_clients_send_the_proxy_answers_the_others(seed: int, anything: list[bytes]) -> None:
@@ -94,6 +96,7 @@ def test_whatever_http_clients_send_the_proxy_answers_the_others(seed: int, anyt
     assert len(set(honest.executed)) == len(honest.executed)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(seed=st.integers(0, 2**32), anything=st.binary(max_size=300))
 def test_whatever_a_false_server_sends_the_proxy_serves_its_clients_from_another_one(

@@ -5,6 +5,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -107,6 +108,7 @@ def render(value: Any, pad: str) -> str:
     return str(value).lower()
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(TEXT, TABLE), max_size=4, unique_by=lambda item: item[0]), st.sampled_from(["", "\n", " # ]\n"])
 )

@@ -145,6 +145,7 @@ class Desk:
         return self.steps
 
 
+@pytest.mark.slow
 def test_the_holder_changes_last_and_a_new_host_joins_once_it_is_known(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,6 +80,7 @@ def hosts(tmp_path: Path) -> Hosts:
     return Hosts(tmp_path, "spare", "abc")
 
 
+@pytest.mark.slow
 def test_hosts_are_merged_by_time_and_filtered(hosts: Hosts) -> None:
     event = {"SPARE_SOURCE": "event", "SPARE_EVENT": "domain_gone", "PRIORITY": "4"}
     access = '192.0.2.1 - - [01/Mar/2025:14:30:00 +0000] "GET / HTTP/1.1" 200 5 sequence=7'
@@ -146,6 +147,7 @@ def test_following_continues_where_a_host_went_away(hosts: Hosts) -> None:
         assert next(one.text for one in found if one.host == "b.test") == "three"
 
 
+@pytest.mark.slow
 def test_a_lying_host_speaks_only_for_itself_and_hides_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts = Hosts(tmp_path, "rebft", "abcd")
     hosts.write("a", line(1, "honest"))

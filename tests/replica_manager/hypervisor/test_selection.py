@@ -82,6 +82,7 @@ def test_the_driver_is_the_configured_one() -> None:
         open_hypervisor(config({"driver": "subprocess"}), 0)
 
 
+@pytest.mark.slow
 def test_a_child_process_has_the_time_to_boot_that_the_cell_gives(tmp_path: Path) -> None:
     """A service starts its database before it listens."""
     processes = config({"driver": "subprocess", "isolation": "none"})

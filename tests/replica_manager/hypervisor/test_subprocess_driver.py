@@ -59,6 +59,7 @@ def test_running_without_isolation_must_be_acknowledged() -> None:
         SubprocessHypervisor(isolation="vm")
 
 
+@pytest.mark.slow
 def test_no_domain_outlives_a_killed_manager(tmp_path: Path) -> None:
     """After `kill -9` of the manager its children are gone, suspended ones too."""
     with subprocess.Popen([sys.executable, "-c", MANAGER, str(tmp_path)], stdout=subprocess.PIPE) as manager:

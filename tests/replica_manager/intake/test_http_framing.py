@@ -81,6 +81,7 @@ def test_an_offer_of_http_2_is_not_forwarded(connection: bytes, is_last: bool) -
     assert second.raw == GET
 
 
+@pytest.mark.slow
 def test_no_line_keeps_the_server_busy() -> None:
     """A head of 32 KiB from one client could otherwise delay all other requests for hours."""
     assert find_slow(frame, HttpRejected, [CHUNKED, POST.replace(b"hello", b"hello" + GET)]) == ""

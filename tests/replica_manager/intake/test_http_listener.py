@@ -68,6 +68,7 @@ def test_a_client_that_pipelines_more_than_may_wait_is_read_again_when_they_are_
     serve(HttpListener, scenario)
 
 
+@pytest.mark.slow
 def test_thousands_of_tiny_requests_are_not_looked_at_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Votes and heartbeats wait for the same loop: peers would take the server for crashed."""
     looked_at = []

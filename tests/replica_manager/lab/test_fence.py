@@ -56,6 +56,7 @@ def test_only_the_named_server_is_killed(paths: CellPaths) -> None:
         process.kill()
 
 
+@pytest.mark.slow
 def test_a_manager_that_was_started_by_hand_is_found_by_its_log(paths: CellPaths) -> None:
     """It has no process record, but only one process can have the log open."""
     log = paths.state("server", 1) / "agreement.db"

@@ -174,6 +174,7 @@ def test_a_dropped_number_is_explained_as_before(is_stable: bool) -> None:
     assert log.explain(10) is None
 
 
+@pytest.mark.slow
 def test_a_full_client_table_is_small() -> None:
     """Anybody can open clients until it is full: its bound in entries is a bound in bytes."""
     entries_max = 10_000
@@ -193,6 +194,7 @@ def test_a_full_client_table_is_small() -> None:
     assert peak_bytes < held_bytes + 200 * entries_max, "a checkpoint needs little beside the table"
 
 
+@pytest.mark.slow
 def test_a_manager_does_not_load_what_only_others_need() -> None:
     """libvirt and the library that makes certificates are 12 MiB each, in every manager and witness."""
     program = "import sys, replica_manager.server.main, replica_manager.server.witness; print(*sys.modules)"

@@ -86,6 +86,7 @@ def test_another_process_with_the_same_id_gets_no_signal(children: list[Started]
     assert is_alive(mine)
 
 
+@pytest.mark.slow
 def test_processes_get_sigterm_and_then_sigkill(children: list[Started]) -> None:
     """A stopped process does not handle SIGTERM."""
     children += [Started(POLITE), Started(STUBBORN), Started(STUBBORN)]

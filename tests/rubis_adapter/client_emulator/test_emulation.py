@@ -85,7 +85,7 @@ def test_latencies_and_throughput_are_those_of_the_runtime_session() -> None:
     assert 0 < latency_ms["p50"] <= latency_ms["p90"] <= latency_ms["p99"] <= latency_ms["max"] * 1.01
     assert len(document["completed_per_second"]) == 2
     assert document["throughput_rps"] == pytest.approx(sum(document["completed_per_second"]) / 1.5, abs=0.001)
-    assert document["throughput_rps"] == pytest.approx(document["requests"] / 1.5, rel=0.2)
+    assert abs(sum(document["completed_per_second"]) - document["requests"]) <= 30, "one open request for each client"
     for part in document["per_interaction"].values():
         assert part["latency_ms"]["max"] <= latency_ms["max"]
 

@@ -19,6 +19,7 @@ def population() -> Population:
     return Population(data_set("tiny"), 3, START_US)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", DIALECTS)
 def test_there_is_one_file_with_one_line_per_row(population: Population, tmp_path: Path, dialect: str) -> None:
     script = write_bulk_files(population, tmp_path, dialect)
@@ -30,6 +31,7 @@ def test_there_is_one_file_with_one_line_per_row(population: Population, tmp_pat
         assert str(tmp_path / f"{name}.tsv") in script.read_text()
 
 
+@pytest.mark.slow
 def test_prices_and_times_are_written_as_both_databases_read_them(population: Population, tmp_path: Path) -> None:
     write_bulk_files(population, tmp_path, "mariadb")
     item = next(population.rows("items"))
@@ -58,6 +60,7 @@ def test_an_unknown_dialect_is_refused(population: Population, tmp_path: Path) -
     assert not (tmp_path / "files").exists()
 
 
+@pytest.mark.slow
 def test_the_command_writes_files_or_prints_the_digest(population: Population, tmp_path: Path) -> None:
     arguments = ["--seed", "3", "--start-time-us", str(START_US)]
     printed = CliRunner().invoke(main, arguments)

@@ -75,11 +75,13 @@ def test_no_older_copy_and_no_lost_majority_violates_a_guarantee(seeds: range) -
     assert noticed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [628699, 640959], ids=["lost snapshot part", "removal of a slow server"])
 def test_a_schedule_that_has_stalled_a_cell_passes(seed: int) -> None:
     assert run_seed(seed).delivered > 0
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_schedule_again() -> None:
     """Everything is drawn from the seed, so a failure can be reproduced."""
     assert run_seed(5) == run_seed(5)
@@ -99,6 +101,7 @@ def test_a_planted_mistake_splits_the_cell_within_few_schedules(mistake: str) ->
     assert not splits(Cluster, found, options)
 
 
+@pytest.mark.slow
 def test_a_server_that_leaves_before_another_knows_it_stalls_the_cell_within_few_schedules() -> None:
     options = dataclasses.replace(options_for_hunting(tolerated_faults=1), safety_ms=0, loss=0.2)
     stalls = []

@@ -94,6 +94,7 @@ def test_seeds_of_baselines_keep_every_rule(mode: ModeName, first: int) -> None:
         run_seed(seed, mode_name=mode)
 
 
+@pytest.mark.slow
 def test_the_mode_changes_nothing_of_what_a_seed_draws_for_spare() -> None:
     """Seeds of SPARE stay what they were, and baselines keep what does not concern them."""
     for seed in range(200):

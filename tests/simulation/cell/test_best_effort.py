@@ -60,6 +60,7 @@ def test_reads_on_which_the_active_domains_agree_are_not_in_the_log():
     assert 0 < names.count("Settle") == len(writes) < len(run.history.operations)
 
 
+@pytest.mark.slow
 def test_an_explanation_names_void_and_disputed_requests():
     run = Run(1, replace(attacked(1), requests_per_client=12))
     run.go()

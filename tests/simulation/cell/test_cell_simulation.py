@@ -49,6 +49,7 @@ def test_seeds_keep_every_rule(first: int) -> None:
     require_work(run_chunk(first, CHUNK))
 
 
+@pytest.mark.slow
 def test_the_drawn_options_are_as_promised() -> None:
     """At least 3 clients, faults in nine of ten seeds, f = 2 in half of them."""
     drawn = [draw_options(seed) for seed in range(1000)]
@@ -57,6 +58,7 @@ def test_the_drawn_options_are_as_promised() -> None:
     assert 0.45 < sum(options.f == 2 for options in drawn) / 1000 < 0.55
 
 
+@pytest.mark.slow
 def test_each_released_version_gets_one_seed_in_ten() -> None:
     drawn = [draw_options(seed) for seed in range(1000)]
     first = Counter(options.old_version if options.old_servers else options.new_version for options in drawn)
@@ -65,6 +67,7 @@ def test_each_released_version_gets_one_seed_in_ten() -> None:
     assert all(options.is_upgraded for options in drawn if not options.old_servers)
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_run_again() -> None:
     assert run_seed(7) == run_seed(7)
 
@@ -73,6 +76,7 @@ LOSE_POWER = (14, 23, 33)
 """Seeds in which whole cells, or servers of them, come back by their logs."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", LOSE_POWER)
 def test_a_log_that_is_cut_for_its_bytes_brings_everybody_back(seed: int) -> None:
     """Servers cut theirs at different entries, wherever two thousand bytes are full."""
@@ -94,6 +98,7 @@ def test_sleepers_that_no_update_wakes_do_not_keep_the_log_from_being_cut() -> N
         assert sum(len(value) for _, value in content) < 3 * 2_000 < server.agreement.decided_bytes
 
 
+@pytest.mark.slow
 def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has_changed_since() -> None:
     """In this seed a repair overtakes a roll-out, and a recovery then makes the repaired domain active."""
     cell = quiet_run(70004230).live[0].core.cell
@@ -101,11 +106,13 @@ def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has
     assert any(one.image != cell.roll_outs.settled[one.server] for one in cell.domains_in(Role.ACTIVE))
 
 
+@pytest.mark.slow
 def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_that_prove_it() -> None:
     """In this seed it needs more of them than a cell that comes to rest is given."""
     assert quiet_run(70016079).live[0].core.cell.roll_outs.ended[-1].outcome == "complete"
 
 
+@pytest.mark.slow
 def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() -> None:
     """In this seed s2.g3 never answers, and the next roll-out boots another unproven image 0.15 s after the halt."""
     run = Run(99004185, draw_without_reads(99004185), with_empty_batches)
@@ -114,6 +121,7 @@ def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() ->
     assert run.history.events["roll_out_halted"] >= 2
 
 
+@pytest.mark.slow
 def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_position() -> None:
     """In this seed server 2 replays the entry that began s2.g4, which became passive in the next entry."""
     run = Run(102000496, draw_without_reads(102000496), with_empty_batches)
@@ -121,6 +129,7 @@ def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_positi
     assert run.live[0].core.cell.domains[DomainId("s2.g4")].reason == "server 2 left"
 
 
+@pytest.mark.slow
 def test_the_end_of_a_fresh_domain_does_not_overtake_its_refused_announcement() -> None:
     """Otherwise the domain stays `starting` for ever, and the roll-out of this seed waits for it."""
     run = Run(290005251, replace(draw_options(290005251), planned_stops=0))
@@ -128,12 +137,14 @@ def test_the_end_of_a_fresh_domain_does_not_overtake_its_refused_announcement() 
     assert any(kind == "roll_out_complete" for _, kind, _ in run.history.core_events)
 
 
+@pytest.mark.slow
 def test_a_standstill_does_not_shorten_the_interval_between_replacements() -> None:
     run = Run(290007126, replace(draw_options(290007126), planned_stops=0))
     run.go()
     assert len(run.history.dissenters) >= 4
 
 
+@pytest.mark.slow
 def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> None:
     """In this seed server 2 asks to evict server 1 while there is no leader, and server 0 then leaves first."""
     run = Run(280000596, replace(draw_options(280000596), planned_stops=0))
@@ -147,6 +158,7 @@ def quiet_run(seed: int = 0) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_a_planted_wrong_row_is_found() -> None:
     run = quiet_run()
     server = run.live[0]
@@ -155,6 +167,7 @@ def test_a_planted_wrong_row_is_found() -> None:
         run.check()
 
 
+@pytest.mark.slow
 def test_a_second_domain_on_an_unproven_image_is_found_unless_its_server_has_left() -> None:
     """Who left may run on, unfenced, without knowing it."""
     run = quiet_run()
@@ -167,6 +180,7 @@ def test_a_second_domain_on_an_unproven_image_is_found_unless_its_server_has_lef
     check_alone(booting)
 
 
+@pytest.mark.slow
 def test_a_domain_without_a_disk_is_known_to_be_gone_if_its_server_had_given_it_up() -> None:
     run = quiet_run()
     name = DomainId("s1.g1")
@@ -178,6 +192,7 @@ def test_a_domain_without_a_disk_is_known_to_be_gone_if_its_server_had_given_it_
     check_kept_without_proof(run.history)
 
 
+@pytest.mark.slow
 def test_a_cell_in_which_something_is_due_is_not_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     run = quiet_run()
     lowest, *others = run.live
@@ -189,6 +204,7 @@ def test_a_cell_in_which_something_is_due_is_not_at_rest(monkeypatch: pytest.Mon
     assert unrest(lowest, run.options) == "the version is to be raised"
 
 
+@pytest.mark.slow
 def test_a_planted_second_delivery_is_found() -> None:
     run = quiet_run()
     order = run.history.longest_order
@@ -197,6 +213,7 @@ def test_a_planted_second_delivery_is_found() -> None:
         checkers.check_at_most_once(run.history)
 
 
+@pytest.mark.slow
 def test_a_planted_stale_reply_is_found() -> None:
     run = quiet_run()
     operation = next(one for one in run.history.operations if one.payload.startswith(b"append"))
@@ -205,6 +222,7 @@ def test_a_planted_stale_reply_is_found() -> None:
         run.check()
 
 
+@pytest.mark.slow
 def test_a_planted_reordering_in_real_time_is_found() -> None:
     run = quiet_run()
     first, *_, last = [one for one in run.history.operations if one.replied_us >= 0]
@@ -213,6 +231,7 @@ def test_a_planted_reordering_in_real_time_is_found() -> None:
         run.check()
 
 
+@pytest.mark.slow
 def test_the_general_checker_alone_finds_stale_reads_swaps_and_values_from_nowhere() -> None:
     """It is not told the order, so it must find by itself what the checker with the order finds."""
     plants: list[Callable[[list[Operation]], None]] = [reply_staler, reply_from_nowhere, reply_in_the_past]
@@ -240,6 +259,7 @@ def reply_in_the_past(operations: list[Operation]) -> None:
     first.invoked_us, first.replied_us = last.replied_us + 1, last.replied_us + 2
 
 
+@pytest.mark.slow
 def test_a_planted_difference_of_orders_is_found() -> None:
     run = quiet_run()
     order = run.history.orders[0].entries
@@ -248,6 +268,7 @@ def test_a_planted_difference_of_orders_is_found() -> None:
         run.check()
 
 
+@pytest.mark.slow
 def test_a_server_whose_clock_was_set_back_comes_back_all_the_same() -> None:
     """S4: its new incarnation has to be higher than any that the cell has named, whatever its clock shows."""
     run = Run(5, quiet(1))

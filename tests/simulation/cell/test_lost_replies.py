@@ -101,6 +101,7 @@ class KeepsNoReply(Admission):
         self.on_decided(output, effect.client, effect.number, Outcome.REPLY_LOST)
 
 
+@pytest.mark.slow
 def test_a_reply_that_is_lost_without_a_restart_is_missed() -> None:
     options = replace(quiet(1), is_upgraded=True, clients=8, think_us=10_000)
     with pytest.raises(RuleBroken, match=r"^a reply lasts"):

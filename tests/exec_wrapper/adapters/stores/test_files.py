@@ -50,6 +50,7 @@ def replicate(active: FileSubject, passive: FileSubject) -> bytes:
     return update
 
 
+@pytest.mark.slow
 def test_replicas_that_swap_roles_and_undo_stay_equal(pair) -> None:
     source, (active, passive) = random.Random(1), pair
     for seed in range(80):
@@ -108,6 +109,7 @@ def test_owner_mode_and_whole_seconds_are_state(pair) -> None:
     assert (status.st_uid, status.st_gid, status.st_mode, status.st_mtime_ns) == (33, 34, 0o104750, 10**19)
 
 
+@pytest.mark.slow
 def test_changes_after_a_queue_overflow_are_found(pair) -> None:
     root = pair[0].root
     for name in ("x", "y", "same-size", "removed"):
@@ -273,6 +275,7 @@ def kept_connection(path: Path) -> Iterator[Callable[[str], list]]:
             server.kill()
 
 
+@pytest.mark.slow
 def test_kept_connections_in_wal_mode_agree_whatever_their_history(pair) -> None:
     source, count = random.Random(1), 0
     with ExitStack() as stack:

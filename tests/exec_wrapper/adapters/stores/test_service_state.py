@@ -142,6 +142,7 @@ def test_an_idle_sync_writes_nothing(start: Start) -> None:
     assert service.journal.stat() == before
 
 
+@pytest.mark.slow
 def test_the_journal_is_compacted_although_a_request_is_always_tentative(start: Start) -> None:
     service = start(compaction_bytes_min=0)
     service.overwrite(50_000)
@@ -180,6 +181,7 @@ def test_compaction_does_not_make_a_stray_change_durable(start: Start) -> None:
     assert service.position == before
 
 
+@pytest.mark.slow
 def test_a_journal_that_is_cut_or_damaged_anywhere_gives_a_state_that_was_synced(start: Start) -> None:
     service, source = start(), random.Random(1)
     positions = [(service.journal.stat().st_size, service.position)]
@@ -292,6 +294,7 @@ def test_power_cuts_that_also_hit_the_live_stores_or_follow_a_new_state(disk: Pa
     assert service.position == (2, states[2])
 
 
+@pytest.mark.slow
 def test_a_service_gains_an_optional_store_with_its_journal_and_snapshots(start: Start, tmp_path: Path) -> None:
     old = start()
     old.execute(2)

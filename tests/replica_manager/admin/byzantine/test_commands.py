@@ -213,6 +213,7 @@ def test_a_handover_without_a_certificate_is_ignored(cell: FakeByzantineCell) ->
     assert current_membership(cell.config) == first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [(b"first", b"forged", b"third"), PARTS[:2], (b"first", bytes(2**20))], ids=range(3))
 @pytest.mark.parametrize("has_own_manifest", [False, True])
 def test_an_export_takes_no_wrong_part(

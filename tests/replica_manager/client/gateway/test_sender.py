@@ -120,6 +120,7 @@ def test_redirects_and_compressed_bodies_are_passed_on(server: Endpoint) -> None
     assert (answer.status, answer.body, len(server.calls)) == (307, packed, 1)
 
 
+@pytest.mark.slow
 def test_calls_that_were_certainly_not_sent(server: Endpoint) -> None:
     assert failure(outlet_to(server, ca_file=None).call(), "certificate is not trusted") == (False, False)
     assert failure(outlet_to(server, url="https://other.test").call(), "mismatch") == (False, False)
@@ -136,6 +137,7 @@ def test_calls_that_were_certainly_not_sent(server: Endpoint) -> None:
     assert (server.calls, private.count("refused"), outlet.count("failed")) == ([], 1, 2)
 
 
+@pytest.mark.slow
 def test_a_silent_server_may_have_the_call(server: Endpoint) -> None:
     server.answering.clear()
     outlet = outlet_to(server, timeout_s=1)

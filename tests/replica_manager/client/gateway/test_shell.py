@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import pytest
+
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.outside import messages as m
 from images.services.gateway import GatewaySettings
@@ -80,6 +82,7 @@ def run(scenario: Callable[[Cell, Gateway], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_polls_and_connections_reuse_one_client_id() -> None:
     async def scenario(cell: Cell, gateway: Gateway) -> None:
         for _ in range(3):

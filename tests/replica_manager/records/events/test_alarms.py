@@ -164,6 +164,7 @@ def test_a_command_for_which_no_file_can_be_opened_is_a_failure_and_no_exception
     assert "cannot be run" in run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", RUNNERS)
 def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path, run: Runner) -> None:
     """Its children hold its pipe open."""

@@ -67,6 +67,7 @@ def _recorded_fields() -> Iterator[tuple[str, set[str]]]:
                 yield kind, set(map(str, names))
 
 
+@pytest.mark.slow
 def test_sentences_use_the_fields_that_members_record() -> None:
     recorded = list(_recorded_fields())
     assert len({kind for kind, _ in recorded}) > len(EVENT_KINDS) / 2

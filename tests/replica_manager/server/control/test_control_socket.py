@@ -212,6 +212,7 @@ def test_a_request_without_an_end_is_refused_at_the_limit(served: Served) -> Non
     assert "65536" in answer["error"]["message"]
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 @given(st.one_of(st.binary(max_size=300), st.recursive(st.integers() | st.text(max_size=5), st.lists).map(json.dumps)))
 def test_garbage_ends_its_own_connection_only(served: Served, garbage: bytes | str) -> None:

@@ -76,6 +76,7 @@ def test_a_child_is_started_only_for_what_was_not_masked_before(monkeypatch: pyt
             asyncio.run(new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

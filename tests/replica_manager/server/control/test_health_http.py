@@ -77,6 +77,7 @@ def test_health_is_whether_clients_are_served(administered: Administered, state:
     assert json.loads(body)["server"] == 0
 
 
+@pytest.mark.slow
 def test_the_health_check_reports_a_hanging_replica_manager_in_time(administered: Administered) -> None:
     """The port is served by its own thread, not by the replica manager's event loop."""
     release = threading.Event()
@@ -129,6 +130,7 @@ def test_a_head_without_end_is_refused_at_the_limit(administered: Administered) 
         assert connection.makefile("rb").readline() == b"HTTP/1.1 400 Bad Request\r\n"
 
 
+@pytest.mark.slow
 def test_silent_clients_are_bounded_and_dropped_in_time(administered: Administered) -> None:
     """Connections above the limit are dropped; silent ones make room after the time limit."""
     silent = [administered.raw() for _ in range(CONNECTIONS_MAX + 1)]

@@ -103,6 +103,7 @@ class PlacedCell(LockstepCell):
             assert len({self.disks[one.domain].parent for one in own}) == 2, f"server {server}: {own}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lightweight", "resilient"])
 def test_active_and_passive_domain_are_on_different_disks_after_every_recovery(
     storage: DomainStorage, kind: str

@@ -2,6 +2,8 @@
 
 from collections import deque
 
+import pytest
+
 from agreement.identifiers import MemberId
 from agreement.paxos.messages import Message
 from agreement.paxos.settings import AgreementSettings
@@ -50,6 +52,7 @@ class SlowLink:
             self._cell.pump(self._receiver)
 
 
+@pytest.mark.slow
 def test_a_leader_is_found_over_a_slow_link_to_a_witness_with_many_votes() -> None:
     """It also makes progress, because no message is repeated before the link has carried it.
 

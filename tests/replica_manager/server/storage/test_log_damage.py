@@ -46,6 +46,7 @@ def reboot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stable_log, "_boot_id", lambda: b"b" * 36)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 16, 32 + 25 * FRAME_BYTES + 100, 32 + 200 * FRAME_BYTES + 4])
 def test_a_flipped_bit_in_the_write_ahead_file_is_noticed_and_the_file_is_kept(tmp_path: Path, offset: int) -> None:
     log = crashed(tmp_path)
@@ -60,6 +61,7 @@ def test_a_flipped_bit_in_the_write_ahead_file_is_noticed_and_the_file_is_kept(t
     assert kept == RECORDS[: len(kept)] == read(log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gone", [["log-wal"], ["log-wal", "log-tail"], ["log"]])
 def test_a_missing_file_is_noticed(tmp_path: Path, gone: list[str]) -> None:
     log = crashed(tmp_path)
@@ -69,6 +71,7 @@ def test_a_missing_file_is_noticed(tmp_path: Path, gone: list[str]) -> None:
         read(log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_wal", [True, False])
 def test_after_a_power_cut_the_number_may_lag_and_the_write_ahead_file_has_to_be_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_wal: bool

@@ -45,6 +45,7 @@ def test_the_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     storage.close()
 
 
+@pytest.mark.slow
 def test_a_second_opener_is_refused_while_the_first_has_the_log_open(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
     with pytest.raises(StorageError, match="cannot be opened: database is locked"):
@@ -71,6 +72,7 @@ def test_a_missing_directory_is_an_error_with_the_path(tmp_path: Path) -> None:
         SqliteStableStorage(tmp_path / "nowhere" / "log.db", on_sync_failure=None)
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_a_storage_error_and_keeps_what_was_acknowledged(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
     result = subprocess.run(
@@ -84,6 +86,7 @@ def test_a_full_disk_is_a_storage_error_and_keeps_what_was_acknowledged(tmp_path
     storage.close()
 
 
+@pytest.mark.slow
 def test_a_killed_writer_keeps_every_acknowledged_batch_whole(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
     writer = subprocess.Popen([sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True)
@@ -102,6 +105,7 @@ def test_a_killed_writer_keeps_every_acknowledged_batch_whole(tmp_path: Path) ->
     storage.close()
 
 
+@pytest.mark.slow
 def test_the_write_ahead_log_has_its_full_size_from_the_start_and_keeps_it(tmp_path: Path) -> None:
     """A commit that extends the file takes 50% longer, because the file system must record the new size."""
     storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)
@@ -115,6 +119,7 @@ def test_the_write_ahead_log_has_its_full_size_from_the_start_and_keeps_it(tmp_p
     storage.close()
 
 
+@pytest.mark.slow
 def test_what_is_discarded_is_deleted_in_pieces_between_the_votes(tmp_path: Path) -> None:
     """All servers compact their logs at the same entry, so deleting all rows at once would stop the cell."""
     storage = SqliteStableStorage(tmp_path / "log.db", on_sync_failure=None)

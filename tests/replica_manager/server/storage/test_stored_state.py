@@ -71,6 +71,7 @@ def test_finding_the_owner_of_a_log_does_not_read_all_of_it() -> None:
     assert peak_bytes < 1_000_000
 
 
+@pytest.mark.slow
 def test_a_long_log_is_replayed_without_being_held_in_memory(tmp_path: Path) -> None:
     storage = SqliteStableStorage(tmp_path / "log", "none", on_sync_failure=None)
     storage.write(Node.bootstrap(OWN, AgreementSettings(), MEMBERS, random.Random(0), 0).take_output().writes)
