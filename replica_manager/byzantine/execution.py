@@ -65,6 +65,8 @@ class Outcomes:
         self.claims: dict[int, dict[int, bytes]] = {}
         """By peer and slot."""
         self.contradictions = 0
+        self._diverged: set[int] = set()
+        """The slots of `_own` for which `results_diverged` was reported."""
 
     def restart(self) -> None:
         """Continue after a checkpoint."""
@@ -74,6 +76,7 @@ class Outcomes:
         """Forget the results of a domain that has been replaced."""
         self._chain = None
         self._own.clear()
+        self._diverged.clear()
 
     def add(self, entry: Entry, digest: bytes) -> bytes:
         """Add the next slot's digest, which is empty if unknown. Return the outcome digest, if one is complete."""
@@ -97,6 +100,7 @@ class Outcomes:
     def on_heartbeat(self, feed: Feed) -> None:
         """Judge the serving domain."""
         self._own = {slot: own for slot, own in self._own.items() if not self._judge(feed, slot, *own)}
+        self._diverged &= self._own.keys()
 
     def _judge(self, feed: Feed, slot: int, own: bytes, since_ms: int) -> bool:
         """Return whether the comparison at a checkpoint is over."""
@@ -105,15 +109,19 @@ class Outcomes:
         counts = Counter(filter(None, [own, *claims.values()]))
         best = max(counts, key=lambda digest: (counts[digest], digest))
         is_complete = len(claims) == len(context.agreement.peers)
+        has_waited = context.now_ms - since_ms >= context.election_ms
         if best != own and counts[best] >= weak_count:
-            if not is_complete and context.now_ms - since_ms < context.election_ms:
+            if not is_complete and not has_waited:
                 return False
             self.contradictions += 1
             servers = sorted(server for server, digest in claims.items() if digest == best)
             context.report("results_contradicted", domain=feed.domain, slot=slot, servers=servers)
             feed.suspicion = f"other servers contradict its results up to slot {slot}"
             return True
-        if is_complete and counts[best] < weak_count < counts.total():
+        # Among `2f + 1` digests, `f + 1` are from correct servers. So liars and silent peers cannot fake a divergence.
+        has_enough = counts.total() > weak_count if is_complete else has_waited and counts.total() >= 2 * weak_count - 1
+        if has_enough and counts[best] < weak_count and slot not in self._diverged:
+            self._diverged.add(slot)  # the comparison stays open: a late digest may still make a group of `f + 1`
             context.report("results_diverged", slot=slot)
         return is_complete or 2 * counts[own] > len(context.agreement.peers) + 1
 

@@ -101,6 +101,28 @@ def test_a_contradiction_waits_one_election_timeout_for_the_remaining_peer_and_n
     assert server.take("events") == [("results_contradicted", {"domain": "s0.g1", "slot": 4, "servers": [1, 3]})]
 
 
+def test_a_silent_peer_delays_the_report_of_a_divergence_and_its_late_digest_still_counts():
+    server = Comparing()
+    server.interval()
+    server.hear(LOW, HIGH)
+    server.context.now_ms += SETTINGS.agreement.election_ms - 1
+    assert server.judge() == []
+    server.context.now_ms += 1
+    assert server.judge() + server.judge() == ["diverged"]
+    server.hear(LOW, HIGH, HIGH)
+    assert server.judge() == ["contradicted"]
+
+
+@pytest.mark.parametrize(("claims", "verdict"), [((OWN, LOW, HIGH), []), ((OWN, LOW, HIGH, HIGHER), ["diverged"])])
+def test_liars_and_silent_peers_cannot_fake_a_divergence(claims, verdict):
+    """With `f = 2`, two of four digests may be lies, and the other two are too few to be a group."""
+    server = Comparing(weights=[1] * 7, f=2)
+    server.interval()
+    server.hear(*claims)
+    server.context.now_ms += SETTINGS.agreement.election_ms
+    assert server.judge() == verdict
+
+
 @pytest.mark.parametrize(("count", "agreeing", "is_final"), [(4, 1, False), (4, 2, True), (5, 1, False), (5, 2, True)])
 def test_a_comparison_is_final_once_a_majority_agrees_with_the_server(count, agreeing, is_final):
     server = Comparing(weights=[1] * count)
