@@ -221,9 +221,9 @@ class Components:
 
     def _make_feed(self, domain: DomainId, role: Role) -> Feed:
         settings = self.settings
-        first_refresh = settings.feed.refresh_updates_max * (settings.server + 1) // settings.mode.server_count
+        first_refresh = settings.feed.first_refresh_updates(settings.server, settings.mode.server_count)
         kind = TentativeFeed if settings.mode.is_best_effort else Feed
-        return kind(domain, role, settings.feed, max(1, first_refresh))
+        return kind(domain, role, settings.feed, first_refresh)
 
     def require_known_version(self, what: str, version: int) -> None:
         """Raise `ProgramTooOld` if `what` has a higher protocol version than this server may use."""

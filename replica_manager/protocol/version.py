@@ -81,6 +81,9 @@ FRAGMENTS_SINCE = 3
 READS_SINCE = 3
 """The first protocol version that has unordered reads."""
 
+FRESH_TURNS_SINCE = 4
+"""The first protocol version in which fresh domains also take turns at refreshing."""
+
 CLOCKS_SINCE = 4
 """The first protocol version in which members compare their clocks, and that has the entry `ClockAccepted`."""
 

@@ -121,6 +121,10 @@ class FeedSettings:
     has_updates: bool = True
     """Whether domains report updates for other domains to apply. If not, every domain executes every request."""
 
+    def first_refresh_updates(self, server: int, server_count: int) -> int:
+        """Return after how many updates a server takes its first turn at refreshing (M8)."""
+        return max(1, self.refresh_updates_max * (server + 1) // server_count)
+
 
 class PlacedReads(NamedTuple):
     """Unordered reads that a domain must execute when its state includes exactly the entries up to `position`."""
@@ -190,6 +194,7 @@ class Feed:
         """The first sequence number that it must undo; 0 if none. See `TentativeFeed`."""
         self._settings = settings
         self._refresh_updates = self._first_refresh_updates = first_refresh_updates
+        self._keeps_turn = False
         self.is_syncing = False
         self._has_unsynced = False
         self._has_to_omit = not settings.has_updates
@@ -208,6 +213,11 @@ class Feed:
         """
         self.is_expecting = False
         """Whether the position is known of the snapshot that this fresh domain will load."""
+
+    def take_turns(self, first_refresh_updates: int) -> None:
+        """Give a fresh domain its server's turn, counted from the snapshot that it will load (M8)."""
+        self._refresh_updates = self._first_refresh_updates = first_refresh_updates
+        self._keeps_turn = True
 
     def reconfigure(self, settings: FeedSettings) -> None:
         """Use other limits for refreshes. The server's turn keeps its place within the interval (M8)."""
@@ -568,6 +578,8 @@ class Feed:
             # It gets its role only after a sync, and under steady writes another refresh would always be due first.
             self._maybe_sync(out)
         if self.is_refresh_due(buffer) and self.cursor <= buffer.prefix:
+            if self.role is Role.STARTING and self._keeps_turn:
+                return self._catch_up(buffer, out)
             # A snapshot or a long log refreshes the passive replicas of all servers at once. Stagger them again.
             is_common = bool(self.points) or self.cursor <= buffer.wanted_on_disk
             self._refresh_updates = self._first_refresh_updates if is_common else self._settings.refresh_updates_max
@@ -575,6 +587,14 @@ class Feed:
         if self.is_sync_due and self.confirmed == self.cursor - 1:
             self._maybe_sync(out)
         return False
+
+    def _catch_up(self, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
+        """Send a fresh domain a batch. Its turns count from its snapshot, however many of them the batch covers."""
+        if not self._apply(buffer, out):
+            return False
+        until_turn = self._refresh_updates - self.applying_count
+        self._refresh_updates = (until_turn - 1) % self._settings.refresh_updates_max + 1
+        return True
 
     def _maybe_sync(self, out: list[ToWrapper]) -> bool:
         self.is_sync_due = False

@@ -74,6 +74,7 @@ from replica_manager.core.voting.vote_count import Diverged, Exceeded
 from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import FRESH_TURNS_SINCE
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 """Bounds of the backoff after a fresh domain failed to boot or to load its snapshot."""
@@ -137,9 +138,11 @@ class Booting:
             return
         generation = self._tried_generation = self._new_generation()
         fresh = need.fresh = FreshDomain(domain_id(self._server, generation), need.image, need.renewal is not None)
-        refresh_updates = self._settings.feed.refresh_updates_max
+        settings = self._settings.feed
         feed_class = TentativeFeed if self._cell.mode.is_best_effort else Feed
-        self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, self._settings.feed, refresh_updates)
+        feed = self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, settings, settings.refresh_updates_max)
+        if self._cell.version >= FRESH_TURNS_SINCE:
+            feed.take_turns(settings.first_refresh_updates(self._server, self._cell.mode.server_count))
         output.boots.append(FreshBoot(fresh.name, fresh.image))
         kind = "next_booting" if fresh.is_spare else "repair_began"
         output.events.append(NamedEvent(kind, {"domain": fresh.name}))

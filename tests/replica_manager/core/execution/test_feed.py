@@ -1,5 +1,7 @@
 """What one domain was sent, has confirmed and has on its disk."""
 
+from dataclasses import replace
+
 import pytest
 
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Sync, TakeState, ToWrapper
@@ -304,6 +306,25 @@ def test_the_log_is_kept_for_a_fresh_domain_from_the_point_on() -> None:
     assert feed.holds_the_log
     feed.on_gone()
     assert not feed.holds_the_log
+
+
+@pytest.mark.parametrize("backlog", [0, 7, 10, 23])
+@pytest.mark.parametrize(("server", "turns"), [(0, [25, 35]), (1, [30, 40])])
+def test_the_turns_of_a_fresh_domain_count_from_its_snapshot(server: int, turns: list[int], backlog: int) -> None:
+    """M8: the fresh domains of a recovery load the same snapshot, and catch up at about the same time."""
+    settings = replace(SETTINGS, refresh_updates_max=10)
+    bench, refreshed = Bench(Role.STARTING, settings), []
+    bench.feed.take_turns(settings.first_refresh_updates(server, 2))
+    bench.feed.await_state(1)
+    bench.settle(*[b"u"] * backlog)
+    bench.feed.on_filled()
+    while bench.buffer.prefix <= 40:
+        for batch in (frame for frame in bench.pump() if isinstance(frame, ApplyUpdates)):
+            bench.feed.on_applied(batch.up_to)
+            refreshed.append(batch.up_to)
+        bench.feed.take_role(Role.PASSIVE, 1)
+        bench.settle(b"u")
+    assert refreshed[-2:] == turns
 
 
 def test_a_fresh_domain_is_fed_nothing_until_it_is_filled_and_its_state_is_durable_after_a_sync() -> None:
