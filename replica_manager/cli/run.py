@@ -14,6 +14,7 @@ from agreement.identifiers import MemberId
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system import event_loop
+from replica_manager.system.signals import defer_reload
 
 
 class _BootstrapOption(click.Option):
@@ -116,6 +117,7 @@ def run_server_command(
         )
     if import_file is not None and not bootstrap:
         raise click.UsageError("--import requires --bootstrap: a server of an existing cell already has a state")
+    defer_reload()
     stop_heartbeat()
     config = settings.load(suits_every_mode=True)
     _require_member([one.id for one in config.server], "server", server_id)
@@ -160,6 +162,7 @@ def run_server_command(
 @click.pass_obj
 def run_witness_command(settings: Settings, witness_id: int, bootstrap: bool, accept_loss: bool) -> int:
     """Run one witness in the foreground until SIGTERM. SIGHUP reloads the cell file."""
+    defer_reload()
     stop_heartbeat()
     config = settings.load(suits_every_mode=True)
     if not config.witness:

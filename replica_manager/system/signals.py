@@ -11,6 +11,20 @@ def end_signals() -> Sequence[signal.Signals]:
     return (signal.SIGTERM, signal.SIGHUP)
 
 
+class _EarlyReload:
+    """Remembers a SIGHUP that arrives before the event loop handles signals."""
+
+    is_wanted = False
+
+    def __call__(self, _number: int, _frame: object) -> None:
+        self.is_wanted = True
+
+
+def defer_reload() -> None:
+    """Keep SIGHUP from ending a member that is still starting. `handle_member_signals` then reloads."""
+    signal.signal(signal.SIGHUP, _EarlyReload())
+
+
 def handle_member_signals(
     *, stop: Callable[[str], None], stop_as_planned: Callable[[str], None], reload: Callable[[], None]
 ) -> None:
@@ -20,4 +34,7 @@ def handle_member_signals(
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGINT, stop, "signal SIGINT")
     loop.add_signal_handler(signal.SIGTERM, stop_as_planned, "signal SIGTERM")
+    former = signal.getsignal(signal.SIGHUP)
     loop.add_signal_handler(signal.SIGHUP, reload)
+    if isinstance(former, _EarlyReload) and former.is_wanted:
+        loop.call_soon(reload)
