@@ -42,10 +42,10 @@ def start(cell: LiveCell, kind: MemberKind, number: int, program: Path) -> None:
             os.environ["PYTHONPATH"] = previous
 
 
-def stop(cell: LiveCell, kind: MemberKind, number: int) -> None:
-    """End a member in good order."""
+def stop(cell: LiveCell, kind: MemberKind, number: int, how: signal.Signals = signal.SIGTERM) -> None:
+    """End a member in good order. After SIGTERM, but not after SIGINT, a server of this release has left the cell."""
     name = f"{kind} {number}"
-    cell.kill(name, number=signal.SIGTERM)
+    cell.kill(name, number=how)
     cell.wait(f"the end of {name}", lambda: not cell.record(name).is_alive)
 
 
@@ -125,7 +125,7 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
 
     # There is no way back: the older program ends at the entry in its log; and without a log it is given no link.
     cell.wait("the mark in the log", lambda: (cell.ask(1).get("version") or {}).get("on_disk") == NEWEST_VERSION)
-    stop(cell, "server", 1)
+    stop(cell, "server", 1, signal.SIGINT)  # a server that has left may set its log aside without reading that entry
     start(cell, "server", 1, old_program)
     cell.wait("the older program's end", lambda: not cell.record("server 1").is_alive)
     if version == 1:
