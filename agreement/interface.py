@@ -110,6 +110,11 @@ class AgreementNode(MemberCore, Protocol):
         ...
 
     @property
+    def delivered_sequence(self) -> int:
+        """The last sequence number that this node has delivered, or that its log marks as decided after a restart."""
+        ...
+
+    @property
     def accepted_sequence(self) -> int:
         """The sequence number that the last entry this node has voted for is expected to get. Only an estimate."""
         ...

@@ -143,6 +143,8 @@ class Timeline:
         if kind in ("manager_started", "witness_started"):
             self._started_us[member] = event["at_us"]
         identity = _identity(kind, data)
+        if "replayed" in data and identity not in self._entries:  # the log does not say whether a change was planned
+            identity = _identity(kind, {**data, "planned": True})
         data = self._joins.complete(member, data.get("sequence"), kind, data)
         earlier = self._dispute if kind in _DISPUTES else self._entries.get(identity)
         if earlier is not None and self._covers(earlier, event, data):
@@ -221,9 +223,8 @@ class ConfirmedTimeline:
 def _identity(kind: str, data: Mapping[str, Any]) -> str:
     """Return what reports of the same change or condition have in common; empty for an event of one member."""
     if kind in _AGREED:
-        return json.dumps(
-            [kind, {key: value for key, value in data.items() if key != "drill" or kind == "drill_began"}]
-        )
+        marks = ("replayed",) if kind == "drill_began" else ("replayed", "drill")
+        return json.dumps([kind, {key: value for key, value in data.items() if key not in marks}])
     return json.dumps([kind, *(data.get(key) for key in _CONDITIONS[kind])]) if kind in _CONDITIONS else ""
 
 

@@ -160,6 +160,10 @@ class ManagerCore:
             parts.gate.on_refused(payload, parts.output)
         # Any other entry raises the protocol version. It is proposed again as long as all members are reachable.
 
+    def expect_replay(self, sequence: int) -> None:
+        """Note that this server's stored log is decided through `sequence`. Call this before the first `deliver`."""
+        self.parts.membership.replays_through = sequence
+
     def deliver(self, sequence: int, agreed: Entry | Change) -> None:
         """Apply the next entry of the agreed log.
 

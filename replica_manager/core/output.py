@@ -63,6 +63,12 @@ class NamedEvent(NamedTuple):
     data: dict[str, Any]
 
 
+class ReplayedEvent(NamedEvent):
+    """An event from a log entry that was reported before: by an earlier process of this server, or by a peer."""
+
+    __slots__ = ()
+
+
 @dataclass(slots=True)
 class CoreOutput:
     """The work that has accumulated since the last `take_output`."""

@@ -147,15 +147,10 @@ class ServerAssembly:
         require_unserved(self._paths.control_socket(self._id))
         make_directories(self._config, self._id)
         tally = Tally(lambda: self._member_state() is MemberState.SERVING)
-        self.events = EventLog(
-            self._id,
-            self._clock.wall_us,
-            EventFile(self._paths.event_file(self._id)),
-            count=tally.on_event,
-            is_replaying=lambda: self._member_state() not in (None, MemberState.SERVING),
-        )
+        file = EventFile(self._paths.event_file(self._id))
+        self.events = EventLog(self._id, self._clock.wall_us, file, count=tally.on_event)
         self._stack.callback(self.events.close)
-        self.events.is_planned = self._is_planned
+        self.events.is_planned = self._maintenance.explains
         self._reloader.deliver_alarms(self.events, self._stack)
         self.events.record("manager_started", pid=os.getpid(), standing=self._log.member_state.value)
         self._spool = ValueSpool(self._paths.state("server", self._id), self._on_spool_failure)
@@ -225,6 +220,7 @@ class ServerAssembly:
             audit=self._audit,
             reloader=self._reloader,
             archive=archive,
+            ports=self._ports,
         )
         await self._open_domains()
         # Not earlier: a learner boots a fresh domain at once, and opening the domains would destroy it as a leftover.
@@ -243,10 +239,6 @@ class ServerAssembly:
     def _member_state(self) -> MemberState | None:
         """Return None for the events that are recorded before the server exists."""
         return None if self._core is None else self._core.member_state
-
-    def _is_planned(self, kind: str, data: dict[str, Any]) -> bool:
-        is_replaying = self._member_state() in (MemberState.LEARNING, MemberState.RETURNING)
-        return self._maintenance.explains(kind, data, is_replaying=is_replaying)
 
     def _apply_settings(self, config: Config) -> None:
         self.server.core.reconfigure(core_settings(config, self._id))
@@ -284,6 +276,7 @@ class ServerAssembly:
     def _stay(self) -> None:
         self.lifecycle.stay()
         if not self.lifecycle.stop_reason:
+            self._maintenance.cancel_stop()
             self._maintenance.end()
 
     def _on_prefix(self, record: RequestRecord) -> None:
@@ -322,6 +315,7 @@ class ServerAssembly:
     def _make_agreement(self) -> None:
         own = MemberId.server(self._id)
         node = make_node(self._config, own, self._log, self._options, self._clock.wall_us, self._spool.new_buffer)
+        self.server.core.expect_replay(node.delivered_sequence)
         newest = self._config.cell.speak_at_most
         tls = PeerTls(peer_credentials(self._paths.keys, self._config.cell.name, own), says_hello=newest >= HELLO_SINCE)
         self.lifecycle.spawn(watch_certificates(member_files(self._paths.keys, own), self.events.report))

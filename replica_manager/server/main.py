@@ -100,6 +100,7 @@ async def run_server(
         # since.
         is_loss_accepted, vouched = False, () if run.has_served else vouched
         if run.has_to_restart:
+            maintenance.cancel_stop()  # a departure that an operator has asked for ends with its run
             member_state, loss = MemberState.RETURNING, ""
             continue
         if not run.has_to_rejoin:

@@ -39,27 +39,30 @@ def linked_peers(transport: PeerTransport, others: Iterable[MemberId]) -> list[t
     return [(member, link.version >= MAINTENANCE_SINCE) for member, link in links if link is not None]
 
 
-class MaintenanceState:
-    """One per process. It outlives the runs of a member that rejoins; `run` returns the current one."""
+class MaintenanceTracker:
+    """The decisions of one process, without I/O of its own. It outlives the runs of a member that rejoins."""
 
-    def __init__(self, config: Config, own: MemberId, run: Callable[[], Run]) -> None:
-        """Take the mark of a planned stop, so that a crash of this process makes the next start an unplanned one."""
-        self._own, self._mark = own, CellPaths.of(config).maintenance_mark(own)
-        self._windows = Windows(config.timeouts.maintenance_ms)
-        self._is_replacement = bool(os.environ.pop(REPLACEMENT_VARIABLE, ""))
-        self._since_ms = monotonic_ms() if self._is_replacement else None
+    def __init__(
+        self,
+        own: MemberId,
+        limit_ms: int,
+        run: Callable[[], Run],
+        clock_ms: Callable[[], int],
+        *,
+        stopped_ago_ms: int | None,
+        is_replacement: bool,
+    ) -> None:
+        """`run` returns the current run. `stopped_ago_ms` is None unless the previous process stopped as planned."""
+        self._own, self._run, self._clock_ms = own, run, clock_ms
+        self._windows = Windows(limit_ms)
+        self._is_replacement = is_replacement
+        self._since_ms = clock_ms() if is_replacement else None
         """When this member's own maintenance began; None if it is not in maintenance."""
-        with suppress(OSError):  # without a mark, the start counts as unplanned
-            age_ms = int(1000 * abs(time.time() - self._mark.stat().st_mtime))
-            remove_mark(self._mark)
-            if age_ms < self._windows.limit_ms:
-                self._since_ms = monotonic_ms() - age_ms
+        if stopped_ago_ms is not None and stopped_ago_ms < limit_ms:
+            self._since_ms = clock_ms() - stopped_ago_ms
         self._is_planned_start, self.is_stopping = self.is_own, False
-        self._run = run
-
-    def configure(self, config: Config) -> None:
-        """Apply a reloaded cell file, also to the open windows."""
-        self._windows.limit_ms = config.timeouts.maintenance_ms
+        self.stopping_peers: set[MemberId] = set()
+        """The members that have announced a stop on their newest link. A window also covers the way back."""
 
     @property
     def is_own(self) -> bool:
@@ -75,9 +78,11 @@ class MaintenanceState:
         """Return the keys of the status."""
         return {"maintenance": sorted(map(str, self.members)), "is_planned_start": self._is_planned_start}
 
-    def explains(self, kind: str, data: Mapping[str, Any], *, is_replaying: bool = False) -> bool:
+    def explains(self, kind: str, data: Mapping[str, Any]) -> bool:
         """Return whether an event is an expected part of planned work."""
-        if self.is_own and is_about_return(kind, is_replaying=is_replaying, is_replacement=self._is_replacement):
+        if "replayed" in data:  # it may be older than this maintenance
+            return False
+        if self.is_own and is_about_return(kind, is_replacement=self._is_replacement):
             return True
         return bool(members := self.members) and is_about_absence(kind, data, set(map(str, members)))
 
@@ -85,22 +90,20 @@ class MaintenanceState:
 
     def announce(self) -> None:
         """Tell the others that this member is about to stop."""
-        self._since_ms, self.is_stopping = monotonic_ms(), True
+        self._since_ms, self.is_stopping = self._clock_ms(), True
         self._run().record("maintenance_began", member=str(self._own))
         self._tell(is_on=True)
 
+    def cancel_stop(self) -> None:
+        """Accept requests again, because this member stays after all."""
+        self.is_stopping = False
+
     def end(self) -> None:
-        """Tell the others that this member is back, or stays after all."""
+        """Tell the others that this member is not in maintenance. A stop that has outlasted its time continues."""
         if self.is_own:
-            self._since_ms, self.is_stopping, self._is_replacement = None, False, False
+            self._since_ms, self._is_replacement = None, False
             self._run().record("maintenance_ended", member=str(self._own))
         self._tell(is_on=False)
-
-    def leave_mark(self) -> None:
-        """Let the next process know that the stop was planned. Call this only after a clean shutdown."""
-        if self.is_own:
-            with suppress(OSError):  # the next start then raises the alarms of an unplanned one
-                make_mark(self._mark)
 
     def _tell(self, *, is_on: bool) -> None:
         for member, knows_maintenance in self._run().linked_peers():
@@ -109,16 +112,21 @@ class MaintenanceState:
 
     # -- the others --------------------------------------------------------------------------------------------
 
+    def on_link(self, member: MemberId) -> None:
+        """Note a new link. It is normally from the process that follows the one that has announced its stop."""
+        self.stopping_peers.discard(member)
+
     def on_message(self, member: MemberId, message: Maintenance) -> None:
         """Open or close the window of the sender. No member can speak for another."""
-        if message.is_on and self._windows.open(member, monotonic_ms()):
+        self.stopping_peers = self.stopping_peers | {member} if message.is_on else self.stopping_peers - {member}
+        if message.is_on and self._windows.open(member, self._clock_ms()):
             self._run().record("maintenance_began", member=str(member))
-        elif not message.is_on and self._windows.close(member, monotonic_ms()):
+        elif not message.is_on and self._windows.close(member, self._clock_ms()):
             self._run().record("maintenance_ended", member=str(member))
 
     def look(self, is_back: Callable[[], bool]) -> None:
         """End what is finished or overdue. Call this every `LOOK_S`. `is_back`: whether this member serves again."""
-        now_ms, limit_ms = monotonic_ms(), self._windows.limit_ms
+        now_ms, limit_ms = self._clock_ms(), self._windows.limit_ms
         for member, knows_maintenance in self._run().linked_peers():
             if not knows_maintenance:  # it was downgraded, and will never say that it is back
                 self.on_message(member, Maintenance(is_on=False))
@@ -126,3 +134,27 @@ class MaintenanceState:
             self._run().record("maintenance_overdue", member=str(member))
         if self._since_ms is None or now_ms - self._since_ms >= limit_ms or (not self.is_stopping and is_back()):
             self.end()
+
+
+class MaintenanceState(MaintenanceTracker):
+    """The tracker of a real process, with the file that marks a planned stop."""
+
+    def __init__(self, config: Config, own: MemberId, run: Callable[[], Run]) -> None:
+        """Take the mark of a planned stop, so that a crash of this process makes the next start an unplanned one."""
+        self._mark, stopped_ago_ms = CellPaths.of(config).maintenance_mark(own), None
+        with suppress(OSError):  # without a mark, the start counts as unplanned
+            age_ms = int(1000 * abs(time.time() - self._mark.stat().st_mtime))
+            remove_mark(self._mark)
+            stopped_ago_ms = age_ms
+        limit_ms, is_replacement = config.timeouts.maintenance_ms, bool(os.environ.pop(REPLACEMENT_VARIABLE, ""))
+        super().__init__(own, limit_ms, run, monotonic_ms, stopped_ago_ms=stopped_ago_ms, is_replacement=is_replacement)
+
+    def configure(self, config: Config) -> None:
+        """Apply a reloaded cell file, also to the open windows."""
+        self._windows.limit_ms = config.timeouts.maintenance_ms
+
+    def leave_mark(self) -> None:
+        """Let the next process know that the stop was planned. Call this only after a clean shutdown."""
+        if self.is_own:
+            with suppress(OSError):  # the next start then raises the alarms of an unplanned one
+                make_mark(self._mark)

@@ -23,7 +23,7 @@ from replica_manager.core.execution.power import PowerAction
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
-from replica_manager.core.output import CoreOutput
+from replica_manager.core.output import CoreOutput, ReplayedEvent
 from replica_manager.protocol.health import Health
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
@@ -31,6 +31,7 @@ from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import ReleaseTooOld
+from replica_manager.records.events.alarms import as_replayed
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.domains.local_domains import LocalDomains
@@ -237,6 +238,7 @@ class ReplicaServer:
 
     def on_peer_up(self, member: MemberId) -> None:
         """See `PeerMessaging.on_up`."""
+        self.maintenance.on_link(member)
         self.peers.on_up(member)
 
     def on_peer_down(self, member: MemberId) -> None:
@@ -326,7 +328,8 @@ class ReplicaServer:
             self._ask_power(domain, action)
         for event in output.events:
             self.audit(event.kind, event.data)
-            self._record(event.kind, event.data)
+            is_replayed = isinstance(event, ReplayedEvent)
+            self._record(event.kind, as_replayed(event.kind, event.data) if is_replayed else event.data)
         for point in output.points:
             self._checkpoints.finish(point, self.recorder)
         self._repairs.carry_out(output)

@@ -1,10 +1,9 @@
 """Carries out a server's planned stop, and its departure at an operator's request."""
 
 import asyncio
-import time
 
 from replica_manager.config.schema import TimeoutsSection
-from replica_manager.core.membership.planned_stop import DRAIN_MS_MAX, PlannedStop, Step
+from replica_manager.core.membership.planned_stop import DRAIN_MS_MAX, NOTICE_MS, PlannedStop, Step
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.listeners import ClientPorts
@@ -32,9 +31,9 @@ async def _stop(
     core = server.core
     stop = PlannedStop(core.settings.server, core.cell, monotonic_ms(), timeouts.unanswered_ms, timeouts.crash_ms)
     while True:
-        others = core.other_members - server.maintenance.members
+        others = core.other_members - server.maintenance.stopping_peers
         staying = [one.number for one in others if one.is_server and server.channel.transport.is_up(one)]
-        step = stop.next_step(monotonic_ms(), is_drained=not core.waiting_count and ports.is_drained, staying=staying)
+        step = stop.next_step(monotonic_ms(), is_drained=_is_drained(server, ports), staying=staying)
         if step is Step.EXIT:
             lifecycle.stop(reason)
             return
@@ -43,12 +42,19 @@ async def _stop(
         await asyncio.sleep(POLL_S)
 
 
-def leave_on_request(server: ReplicaServer, lifecycle: Lifecycle, timeouts: TimeoutsSection) -> None:
+def _is_drained(server: ReplicaServer, ports: ClientPorts | None) -> bool:
+    return not server.core.waiting_count and (ports is None or ports.is_drained)
+
+
+def leave_on_request(
+    server: ReplicaServer, ports: ClientPorts | None, lifecycle: Lifecycle, timeouts: TimeoutsSection
+) -> None:
     """Drain the clients and leave the cell. Unlike a stop, this never exits without having left."""
 
     async def leave() -> None:
-        deadline_s = time.monotonic() + min(timeouts.unanswered_ms, DRAIN_MS_MAX) / 1000
-        while server.core.waiting_count and time.monotonic() < deadline_s:
+        deadline_ms = monotonic_ms() + min(timeouts.unanswered_ms, DRAIN_MS_MAX)
+        await asyncio.sleep(NOTICE_MS / 1000)  # the announcement must reach every member before the departure does
+        while not _is_drained(server, ports) and monotonic_ms() < deadline_ms:
             await asyncio.sleep(POLL_S)
         server.leave_cell()
 

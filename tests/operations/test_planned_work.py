@@ -142,6 +142,22 @@ def test_a_stopped_leader_leaves_quietly_and_raises_the_alarm_when_it_stays_away
     assert cell.events("maintenance_overdue")
 
 
+def test_a_server_that_rejoins_does_not_run_the_alarm_command_for_old_events(
+    make_cell: Callable[..., LiveCell],
+) -> None:
+    cell = make_cell(cell='restart = "never"')
+    alarms = cell.directory / "alarms"
+    edit(cell, f'[alarm]\ncommand = ["sh", "-c", "echo $0 $1 >> {alarms}"]\n')
+    cell.ok("cell", "up")
+    cell.kill("server 1")
+    cell.wait("the departure", lambda: cell.ask(0).get("f_prime") == 0)
+    cell.start_member("server", 1)
+    cell.wait_whole()
+    assert [one for one in cell.events("membership_changed") if "replayed" in one["data"]]
+    cell.ok("cell", "down")  # the servers deliver their remaining alarms
+    assert [line for line in alarms.read_text().splitlines() if "server_left" in line] == ["server_left 0"]
+
+
 @pytest.mark.long
 def test_the_supervisor_restarts_a_stopped_member_without_an_alarm(make_cell: Callable[..., LiveCell]) -> None:
     """The cell is idle, so no vote helps the roles back to normal."""

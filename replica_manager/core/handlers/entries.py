@@ -48,6 +48,7 @@ from replica_manager.core.components import Components
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.handlers.domains import DomainHandler
+from replica_manager.core.output import ReplayedEvent
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import DONOR_ACTIVATED
@@ -89,10 +90,14 @@ class EntryHandler:
             core.requests.append(sequence, command_name(agreed))
             if isinstance(agreed, Entry):
                 core.membership.on_ordered(agreed.payload)
+            events = core.output.events
+            first, is_replayed = len(events), core.membership.was_reported(sequence)
             for effect in effects:
                 self._on_effect(sequence, effect, agreed, now_ms)
                 if isinstance(effect, _DISTURBANCES):
                     core.reads.order_all()
+            if is_replayed:
+                events[first:] = [ReplayedEvent(*event) for event in events[first:]]
         if core.read_execution.early:
             core.read_execution.on_delivered()
         core.needs_pump = True

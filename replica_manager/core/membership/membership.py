@@ -115,6 +115,8 @@ class Membership:
         self._relayed: dict[bytes, None] = {}
         """Relayed entries that have not been delivered yet, oldest first."""
         self._relay_at_ms = 0
+        self.replays_through = 0
+        """The last position that an earlier process of this server is known to have delivered."""
         need.is_joining = member_state is MemberState.LEARNING
 
     @property
@@ -129,6 +131,18 @@ class Membership:
             return self.member_state is MemberState.SERVING
         through = self._need.earlier_runs_through
         return through is not None and self._cell.sequence >= through and not self._cell.is_live(self._server)
+
+    def was_reported(self, sequence: int) -> bool:
+        """Whether an earlier process of this server, or a peer that serves, has already delivered this position.
+
+        Later entries are news, even before this server serves: in a cell restart, no serving peer reports them (Q4).
+        """
+        if self.member_state is MemberState.SERVING:
+            return False
+        through = self._need.earlier_runs_through
+        if through is None:  # a learner is in no quorum, so it has every entry from a member
+            return self.member_state is MemberState.LEARNING or sequence <= self.replays_through
+        return sequence <= max(through, self.replays_through)
 
     def follows(self, server: int) -> bool:
         """Whether a peer follows the agreed log, as a live server or as a learner."""

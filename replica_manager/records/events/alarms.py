@@ -106,21 +106,36 @@ RULES: Sequence[AlarmRule] = (
 ALARM_KINDS = frozenset(rule.kind for rule in RULES)
 REPLAYED_EVENTS = frozenset(
     (
+        "domain_suspected",
         "membership_changed",
         "recovery_incomplete",
+        "recovery_refused",
         "request_held",
         "role_changed",
         "roll_out_halted",
         "roll_out_incomplete",
+        "roll_out_refused",
+        "roll_out_step_failed",
+        "rolled_back",
     )
 )
-"""The events with alarms that a server of mode `spare` records again when it replays its log."""
+"""The alarms and warnings that a server of mode `spare` records again when it replays its log."""
 _BY_EVENT = {rule.event: [one for one in RULES if one.event == rule.event] for rule in RULES}
+
+
+def as_replayed(event: str, data: dict[str, Any]) -> dict[str, Any]:
+    """Return the data for an event from a log entry that was reported before. An unlisted kind keeps its alarm."""
+    return {**data, "replayed": True} if event in REPLAYED_EVENTS else data
+
+
+def is_quiet(data: Data) -> bool:
+    """Return whether an event raises no alarm and is no warning, because it is planned or was reported before."""
+    return "planned" in data or "replayed" in data
 
 
 def alarm_of(event: str, data: Data) -> str | None:
     """Return the alarm that an event raises, or `None`."""
-    if "planned" in data:
+    if is_quiet(data):
         return None
     return next((rule.kind for rule in _BY_EVENT.get(event, ()) if rule.applies(data)), None)
 

@@ -48,7 +48,11 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("learner_gave_up", "A joining server starts over.", "reason"),
         Entry("server_suspected server_restarted server_lags", "A server is silent, restarted, or is far behind."),
         Entry("leader_changed", "The leader changed.", "leader"),
-        Entry("configuration_changed membership_changed", "The Paxos members or the cell's servers changed."),
+        Entry(
+            "configuration_changed membership_changed",
+            "The Paxos members or the cell's servers changed. If a server reads this or another agreed change again "
+            "after a restart, the event has the field `replayed`, and raises no alarm.",
+        ),
         Entry("change_refused", "A membership change was refused as impossible or outdated.", "reason"),
         Entry("witness_used", "Witnesses vote in place of a silent server."),
         Entry("snapshot_installed", "A lagging server received the cell state instead of entries."),

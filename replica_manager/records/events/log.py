@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.records.events.alarms import REPLAYED_EVENTS, alarm_of
+from replica_manager.records.events.alarms import alarm_of
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.rate import EventRate
 
@@ -53,7 +53,6 @@ class EventLog:
         ring_events_max: int = RING_EVENTS_MAX,
         *,
         count: Callable[[str, dict[str, Any]], None] | None = None,
-        is_replaying: Callable[[], bool] | None = None,
     ) -> None:
         """Open the log, continuing the numbering in `file`.
 
@@ -64,7 +63,6 @@ class EventLog:
             rate: the rate limit per kind; by default 20 per second after a burst of 100.
             ring_events_max: the number of events kept in memory.
             count: receives the kind and data of every event, including those that the rate limit suppresses.
-            is_replaying: returns whether the server may be reading old entries of its log, whose alarms are not new.
         """
         self._server = server
         self._clock_us = clock_us
@@ -73,7 +71,7 @@ class EventLog:
         self._ring: deque[Event] = deque(maxlen=ring_events_max)
         self._next_id = file.next_id if file else 1
         self._watchers: list[Callable[[], None]] = []
-        self._count, self._is_replaying = count, is_replaying
+        self._count = count
         self.mark: Callable[[str, dict[str, Any]], str] | None = None
         """During a drill: returns its id for an event that it has caused, and otherwise an empty string."""
         self.is_planned: Callable[[str, dict[str, Any]], bool] | None = None
@@ -149,8 +147,7 @@ class EventLog:
         self._ring.append(event)
         if self._file:
             self._file.append(event.id, msgspec.json.encode(event) + b"\n")
-            is_past = kind in REPLAYED_EVENTS and self._is_replaying is not None and self._is_replaying()
-            if (alarm := alarm_of(kind, values)) and "drill" not in values and not is_past:
+            if (alarm := alarm_of(kind, values)) and "drill" not in values:
                 self._file.mark_alarm(alarm)
             if self._file.has_failed_newly():
                 self._append(

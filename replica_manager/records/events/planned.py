@@ -8,13 +8,8 @@ See docs/protocol.md, Q4: maintenance hides no fault.
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from replica_manager.records.events.alarms import REPLAYED_EVENTS
-
 _OF_A_RETURN = frozenset(("rejoining", "slots_skipped"))
 """What a member reports about itself when it comes back."""
-_OF_THE_LOG = REPLAYED_EVENTS | {"domain_suspected", "recovery_refused", "roll_out_refused", "roll_out_step_failed"}
-_OF_THE_LOG |= {"rolled_back"}
-"""What a returning server finds in the agreed log. The servers that were serving have reported it."""
 
 
 def is_about_absence(kind: str, data: Mapping[str, Any], members: Collection[str]) -> bool:
@@ -24,9 +19,9 @@ def is_about_absence(kind: str, data: Mapping[str, Any], members: Collection[str
     return kind == "membership_changed" and f"s{data.get('left_server')}" in members
 
 
-def is_about_return(kind: str, *, is_replaying: bool, is_replacement: bool) -> bool:
+def is_about_return(kind: str, *, is_replacement: bool) -> bool:
     """Return whether a member that comes back from planned work logs this event in any case.
 
     Only a replacement is expected to have no log. After a restart, a missing log is a fault.
     """
-    return kind in _OF_A_RETURN or (is_replaying and kind in _OF_THE_LOG) or (is_replacement and kind == "memory_lost")
+    return kind in _OF_A_RETURN or (is_replacement and kind == "memory_lost")

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from replica_manager.records.events.alarms import alarm_of
+from replica_manager.records.events.alarms import alarm_of, is_quiet
 
 Severity = Literal["debug", "info", "warning", "error"]
 SEVERITIES: tuple[Severity, ...] = ("debug", "info", "warning", "error")
@@ -45,7 +45,7 @@ def severity_of(kind: str, data: Mapping[str, Any]) -> Severity:
     """Return the severity of an event. An unknown kind is `info`, or `warning` if it names a failure."""
     if alarm := alarm_of(kind, data):
         return "error" if alarm in _ERROR_ALARMS else "warning"
-    if "planned" not in data and (kind in _WARNINGS or kind.endswith(("_failed", "_refused"))):
+    if not is_quiet(data) and (kind in _WARNINGS or kind.endswith(("_failed", "_refused"))):
         return "warning"
     return "debug" if kind in STEP_KINDS or _is_step(kind, data) else "info"
 

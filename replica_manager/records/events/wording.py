@@ -262,7 +262,7 @@ def event_text(kind: str, data: Mapping[str, Any], recorded: str) -> str:
         sentence = _FORMATTER.vformat(_OPTIONAL.sub(optional, _template(kind, data, recorded)), (), fields)
     except KeyError:
         return without_error_codes(recorded)
-    prefix = "drill: " if "drill" in data else "maintenance: " if "planned" in data else ""
+    prefix = next((text for field, text in _PREFIXES.items() if field in data), "")
     return prefix + without_error_codes(sentence)
 
 
@@ -305,6 +305,7 @@ class _CountingFormatter(Formatter):
         return counted(value, format_spec) if format_spec else value
 
 
+_PREFIXES = {"drill": "drill: ", "planned": "maintenance: ", "replayed": "replayed: "}
 _FORMATTER = _CountingFormatter()
 
 

@@ -28,6 +28,7 @@ from replica_manager.server.control.status import cell_report, domain_reports, e
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.listeners import ClientPorts
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
@@ -57,6 +58,7 @@ async def open_endpoints(
     audit: AuditLog,
     reloader: Reloader | None = None,
     archive: UpdateArchive | None = None,
+    ports: ClientPorts | None = None,
 ) -> None:
     """Open the endpoints of `server` and start its periodic jobs and the check of its clock.
 
@@ -66,7 +68,7 @@ async def open_endpoints(
     reloader = reloader or Reloader(config, MemberId.server(server_id), server.events.record)
 
     def leave() -> None:
-        leave_on_request(server, lifecycle, reloader.config.timeouts)
+        leave_on_request(server, ports, lifecycle, reloader.config.timeouts)
 
     clocks = server.clocks
     exchange = ClockExchange(clocks, server, config.cell.max_clock_skew_ms)

@@ -31,6 +31,15 @@ def test_a_replayed_change_is_not_new_even_much_later() -> None:
     assert found == [("s0.g1 was proven faulty", ["s0", "s1"]), ("server started", ["s1"])]
 
 
+@pytest.mark.parametrize("first", [{}, {"planned": True}])
+def test_a_change_that_is_marked_as_replayed_is_the_same_change(first: dict[str, bool]) -> None:
+    left = {"live_servers": [0], "threshold": 2, "left_server": 1, "sequence": 9}
+    found = _entries(
+        (1, 0, "membership_changed", left | first), (9, 1, "membership_changed", left | {"replayed": True})
+    )
+    assert [members for _, members in found] == [["s0", "s1"]]
+
+
 def test_the_same_change_in_a_new_cell_is_new() -> None:
     bootstrap = (2, 0, "manager_started", {"standing": "serving"})
     assert len(_entries((1, 0, "role_changed", CONVICTED), bootstrap, (3, 0, "role_changed", CONVICTED))) == 3

@@ -66,7 +66,7 @@ def test_only_the_absence_of_the_announced_member_is_planned(config: Config) -> 
     assert member.severity("peer_down", member="w0") == "warning"
     assert member.severity("membership_changed", left_server=2) == "warning"
     assert member.severity("peer_refused", member="s1") == "warning"
-    assert [rule for rule in RULES if member.state.explains(rule.event, {"member": "s1"}, is_replaying=True)] == []
+    assert [rule for rule in RULES if member.state.explains(rule.event, {"member": "s1"})] == []
     member.state.on_message(S1, Maintenance(is_on=False))
     assert member.severity("peer_down", member="s1") == "warning"
 
@@ -92,7 +92,7 @@ def test_a_planned_return_is_quiet_until_the_member_is_back_but_a_lost_log_is_no
     member = restarted(config)
     member.state.look(lambda: False)
     assert (member.severity("rejoining"), member.severity("memory_lost"), member.sent) == ("info", "error", [])
-    assert member.state.explains("request_held", {}, is_replaying=True)
+    assert member.severity("request_held", replayed=True) == "info"
     assert member.severity("request_held") == "error"
     member.state.look(lambda: True)
     assert (member.severity("rejoining"), member.sent) == ("warning", [(S1, False), (W0, False)])
@@ -110,3 +110,21 @@ def test_a_replacement_is_expected_to_have_no_log(config: Config, monkeypatch: p
     monkeypatch.setenv(REPLACEMENT_VARIABLE, "1")
     assert Member(config).severity("memory_lost") == "info"
     assert Member(config).severity("memory_lost") == "error"
+
+
+def test_a_stop_that_outlasts_its_maintenance_still_refuses_requests(config: Config) -> None:
+    member = Member(replace(config, timeouts=replace(config.timeouts, maintenance_ms=0)))
+    member.state.announce()
+    member.state.look(lambda: True)
+    assert (member.state.is_own, member.state.is_stopping) == (False, True)
+    member.state.cancel_stop()
+    assert not member.state.is_stopping
+
+
+def test_a_peer_that_has_returned_is_not_stopping_although_its_window_is_open(config: Config) -> None:
+    """Otherwise the next server of a rolling restart would exit without leaving, which looks like a crash."""
+    state = Member(config).state
+    state.on_message(S1, Maintenance(is_on=True))
+    assert state.stopping_peers == {S1}
+    state.on_link(S1)
+    assert (state.stopping_peers, state.members) == (set(), {S1})

@@ -130,6 +130,8 @@ class History:
         self.leader_clock_us = 0
         """The farthest clock of a leader when it proposed something."""
         self.core_events: list[tuple[int, str, dict[str, Any]]] = []
+        self.alarms: list[tuple[int, str]] = []
+        """Servers and the alarms that they raised. Only kept in runs with `maintenance_ms`."""
 
     def kind_of_bad(self, image: str, draw: random.Random) -> type[Misbehaviour]:
         """Return what domains on a bad image do: all the same."""

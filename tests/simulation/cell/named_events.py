@@ -31,6 +31,8 @@ NAMED_EVENTS = (
     "membership_changed",
     "server_leaves",
     "planned stop",
+    "maintenance_ended",
+    "maintenance_overdue",
     "vote_stalled",
     "vote_diverged",
     "vote_contradicts",

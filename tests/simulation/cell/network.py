@@ -44,6 +44,11 @@ class Network:
         """`member` is gone."""
         self._receivers.pop(member, None)
 
+    @property
+    def members(self) -> list[MemberId]:
+        """Those that run."""
+        return sorted(self._receivers)
+
     def cut(self, sender: MemberId, receiver: MemberId) -> None:
         """Lose everything from `sender` to `receiver`, in this direction."""
         self._cut[sender, receiver] += 1

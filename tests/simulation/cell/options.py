@@ -161,6 +161,8 @@ class Options:
     """For the first clients: the share of their requests that have several results."""
     planned_stops: int = 0
     """Servers that are asked to stop, and are started again."""
+    maintenance_ms: int = 0
+    """How long the absence of such a server raises no alarm. With 0, maintenance and alarms are not simulated."""
     mode_name: ModeName = "spare"
     """Not drawn: whoever runs the seed says it."""
     log_bytes_max: int = 256 * 1024 * 1024
@@ -316,7 +318,8 @@ def _draw_clock_jump(seed: int, drawn: Options) -> Options:
 
 def _draw_planned_stops(seed: int, drawn: Options) -> Options:
     draw = random.Random(f"planned stops {seed}")
-    return replace(drawn, planned_stops=draw.choice((0, 0, 0, 0, 0, 0, 1, 3)))
+    count = draw.choice((0, 0, 0, 0, 0, 0, 1, 3))
+    return replace(drawn, planned_stops=count, maintenance_ms=draw.choice((500, 2_000, 60_000)) if count else 0)
 
 
 def _draw_version_3(seed: int, drawn: Options) -> Options:

@@ -21,7 +21,7 @@ from replica_manager.core.cell.state import CellState, encode_joiners
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.clocks import ClockWatch
 from replica_manager.core.manager import ManagerCore
-from replica_manager.core.output import CoreOutput
+from replica_manager.core.output import CoreOutput, ReplayedEvent
 from replica_manager.core.settings import CoreHooks
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import MemoryBuffer
@@ -30,6 +30,7 @@ from replica_manager.protocol.peer_messages import ManagerMessage, Part, Positio
 from replica_manager.protocol.reasons import DISSENT
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import ReleaseTooOld
+from replica_manager.records.events.alarms import as_replayed
 from replica_manager.server.settings import lower_timestamp
 from replica_manager.server.storage.stored_state import (
     LogCompactor,
@@ -46,6 +47,7 @@ from tests.simulation.cell.history import History
 from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.images import first_images
 from tests.simulation.cell.invariants import Before, check_core, check_entry
+from tests.simulation.cell.maintenance import SimulatedMaintenance
 from tests.simulation.cell.member import SimulatedMember
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.network import Network
@@ -98,14 +100,16 @@ class SimulatedServer(SimulatedMember):
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.wall_us - world.now_us)
         self.hosted = HostedDomains(self, options.power_us_max)
         self._former_incarnation = 0
+        self.maintenance: SimulatedMaintenance | None = None
         self.on_deliveries = self._deliver
         self.on_events = self._hear
         self.start(MemberState.SERVING)
 
     # -- life --------------------------------------------------------------------------------------------------
 
-    def start(self, wanted: MemberState) -> None:
-        """A process starts, as production's `run_server` has it."""
+    def start(self, wanted: MemberState, maintenance: SimulatedMaintenance | None = None) -> None:
+        """A run starts, as production's `run_server` has it. Without `maintenance`, the previous one has crashed."""
+        self.maintenance = (maintenance or SimulatedMaintenance(self, None)) if self.options.maintenance_ms else None
         self.started_us = self.world.now_us
         self.is_stopping = False
         memory = recall(self.storage, wanted, is_complete=True)
@@ -140,7 +144,9 @@ class SimulatedServer(SimulatedMember):
         """Whether a server has come that is to join."""
         self._told: dict[int, Position] = {}
         self.history.begin_order(self.number)
-        self.begin_process_run(self._make_node(memory))
+        node = self._make_node(memory)
+        self.core.expect_replay(node.delivered_sequence)
+        self.begin_process_run(node)
         if memory.member_state is MemberState.LEARNING:
             self.write((delete_all_checkpoints(),), lambda: None)
         self.hosted.open(keep_disks=memory.member_state is MemberState.RETURNING or self.keeps_disks)
@@ -221,6 +227,8 @@ class SimulatedServer(SimulatedMember):
         assert self.agreement is not None
         self._former_incarnation = max(latest, self.agreement.identity.incarnation)
         self.history.event(self.number, "rejoining")
+        if self.maintenance is not None and not self.is_stopping:
+            self.maintenance.record("rejoining")
         self._start_again(MemberState.LEARNING)
 
     def exit(self) -> None:
@@ -233,11 +241,13 @@ class SimulatedServer(SimulatedMember):
         self.storage.sync(self.storage.unsynced_count)
         self.hosted.end()
         self.tell_peers_of_end()
-        life = self.life
+        life, stopped_ms = self.life, self.world.now_ms
 
         def come_back() -> None:
             if life == self.life:
-                self.start(member_state)
+                self.start(
+                    member_state, SimulatedMaintenance(self, stopped_ms) if self.is_stopping else self.maintenance
+                )
 
         self.world.after(self.world.random.randrange(*REJOIN_US), come_back)
 
@@ -289,6 +299,8 @@ class SimulatedServer(SimulatedMember):
         if self.checks_invariants:
             check_core(self.core)
         self.core.on_timer(self.world.now_ms)
+        if self.maintenance is not None:
+            self.maintenance.look()
         if self.keeps_disks:
             self.hosted.sweep()
         for peer in self._peers():
@@ -483,6 +495,9 @@ class SimulatedServer(SimulatedMember):
                     record.sequence for record in self.core.parts.requests.records(1) if record.is_held
                 }
             self.history.core_event(self.number, event.kind, event.data, self.world.now_us)
+            if self.maintenance is not None:
+                data = as_replayed(*event) if isinstance(event, ReplayedEvent) else event.data
+                self.maintenance.record(event.kind, **data)
             if event.kind == "repaired":
                 check_can_go_on([self], self.history)
         self.hosted.held -= {resolution.sequence for resolution in output.resolved}

@@ -86,6 +86,8 @@ class ServerFaults:
         budget.unreachable.add(server.number)
         server.is_stopping = True
         server.history.event(server.number, "planned stop")
+        if server.maintenance is not None:
+            server.maintenance.announce()
         stop = PlannedStop(server.number, server.core.cell, self._world.now_ms, DRAIN_MS, crash_ms)
 
         def step() -> None:

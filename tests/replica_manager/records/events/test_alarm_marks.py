@@ -5,20 +5,19 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+from replica_manager.records.events.alarms import as_replayed
 from replica_manager.records.events.file import EventFile, alarm_ages_s, mark_alarm
 from replica_manager.records.events.log import EventLog
 
 
 def test_only_new_alarms_outside_of_drills_are_marked(tmp_path: Path) -> None:
     file = tmp_path / "events-0.jsonl"
-    is_replaying = False
-    with closing(EventLog(0, lambda: 0, EventFile(file), is_replaying=lambda: is_replaying)) as log:
+    with closing(EventLog(0, lambda: 0, EventFile(file))) as log:
         log.record("manager_started")
         log.record("vote_exceeded", drill="d1")
         log.record("recovery_incomplete")
-        is_replaying = True
-        log.record("request_held", sequence=7)
-        log.record("storage_failed", reason="the disk is full")
+        log.report("request_held", as_replayed("request_held", {"sequence": 7}))
+        log.report("storage_failed", as_replayed("storage_failed", {"reason": "the disk is full"}))
     assert set(alarm_ages_s([file])) == {"recovery_incomplete", "storage_failed"}
     assert alarm_ages_s([tmp_path / "events-1.jsonl"]) == {}
 
