@@ -3,8 +3,7 @@
 import contextlib
 import shutil
 import time
-from collections.abc import Callable
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -67,49 +66,40 @@ def restore(
     config = context.obj.load()
     if not source and not config.backup.repository:
         raise click.UsageError("name a state file or a directory of backups, or set `repository` in [backup]")
+    if to_file and not to_file.parent.is_dir():
+        raise click.UsageError(f"the directory {to_file.parent} does not exist")
+    if not to_file and not fresh and config.cell.kind == "one-machine" and _has_state(config):
+        raise click.UsageError(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
     with contextlib.ExitStack() as stack:
-        before_stop: Callable[[], None] = _do_nothing
         if source:
             file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
         else:
-            from replica_manager.cli.backup_repository import archive_last_updates, state_until
+            from replica_manager.cli.backup_repository import state_until
 
-            before_stop = partial(archive_last_updates, config)
             file = stack.enter_context(state_until(config, until, timeline, options.images))
         imported = read_import(config, file, digest, lambda _: None)
-        if not to_file:
-            return _restore(context, config, options, imported, before_stop, fresh=fresh, yes=yes, dry_run=dry_run)
-        if not dry_run:
-            to_file.touch(0o600, exist_ok=False)
-            shutil.copyfile(file, to_file)
-        click.echo(f"{'would write' if dry_run else 'wrote'} {to_file}")
-        return ExitCode.OK
-
-
-def _do_nothing() -> None:
-    """A restore from a file must work without the repository."""
-
-
-def _restore(
-    context: click.Context,
-    config: "Config",
-    options: "Options",
-    imported: "ImportedState",
-    before_stop: Callable[[], None],
-    *,
-    fresh: bool,
-    yes: bool,
-    dry_run: bool,
-) -> int:
-    file = imported.path
-    click.echo(_describe(file, config), err=True)
-    if config.cell.kind == "one-machine":
-        code = _restore_here(context, config, imported, before_stop, fresh=fresh, yes=yes, dry_run=dry_run)
-    else:
-        code = _restore_on_hosts(config, options, imported, before_stop, fresh=fresh, yes=yes, dry_run=dry_run)
+        if to_file:
+            if not dry_run:
+                to_file.touch(0o600, exist_ok=False)
+                shutil.copyfile(file, to_file)
+            click.echo(f"{'would write' if dry_run else 'wrote'} {to_file}")
+            return ExitCode.OK
+        click.echo(_describe(imported.path, config), err=True)
+        job = _Restore(config, imported, is_from_repository=not source, fresh=fresh, yes=yes, dry_run=dry_run)
+        code = job.run_here(context) if config.cell.kind == "one-machine" else job.run_on_hosts(options)
     if not dry_run:
-        click.echo(f"cell {config.cell.name} is restored from {file.name}\ndigest {imported.digest}")
+        click.echo(f"cell {config.cell.name} is restored from {imported.path.name}\ndigest {imported.digest}")
     return code
+
+
+def _has_state(config: "Config") -> bool:
+    """Return whether a one-machine cell runs or has served."""
+    from replica_manager.config.paths import CellPaths
+    from replica_manager.lab.directories import require_own
+    from replica_manager.lab.up import has_running_member, has_served
+
+    require_own(config)
+    return has_running_member(config) or has_served(CellPaths.of(config))
 
 
 def _describe(file: Path, config: "Config") -> str:
@@ -125,68 +115,55 @@ def _describe(file: Path, config: "Config") -> str:
     )
 
 
-def _restore_here(
-    context: click.Context,
-    config: "Config",
-    imported: "ImportedState",
-    before_stop: Callable[[], None],
-    *,
-    fresh: bool,
-    yes: bool,
-    dry_run: bool,
-) -> int:
-    from replica_manager.cli.cell import checked_config, down, up
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.lab.directories import require_own
-    from replica_manager.lab.down import plan_fresh
-    from replica_manager.lab.up import has_running_member, has_served
+@dataclass(frozen=True, slots=True)
+class _Restore:
+    """Starts a cell from a state file that has been checked."""
 
-    require_own(config)
-    is_running = has_running_member(config)
-    if is_running or has_served(CellPaths.of(config)):
-        if not fresh:
-            raise click.UsageError(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
-        doomed = plan_fresh(config)
-        if any(imported.path.resolve().is_relative_to(path.resolve()) for path in doomed):
-            raise click.UsageError(f"--fresh would delete {imported.path}; move it out of the cell's directories")
-        checked_config(context.obj.path)  # do not stop a cell that could not start again
-        plan = [
-            *([f"stop cell {config.cell.name}"] if is_running else []),
-            *(f"delete {path} with everything in it" for path in doomed),
-            f"start it from {imported.path.name}, without the writes since then",
-        ]
-        if not confirm_plan(plan, yes=yes, dry_run=dry_run):
-            return ExitCode.OK
-        before_stop()
-        context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
-        yes = True
-    code: int = context.invoke(
-        up, import_file=imported.path, digest=imported.digest, fresh=fresh, yes=yes, dry_run=dry_run
-    )
-    return code
+    config: "Config"
+    imported: "ImportedState"
+    is_from_repository: bool
+    fresh: bool
+    yes: bool
+    dry_run: bool
 
+    def run_here(self, context: click.Context) -> int:
+        from replica_manager.cli.cell import checked_config, down, up
+        from replica_manager.lab.down import plan_fresh
+        from replica_manager.lab.up import has_running_member
 
-def _restore_on_hosts(
-    config: "Config",
-    options: "Options",
-    imported: "ImportedState",
-    before_stop: Callable[[], None],
-    *,
-    fresh: bool,
-    yes: bool,
-    dry_run: bool,
-) -> int:
-    from replica_manager.hosts.deployment import deploy
-    from replica_manager.lab.import_state import confirm_import
+        config, file = self.config, self.imported.path
+        if replaces := self.fresh and _has_state(config):
+            doomed = plan_fresh(config)
+            if any(file.resolve().is_relative_to(path.resolve()) for path in doomed):
+                raise click.UsageError(f"--fresh would delete {file}; move it out of the cell's directories")
+            checked_config(context.obj.path)  # do not stop a cell that could not start again
+            stop = [f"stop cell {config.cell.name}"] if has_running_member(config) else []
+            if not self._prepare_stop(*stop, *(f"delete {path} with everything in it" for path in doomed)):
+                return ExitCode.OK
+            context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
+        answers = {"fresh": self.fresh, "yes": self.yes or replaces, "dry_run": self.dry_run}
+        code: int = context.invoke(up, import_file=file, digest=self.imported.digest, **answers)
+        return code
 
-    if fresh and not dry_run:
-        plan = [
-            f"stop cell {config.cell.name}, and set all its data aside",
-            f"start it from {imported.path.name}, without the writes since then",
-        ]
-        confirm_plan(plan, yes=yes, dry_run=False)
-        before_stop()
-    deploy(config, options, wrapped_progress(), imported=imported, discard_state=fresh, dry_run=dry_run)
-    if not dry_run:
-        confirm_import(config, imported, progress())
-    return ExitCode.OK
+    def run_on_hosts(self, options: "Options") -> int:
+        from replica_manager.hosts.deployment import deploy
+        from replica_manager.lab.import_state import confirm_import
+
+        config, imported = self.config, self.imported
+        if self.fresh and not self.dry_run:
+            self._prepare_stop(f"stop cell {config.cell.name}, and set all its data aside")
+        deploy(config, options, wrapped_progress(), imported=imported, discard_state=self.fresh, dry_run=self.dry_run)
+        if not self.dry_run:
+            confirm_import(config, imported, progress())
+        return ExitCode.OK
+
+    def _prepare_stop(self, *steps: str) -> bool:
+        """Ask whether to take these steps, and then archive the newest updates. Return false for a dry run."""
+        plan = [*steps, f"start it from {self.imported.path.name}, without the writes since then"]
+        if not confirm_plan(plan, yes=self.yes, dry_run=self.dry_run):
+            return False
+        if self.is_from_repository:  # A restore from a file must work without the repository.
+            from replica_manager.cli.backup_repository import archive_last_updates
+
+            archive_last_updates(self.config)
+        return True

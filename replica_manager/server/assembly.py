@@ -292,7 +292,13 @@ class ServerAssembly:
     def _open_archive(self, core: ManagerCore) -> UpdateArchive | None:
         is_born, report = self._log.member_state is MemberState.SERVING, self.events.report
         archive = open_archive(
-            self._config, self._id, report, self._stack, is_born=is_born, has_loss=self._log.has_loss
+            self._config,
+            self._id,
+            report,
+            self._stack,
+            lambda: core.stable,
+            is_born=is_born,
+            has_loss=self._log.has_loss,
         )
         if archive is not None:
             self._archive_feed = ArchiveFeed(archive, core)

@@ -126,7 +126,7 @@ class _Assembly:
         settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first), accepts_loss=accepts_loss)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
         self._archive = archive = open_archive(
-            config, self._id, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss
+            config, self._id, self._events.report, self._stack, None, is_born=is_born, has_loss=log.has_accepted_loss
         )
         if archive is not None:
             self.lifecycle.repeat(FLUSH_S, archive.flush)

@@ -14,7 +14,6 @@ class ArchiveFeed:
         self._archive, self._core = archive, core
         self._is_strict = not core.cell.mode.is_best_effort
         archive.skip_to(self._core.stable)
-        archive.before_flush = self._catch_up
 
     def on_prefix(self, record: RequestRecord) -> None:
         """Take a request that has its stable value."""
@@ -22,17 +21,13 @@ class ArchiveFeed:
         if update := record.values[record.stable_digest][1]:
             self._archive.add_update(record.sequence, record.timestamp_us, update, request_line(record.payload))
 
-    def _catch_up(self) -> None:
-        """Cover the commands and reads since the last update."""
-        self._archive.advance(self._core.stable)
-
     def before_skip(self, prefix: int) -> None:
         """Save what the log knows about the sequence numbers that the buffer will not see.
 
         After a cell restart, the domains execute the settled requests again without a vote, so these never get a stable
         update. They are archived as requests, unless one is quarantined and may still be skipped.
         """
-        self._catch_up()
+        self._archive.advance(self._core.stable)  # over the commands and reads since the last update
         for sequence in range(self._archive.through + 1, prefix + 1):
             record = self._core.request(sequence)
             if record is not None and record.is_complete and record.stable_digest in record.values:

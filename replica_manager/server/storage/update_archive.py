@@ -49,9 +49,14 @@ class _Notes(msgspec.Struct, frozen=True):
 class UpdateArchive:
     """An `UpdateSink`, which the archiver empties. Its requests may raise `RequestRefused`."""
 
-    def __init__(self, directory: Path, bytes_max: int, report: Report, *, has_loss: bool) -> None:
-        """Continue with the files in `directory`. Raises `OSError` if it cannot be used."""
-        self._files, self._report = ArchiveFiles(directory, bytes_max), report
+    def __init__(
+        self, directory: Path, bytes_max: int, report: Report, position: Callable[[], int] | None, *, has_loss: bool
+    ) -> None:
+        """Continue with the files in `directory`. Raises `OSError` if it cannot be used.
+
+        Each flush advances to the source's `position`. A source without one calls `advance` for every request.
+        """
+        self._files, self._report, self._position = ArchiveFiles(directory, bytes_max), report, position
         self._notes_file = directory / "notes.json"
         try:
             self._notes = msgspec.json.decode(self._notes_file.read_bytes(), type=_Notes)
@@ -68,8 +73,6 @@ class UpdateArchive:
         """What was taken before a skip, and is not written yet."""
         self._waiting_bytes, self._problem = 0, ""
         self._thread, self._lock = ThreadPoolExecutor(1, "archive"), asyncio.Lock()
-        self.before_flush: Callable[[], None] | None = None
-        """Lets a source call `advance` once per flush, rather than for every request."""
 
     # -- UpdateSink --------------------------------------------------------------------------------------------
 
@@ -111,8 +114,8 @@ class UpdateArchive:
     async def flush(self) -> int:
         """Write what waits, and return the position up to which that has been tried. Call this every `FLUSH_S`."""
         async with self._lock:
-            if self.before_flush is not None:
-                self.before_flush()
+            if self._position is not None:
+                self.advance(self._position())
             self._close_segment()
             segments, through, self._closed, self._waiting_bytes = self._closed, self.through, [], 0
             if segments:
@@ -203,7 +206,14 @@ class UpdateArchive:
 
 
 def open_archive(
-    config: Config, server: int, report: Report, stack: contextlib.AsyncExitStack, *, is_born: bool, has_loss: bool
+    config: Config,
+    server: int,
+    report: Report,
+    stack: contextlib.AsyncExitStack,
+    position: Callable[[], int] | None,
+    *,
+    is_born: bool,
+    has_loss: bool,
 ) -> UpdateArchive | None:
     """Return the archive of a server, which `stack` closes. None if it is off, or its directory cannot be used."""
     directory = CellPaths.of(config).state("server", server) / "archive"
@@ -212,7 +222,7 @@ def open_archive(
     if not config.backup.is_archiving:
         return None
     try:
-        archive = UpdateArchive(directory, config.backup.archive_bytes_max, report, has_loss=has_loss)
+        archive = UpdateArchive(directory, config.backup.archive_bytes_max, report, position, has_loss=has_loss)
     except OSError as error:
         report("limit_reached", {"limit": "archive", "detail": f"this server keeps no updates to archive: {error}"})
         return None

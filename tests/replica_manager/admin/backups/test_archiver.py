@@ -32,7 +32,7 @@ class Server:
 
     def start(self, bytes_max: int = 1 << 20, *, has_loss: bool = False) -> None:
         self.archive = UpdateArchive(
-            self.directory, bytes_max, lambda _, data: self.events.append(data["detail"]), has_loss=has_loss
+            self.directory, bytes_max, lambda _, data: self.events.append(data["detail"]), None, has_loss=has_loss
         )
 
     def __enter__(self) -> Self:
