@@ -30,6 +30,8 @@ class Point(click.ParamType):  # type: ignore[type-arg]
             first, second = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
         except (ValueError, OverflowError):
             self.fail(f"{text!r} is neither a sequence number nor a time such as 2026-12-29T14:05:00+01:00", param, ctx)
+        if not 1970 <= first.year < 9999:
+            self.fail(f"{text} is not between the years 1970 and 9998", param, ctx)
         if first != second:
             self.fail(f"the clocks change at {text} in this machine's zone; add an offset, such as +01:00", param, ctx)
         return Target(time_us=(first - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))

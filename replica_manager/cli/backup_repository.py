@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 from msgspec.structs import replace
@@ -15,19 +15,19 @@ from replica_manager.admin.backups.collecting import has_running_server
 from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.off_site import OffSite, Stored
 from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import Repository
+from replica_manager.admin.backups.repository import Repository, UnreadableBase, UnreadableVolume
 from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_directory
 from replica_manager.admin.backups.scratch import remove_abandoned, scratch_directory
 from replica_manager.admin.backups.writing import tell_servers
 from replica_manager.admin.services.loading import NoInstance, Trial
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.failures import failure_of
-from replica_manager.cli.output import bytes_text, console, inert, print_json, progress, table
+from replica_manager.cli.output import bytes_text, console, inert, paragraph, print_json, progress, table
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.archive.segment import Record
+from replica_manager.records.archive.segment import ArchiveError, Record
 
 
 def open_repository(config: Config) -> Repository:
@@ -87,6 +87,8 @@ def _show_stored(rules: BackupSection, output: str, indent: int | None, stored: 
         click.echo(f"{bytes_text(base.size_bytes)} at sequence {base.point}\n{inert(trial.text)}")
         if archive_trial is not None:
             click.echo(inert(_archive_text(archive_trial)))
+        if trial.result == "untried":
+            click.echo("for a test restore, run `spare backup --verify` as root on the workstation")
         click.echo(f"digest {base.digest}")
         for one in deleted:
             click.echo(f"deleted backup {one.number}")
@@ -104,8 +106,8 @@ def _base_document(base: Base) -> dict[str, Any]:
     return names | {"taken": taken, "point": base.point, "bytes": base.size_bytes, "digest": base.digest}
 
 
-def _archive_document(trial: Trial | None) -> dict[str, Any]:
-    return {"archive_test": trial and trial.result, "archive_problem": (trial and trial.reason) or None}
+def _archive_document(trial: Trial | None, name: str = "archive") -> dict[str, Any]:
+    return {f"{name}_test": trial and trial.result, f"{name}_problem": (trial and trial.reason) or None}
 
 
 def _archive_text(trial: Trial) -> str:
@@ -116,41 +118,80 @@ def _archive_text(trial: Trial) -> str:
     }[trial.result]
 
 
+def _tail_text(trial: Trial) -> str:
+    return {
+        "verified": "a fresh instance applied the updates after it",
+        "failed": f"the updates after it cannot be restored: {trial.reason}",
+        "untried": f"the updates after it are intact, but they were not applied: {trial.reason}",
+    }[trial.result]
+
+
+class _Tests(NamedTuple):
+    """The results for a backup, for the updates that lead to it, and for those after it that lead to no other."""
+
+    load: Trial
+    archive: Trial | None = None
+    tail: Trial | None = None
+
+
+def _test_all(config: Config, rules: BackupSection, catalog: Catalog, *, may_load: bool) -> dict[Base, _Tests]:
+    remove_abandoned(config.backup.repository, catalog)
+    with _off_site(config, rules, may_load=may_load) as off_site:
+        tests = {one: _Tests(off_site.test_base(one), off_site.test_archive(catalog, one)) for one in catalog.bases}
+        # A running archiver may have replaced the last volume meanwhile.
+        catalog = open_repository(config).catalog(accepts_other=True)
+        for plan in filter(None, map(catalog.tail, tests)):
+            tests[plan.base] = tests[plan.base]._replace(tail=off_site.test_tail(plan))
+    return tests
+
+
 def list_backups(config: Config, rules: BackupSection, output: str, *, verify: bool, may_load: bool) -> int:
     """List the backups and the archive; with `verify`, after a test restore of each."""
     catalog = open_repository(config).catalog(accepts_other=True)
-    tests: dict[Base, tuple[Trial, Trial | None]] = {}
-    if verify:
-        remove_abandoned(config.backup.repository, catalog)
-        with _off_site(config, rules, may_load=may_load) as off_site:
-            tests = {one: (off_site.test_base(one), off_site.test_archive(catalog, one)) for one in catalog.bases}
+    tests = _test_all(config, rules, catalog, may_load=may_load) if verify else {}
     rows, remarks = list[dict[str, Any]](), list[str]()
     for base, reasons in catalog.reasons_to_keep(rules).items():
-        trial, archive_trial = tests.get(base, (Trial(base.load), None))
-        rows.append(_base_document(base) | {"kept_as": reasons, **trial.document, **_archive_document(archive_trial)})
-        remarks += [f"backup {base.number}: {trial.reason}"] if trial.reason else []
-        remarks += [f"backup {base.number}: {_archive_text(archive_trial)}"] if archive_trial else []
-    has_failed = verify and (not rows or any("failed" in (row["load"], row["archive_test"]) for row in rows))
-    if verify and not has_failed and rows[-1]["verified"] and catalog.cell == config.cell.name:
+        trial, archive_trial, tail = tests.get(base, _Tests(Trial(base.load)))
+        results = {**trial.document, **_archive_document(archive_trial), **_archive_document(tail, "later_updates")}
+        rows.append(_base_document(base) | {"kept_as": reasons, **results})
+        texts = (trial.reason, archive_trial and _archive_text(archive_trial), tail and _tail_text(tail))
+        remarks += [f"backup {base.number}: {text}" for text in texts if text]
+    outcomes = {trial.result for trials in tests.values() for trial in trials if trial}
+    if rows and "failed" not in outcomes and verify and rows[-1]["verified"] and catalog.cell == config.cell.name:
         tell_servers(config, "note_restore_test")
     spans = list(_spans(catalog))
     if output == "json":
         print_json({"repository": rules.repository, "cell": catalog.cell, "backups": rows, "archive": spans})
     elif rows:
-        cells = [
-            (
-                *(row["number"], row["timeline"], row["taken"].replace(".000", ""), row["point"]),
-                *(bytes_text(row["bytes"]), ", ".join(row["kept_as"]) or "expired", "yes" if row["verified"] else "no"),
-            )
-            for row in rows
-        ]
-        columns = ("BACKUP", "TIMELINE", "TAKEN", "SEQUENCE", "SIZE", "KEPT AS", "VERIFIED")
-        console().print(table(columns, cells, right=("SEQUENCE", "SIZE")))
-        for line in (*map(_span_text, spans), *remarks):
-            click.echo(inert(line))
+        _show_timelines(rows, spans)
+        for line in remarks:
+            console().print(paragraph(line))
     else:
         click.echo(f"{rules.repository} has no backups of cell {config.cell.name}")
-    return ExitCode.ERROR if has_failed else ExitCode.OK
+    if "failed" in outcomes:
+        raise BackupError("the test restore has failed", "see backup_overdue in the runbook")
+    if may_load and any(one.load.result == "untried" for one in tests.values()):
+        hint = "run this as root on a machine that has the cell's image; --no-load checks only the checksums"
+        raise BackupError("this was no test restore, because no instance of the service starts here", hint)
+    return ExitCode.ERROR if verify and not rows else ExitCode.OK
+
+
+def _show_timelines(rows: list[dict[str, Any]], spans: list[dict[str, Any]]) -> None:
+    columns = ("BACKUP", "TAKEN", "SEQUENCE", "SIZE", "KEPT AS", "VERIFIED")
+    for index, name in enumerate(dict.fromkeys(row["timeline"] for row in rows)):
+        cells = [
+            (
+                *(row["number"], row["taken"].replace(".000", ""), row["point"], bytes_text(row["bytes"])),
+                *(", ".join(row["kept_as"]) or "expired", "yes" if row["verified"] else "no"),
+            )
+            for row in rows
+            if row["timeline"] == name
+        ]
+        click.echo(nl=index > 0)
+        console().print(table(columns, cells, title=f"timeline {name}", right=("SEQUENCE", "SIZE"), optional=("SIZE",)))
+        for span in spans:
+            if span["timeline"] == name:
+                console().print(paragraph(_span_text(span)))
 
 
 def _spans(catalog: Catalog) -> Iterator[dict[str, Any]]:
@@ -162,9 +203,9 @@ def _spans(catalog: Catalog) -> Iterator[dict[str, Any]]:
 
 
 def _span_text(span: dict[str, Any]) -> str:
-    last = f", last update at {span['last_update']}" if span["last_update"] else ""
-    head = f"archive of {span['timeline']}{', after a gap' * span['follows_gap']}"
-    return f"{head}: from after sequence {span['after']} through {span['through']}{last}"
+    last = f", last update {span['last_update']}" if span["last_update"] else ""
+    covered = f"sequences {span['after'] + 1} to {span['through']}" if span["through"] > span["after"] else "empty"
+    return f"archive{' after a gap' * span['follows_gap']}: {covered}{last}"
 
 
 def _push(config: Config, repository: Repository, report: Callable[[str], None]) -> None:
@@ -245,11 +286,21 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
     if images:
         config = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(images.absolute())))
     with scratch_directory() as scratch:
-        try:
-            found = replay(config, repository, plan, scratch, report, image=config.server[0].image)
-        except NoInstance as error:
-            hint = f"run this as root, with the cell's image; --until {plan.base.point} restores the backup alone"
-            raise NoInstance(f"the updates cannot be applied, because {error}", hint) from error
+        while True:
+            try:
+                found = replay(config, repository, plan, scratch, report, image=config.server[0].image)
+                break
+            except UnreadableBase as error:
+                if (other := catalog.plan_from_earlier_base(plan)) is None:
+                    raise
+                report(f"warning: {error}")
+                plan = other
+            except UnreadableVolume as error:
+                hint = "; ".join(filter(None, (f"--until {error.point} restores what came before them", error.hint)))
+                raise ArchiveError(str(error), hint) from error
+            except NoInstance as error:
+                hint = f"run this as root, with the cell's image; --until {plan.base.point} restores the backup alone"
+                raise NoInstance(f"the updates cannot be applied, because {error}", hint) from error
         lines = [f"timeline {timeline_name(timeline)}, backup {plan.base.number}"]
         for words, record in (("last update included", found.last), ("first update left out", found.excluded)):
             if record is not None:

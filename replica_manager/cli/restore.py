@@ -68,8 +68,8 @@ def restore(
         raise click.UsageError("name a state file or a directory of backups, or set `repository` in [backup]")
     if to_file and not to_file.parent.is_dir():
         raise click.UsageError(f"the directory {to_file.parent} does not exist")
-    if not to_file and not fresh and config.cell.kind == "one-machine" and _has_state(config):
-        raise click.UsageError(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
+    if not source and not to_file and config.cell.kind == "one-machine":
+        _replaces_state(config, fresh=fresh)  # refuse before the replay, which may take long
     with contextlib.ExitStack() as stack:
         if source:
             file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
@@ -92,14 +92,17 @@ def restore(
     return code
 
 
-def _has_state(config: "Config") -> bool:
-    """Return whether a one-machine cell runs or has served."""
+def _replaces_state(config: "Config", *, fresh: bool) -> bool:
+    """Return whether a one-machine cell runs or has served. Without `fresh`, that is a usage error."""
     from replica_manager.config.paths import CellPaths
     from replica_manager.lab.directories import require_own
     from replica_manager.lab.up import has_running_member, has_served
 
     require_own(config)
-    return has_running_member(config) or has_served(CellPaths.of(config))
+    has_state = has_running_member(config) or has_served(CellPaths.of(config))
+    if has_state and not fresh:
+        raise click.UsageError(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
+    return has_state
 
 
 def _describe(file: Path, config: "Config") -> str:
@@ -132,7 +135,7 @@ class _Restore:
         from replica_manager.lab.up import has_running_member
 
         config, file = self.config, self.imported.path
-        if replaces := self.fresh and _has_state(config):
+        if replaces := _replaces_state(config, fresh=self.fresh):
             doomed = plan_fresh(config)
             if any(file.resolve().is_relative_to(path.resolve()) for path in doomed):
                 raise click.UsageError(f"--fresh would delete {file}; move it out of the cell's directories")

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner, Result
 
 from exec_wrapper.examples.key_value_commands import encode_append
 from replica_manager.admin.backups.catalog import Target
@@ -19,6 +20,8 @@ from replica_manager.admin.backups.replay import replay
 from replica_manager.admin.backups.repository import Repository
 from replica_manager.admin.connections import client_context, connect_tls
 from replica_manager.admin.operations import take_checkpoint
+from replica_manager.cli import backup_repository
+from replica_manager.cli.root import spare
 from replica_manager.config.key_files import MEMBER_SERVER_NAME, member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cell import ignore, kill_and_wait, write_config
@@ -117,6 +120,38 @@ def test_the_state_before_a_request_is_restored_with_its_digest(
         after, through, records = decode_segment(file.read_bytes(), file.name)
         file.write_bytes(encode_segment(Segment(after, through, records[:-1])))
     assert archive.off_site.test_archive(archive.repository.catalog(), stored.base).result == "failed"
+
+
+@pytest.mark.long
+def test_damage_in_the_repository_is_found_and_what_is_intact_is_restored(
+    make_cell: MakeCell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(*words: str) -> Result:
+        return CliRunner().invoke(spare, [*words, "-c", str(cell.file)])
+
+    archive = Archive(cell := make_cell(rest=BACKUP), tmp_path)
+    monkeypatch.setattr(backup_repository, "open_repository", lambda _: archive.repository)
+    append(cell, "a")
+    second = archive.off_site.take().base
+    append(cell, "b")
+    archive.off_site.push()
+    assert "backup 2: a fresh instance applied the updates after it" in run("backup", "--verify").output
+    with monkeypatch.context() as patch:
+        patch.setattr("replica_manager.admin.services.loading.runs_command", lambda _: False)  # and there is no image
+        untried = run("backup", "--verify")
+        assert (untried.exit_code, "this was no test restore" in untried.output) == (1, True)
+        assert run("backup", "--verify", "--no-load").exit_code == 0
+
+    restore = ("restore", "--dry-run", "--fresh", "--digest", digest_of(cell))
+    (tmp_path / second.snapshot / "backup.state").write_bytes(b"damaged")
+    done = run(*restore)
+    assert (done.exit_code, "backup 2 is damaged" in done.output, ", backup 1\n" in done.output) == (0, True, True)
+
+    for file in tmp_path.glob("*/*.updates"):
+        file.write_bytes(b"damaged")
+    assert "backup 2: the updates after it cannot be restored" in run("backup", "--verify").output
+    point = run(*restore).output.partition("hint: --until ")[2].split()[0]
+    assert run("restore", "--dry-run", "--fresh", "--until", point).exit_code == 0
 
 
 @pytest.mark.long

@@ -54,6 +54,13 @@ class Target(NamedTuple):
     sequence: int | None = None
     time_us: int | None = None
 
+    @property
+    def text(self) -> str:
+        """For messages. A time has its offset, so that the operator sees which zone was assumed."""
+        if self.time_us is not None:
+            return moment_text(self.time_us)
+        return "the end" if self.sequence is None else f"sequence {self.sequence}"
+
 
 class Plan(NamedTuple):
     """A base, and the volumes that lead from it to a target."""
@@ -182,8 +189,10 @@ class Catalog:
         bases = [one for one in self.bases_of(timeline) if one.load != "failed" or one.point == target.sequence]
         earlier = [one for one in bases if _is_before(one, target)]
         if not earlier:
-            oldest = f"the oldest has the state before sequence {bases[0].point}" if bases else "none has loaded"
-            message = f"timeline {timeline_name(timeline)} has no backup from before that point: {oldest}"
+            oldest = (
+                f"the oldest is at {_place(bases[0].point, bases[0].service_time_us)}" if bases else "none has loaded"
+            )
+            message = f"timeline {timeline_name(timeline)} has no backup from before {target.text}: {oldest}"
             raise ArchiveError(message, "see `spare backup --list`")
         base = ([one for one in earlier if one.point == target.sequence] or earlier)[-1]
         later = [one for one in bases[bases.index(base) + 1 :] if one.point > base.point]
@@ -197,12 +206,30 @@ class Catalog:
             is_reached = is_last if target.sequence is None else plan.point == target.sequence
         if is_reached:
             return plan._replace(time_us=target.time_us)
-        last_us = max((base.service_time_us, *(one.last_us for one in plan.volumes)))
-        place = f"sequence {end}" + (f", {moment_text(last_us)}" if last_us else "")
+        place = _place(end, max((base.service_time_us, *(one.last_us for one in plan.volumes))))
         if is_last:
-            raise ArchiveError(f"that is past the end of the archive, at {place}", "to restore all of it, omit --until")
+            message = f"{target.text} is past the end of the archive, at {place}"
+            raise ArchiveError(message, "to restore all of it, omit --until")
         beyond = f", or --until {later[0].point} for the next backup" if later else ""
         raise ArchiveError(f"the archive has a gap after {place}", f"use --until {end + 1} to stop at the gap{beyond}")
+
+    def plan_from_earlier_base(self, plan: Plan) -> Plan | None:
+        """Return a plan with the same end that starts from an earlier base, if the archive connects one."""
+        base = plan.base
+        earlier = [one for one in self.bases_of(base.timeline) if one.load != "failed" and one.point <= base.point]
+        earlier = [one for one in earlier if one.number < base.number and self.reach(one) >= plan.point - 1]
+        return (
+            self.between(earlier[-1], plan.point)._replace(time_us=plan.time_us) if base.timeline and earlier else None
+        )
+
+    def tail(self, base: Base) -> Plan | None:
+        """Return the plan for the updates after `base`, if there are any and they lead to no later base."""
+        plan = self.between(base, self.reach(base) + 1)
+        is_continued = any(
+            (base.point, base.number) < (one.point, one.number) and one.point <= plan.point
+            for one in self.bases_of(base.timeline)
+        )
+        return plan if plan.volumes and not is_continued else None
 
     def between(self, base: Base, point: int) -> Plan:
         """Return the plan from `base` up to a point that is within its reach."""
@@ -246,6 +273,10 @@ class Catalog:
                 # The last one stays in any case, because the archiver continues from it.
                 needed.update(volumes[-1:], (one for one in volumes if one.through >= min(points, default=0)))
         yield from (one for one in self.volumes if one not in needed)
+
+
+def _place(sequence: int, time_us: int) -> str:
+    return f"sequence {sequence}" + (f", {moment_text(time_us)}" if time_us else "")
 
 
 def _is_before(base: Base, target: Target) -> bool:

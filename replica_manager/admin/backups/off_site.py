@@ -15,6 +15,7 @@ from replica_manager.admin.backups.collecting import survey
 from replica_manager.admin.backups.directory import BackupError, is_due
 from replica_manager.admin.backups.replay import replay
 from replica_manager.admin.backups.repository import STATE_FILE, Repository
+from replica_manager.admin.backups.restic import ResticFailed
 from replica_manager.admin.backups.scratch import Content, remove_abandoned, subdirectory
 from replica_manager.admin.backups.writing import RETRY_DELAYS_S, export_with_retries, tell_servers
 from replica_manager.admin.cell_view import look_at_servers, servers_here
@@ -115,7 +116,7 @@ class OffSite:
         try:
             return self.push()
         except BackupError as error:
-            if not (timeline := survey(self._config).timeline):
+            if isinstance(error, ResticFailed) or not (timeline := survey(self._config).timeline):
                 raise
             self._report(f"warning: {error}")
             return timeline
@@ -170,7 +171,14 @@ class OffSite:
         earlier = [one for one in catalog.bases_of(base.timeline) if one.point < base.point and one.load != "failed"]
         if not earlier or catalog.reach(earlier[-1]) < base.point - 1:
             return None
-        plan, reason = catalog.between(earlier[-1], base.point), "--no-load was given"
+        return self._test_plan(catalog.between(earlier[-1], base.point), base)
+
+    def test_tail(self, plan: Plan) -> Trial | None:
+        """Apply the updates that lead to no later backup, if there are any. There is no digest to compare with."""
+        return self._test_plan(plan, None)
+
+    def _test_plan(self, plan: Plan, base: Base | None) -> Trial | None:
+        reason = "--no-load was given"
         try:
             if self._may_load:
                 with contextlib.suppress(NoInstance):
@@ -182,9 +190,12 @@ class OffSite:
             return Trial("failed", str(error))
         return Trial("untried", reason)
 
-    def _compare(self, plan: Plan, base: Base) -> Trial:
+    def _compare(self, plan: Plan, base: Base | None) -> Trial | None:
+        state_format = None if base is None else base.state_format
         with subdirectory(self._scratch) as place:
-            found = replay(self._config, self._repository, plan, place, self._report, state_format=base.state_format)
+            found = replay(self._config, self._repository, plan, place, self._report, state_format=state_format)
+        if base is None:
+            return Trial("verified") if found.change_count else None
         if found.digest == base.digest:
             return Trial("verified")
         if not found.change_count and plan.base.state_format != base.state_format:

@@ -9,7 +9,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from replica_manager.admin.backups.catalog import Base, Catalog, Volume, read_catalog, tags_of
-from replica_manager.admin.backups.restic import Restic
+from replica_manager.admin.backups.restic import Restic, ResticFailed
 from replica_manager.admin.backups.scratch import Content, note_content
 from replica_manager.records.archive.segment import ArchiveError, Record, Segment, decode_segment
 from replica_manager.records.state_files.errors import StateFileError
@@ -18,6 +18,19 @@ from replica_manager.system import scratch
 
 STATE_FILE = "backup.state"
 ContentT = TypeVar("ContentT", Base, Volume)
+
+
+class UnreadableBase(ArchiveError):
+    """Raised when a base cannot be fetched, or is damaged."""
+
+
+class UnreadableVolume(ArchiveError):
+    """Raised when a volume cannot be fetched, or is damaged."""
+
+    def __init__(self, message: str, hint: str, point: int) -> None:
+        """A replay that ends before the sequence number `point` does not need the volume."""
+        super().__init__(message, hint)
+        self.point = point
 
 
 def segment_name(segment: Segment) -> str:
@@ -46,27 +59,37 @@ class Repository:
 
     def fetch_base(self, base: Base, path: Path) -> None:
         """Write the state file of a base to `path`, and check all of it."""
-        with path.open("wb") as file:
-            self.restic.fetch(base.snapshot, f"/{STATE_FILE}", file)
         try:
+            with path.open("wb") as file:
+                self.restic.fetch(base.snapshot, f"/{STATE_FILE}", file)
             with OpenStateFile(path) as opened:
                 state = opened.verify()
+        except ResticFailed as error:
+            raise UnreadableBase(f"backup {base.number} cannot be read: {error}", error.hint) from error
         except StateFileError as error:
             reason = str(error).removeprefix(f"{path}: ")
-            raise ArchiveError(f"backup {base.number} is damaged in the repository: {reason}") from error
+            raise UnreadableBase(f"backup {base.number} is damaged in the repository: {reason}") from error
         if (state.content_digest.hex(), state.head.point) != (base.digest, base.point):
-            raise ArchiveError(f"backup {base.number} has another state than its tags say")
+            raise UnreadableBase(f"backup {base.number} has another state than its tags say")
 
     def records(self, volumes: Sequence[Volume], after: int) -> Iterator[Record]:
         """Yield each record above `after` once. The volumes must continue each other from there."""
+        start = after
         for volume in volumes:
-            for segment in self._segments(volume):
+            for segment in self._readable_segments(volume, max(start, volume.after) + 1):
                 if segment.after > after:
                     raise ArchiveError(f"the archive lacks the sequence numbers {after + 1} to {segment.after}")
                 yield from (one for one in segment.records if one.sequence > after)
                 after = max(after, segment.through)
             if after < volume.through:
                 raise ArchiveError(f"the snapshot {volume.snapshot[:8]} ends at {after} instead of {volume.through}")
+
+    def _readable_segments(self, volume: Volume, point: int) -> Iterator[Segment]:
+        try:
+            yield from self._segments(volume)
+        except (ArchiveError, ResticFailed) as error:
+            message = f"the updates from sequence {point} to {volume.through} cannot be read: {error}"
+            raise UnreadableVolume(message, error.hint, point) from error
 
     def _segments(self, volume: Volume) -> Iterator[Segment]:
         name = f"the snapshot {volume.snapshot[:8]}"

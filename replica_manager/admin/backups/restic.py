@@ -24,6 +24,20 @@ LOCK_DELAYS_S = (1.0, 3.0, 10.0)
 _SSH = ("ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=30", "-o", "ServerAliveInterval=15")
 _SECRET_LENGTH_MIN = 8
 _ERROR_LENGTH_MAX = 600
+_HINTS = {
+    "wrong password": f"put the password that the repository was created with into {{}}/{PASSWORD}",
+    "empty password": f"put the repository's password into {{}}/{PASSWORD}",
+    "no space left": "make room on the repository's disk; old backups expire only after a new one is stored",
+    "read-only file system": "make the repository writable; only listing, testing and restoring work without that",
+    "verification failed": "the repository is damaged; `restic check --read-data` shows where",
+    "Is there a repository": "check `repository` in [backup], and that it is mounted or reachable; "
+    "only for a new one, run `spare backup --init`",
+}
+"""The next step, by words in restic's output. `{}` stands for the directory of the secrets."""
+
+
+class ResticFailed(BackupError):
+    """Raised when restic has run and failed."""
 
 
 def keys_directory(config: Config) -> Path:
@@ -55,6 +69,8 @@ class Restic:
                 raise
             if is_new:
                 (self.keys / PASSWORD).unlink()
+                hint = f"put its password into {self.keys / PASSWORD}"
+                raise BackupError(f"{self.location} exists already, but its password is missing", hint) from error
             self.run("cat", "config", "--no-lock")
             return False
         return True
@@ -140,8 +156,13 @@ class Restic:
         hidden = [*variables.values(), urlsplit(variables.get("RESTIC_REPOSITORY", "").removeprefix("rest:")).password]
         for value in hidden:
             text = text.replace(value, "***") if value and len(value) >= _SECRET_LENGTH_MIN else text
-        hint = f"check the repository, and the files in {self.keys}"
-        if "Is there a repository" in text:
-            hint = "check `repository` in [backup]; to create a new one, run `spare backup --init`"
-        words = " ".join("".join(char if char.isprintable() else " " for char in text).split())
-        return BackupError(f"restic {action} has failed on {self.location}: {words[:_ERROR_LENGTH_MAX]}", hint)
+        # restic prints a line for each of its retries, and may end with a stack trace.
+        lines = text.partition("\ngithub.com/restic/")[0].partition("Is there a repository")[0].strip().splitlines()
+        lines = [line for line in lines if "retrying after" not in line] or lines[-1:]
+        cause = " ".join(dict.fromkeys(line.removeprefix("Fatal: ") for line in lines))
+        words = " ".join("".join(char if char.isprintable() else " " for char in cause).split())
+        message = f"restic {action} has failed on {self.location}: {words[:_ERROR_LENGTH_MAX]}"
+        hint = next(
+            (hint for sign, hint in _HINTS.items() if sign in text), "check the repository, and the files in {}"
+        )
+        return ResticFailed(message, hint.format(self.keys))

@@ -161,3 +161,16 @@ def test_a_point_is_a_sequence_number_or_a_time_that_has_one_meaning(monkeypatch
                     Point().convert(text, None, None)
     finally:
         time.tzset()
+
+
+def test_an_earlier_base_replaces_a_damaged_one_only_if_the_archive_connects_them() -> None:
+    plan = WITH_GAP.plan_from_earlier_base(WITH_GAP.plan(OLD, Target(time_us=at(60))))
+    assert (plan.base.number, spans(plan.volumes), plan[2:]) == (1, [(5, 30), (25, 60), (60, 70)], (71, at(60)))
+    assert WITH_GAP.plan_from_earlier_base(plan) is None
+    assert WITH_GAP.plan_from_earlier_base(WITH_GAP.plan(OLD, Target())) is None
+    unarchived = catalog(base(1, 11, 0), base(2, 11, 0))
+    assert unarchived.plan_from_earlier_base(unarchived.plan(0, Target())) is None
+
+
+def test_a_tail_ends_at_a_gap_or_at_the_end_of_the_archive() -> None:
+    assert [plan and plan.point for plan in map(WITH_GAP.tail, WITH_GAP.bases)] == [None, 71, 101]
