@@ -203,7 +203,8 @@ def test_a_witness_process_ends_in_good_order_when_it_is_told_to(tmp_path: Path,
         os.kill(process.pid, number)
         output = process.stdout.read()
         assert process.wait(60) == 0
-    assert output.splitlines()[-1] == "witness_stopping"
+    # No server runs, and the first attempt to reach one may fail while the witness closes its links.
+    assert [kind for kind in output.splitlines() if kind != "peer_unreachable"][-1] == "witness_stopping"
 
 
 def test_events_are_named_as_a_log_has_them() -> None:
