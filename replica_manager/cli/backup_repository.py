@@ -17,7 +17,7 @@ from replica_manager.admin.backups.off_site import OffSite, Stored
 from replica_manager.admin.backups.replay import replay
 from replica_manager.admin.backups.repository import Repository, UnreadableBase, UnreadableVolume
 from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_directory
-from replica_manager.admin.backups.scratch import remove_abandoned, scratch_directory
+from replica_manager.admin.backups.scratch import scratch_directory
 from replica_manager.admin.backups.writing import tell_servers
 from replica_manager.admin.services.loading import NoInstance, Trial
 from replica_manager.cli.exit_codes import ExitCode
@@ -135,7 +135,6 @@ class _Tests(NamedTuple):
 
 
 def _test_all(config: Config, rules: BackupSection, catalog: Catalog, *, may_load: bool) -> dict[Base, _Tests]:
-    remove_abandoned(config.backup.repository, catalog)
     with _off_site(config, rules, may_load=may_load) as off_site:
         tests = {one: _Tests(off_site.test_base(one), off_site.test_archive(catalog, one)) for one in catalog.bases}
         # A running archiver may have replaced the last volume meanwhile.
@@ -281,7 +280,6 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
     """Give a temporary state file with everything in the repository before `until`."""
     repository, report, target = open_repository(config), progress(), until or Target()
     catalog = _current_catalog(config, repository, report)
-    remove_abandoned(config.backup.repository, catalog)
     plan = catalog.plan(timeline := catalog.choose_timeline(target, timeline_text), target)
     if images:
         config = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(images.absolute())))

@@ -86,7 +86,6 @@ class OffSite:
         """Store a backup, read it back and test it. Delete what has expired only if no test has failed."""
         timeline = self._timeline()
         catalog = self._repository.catalog()
-        remove_abandoned(self._repository.restic.location, catalog)
         if only_if_due and not self.is_due(catalog, timeline):
             return None
         base, trial = self._store(timeline, max((one.number for one in catalog.bases), default=0) + 1)

@@ -56,7 +56,10 @@ def note_content(directory: Path, repository: str, cell: str, content: Content) 
 
 
 def remove_abandoned(repository: str, catalog: Catalog) -> list[Path]:
-    """Delete the abandoned directories that `catalog` makes needless, and return this cell's other ones."""
+    """Delete the abandoned directories that `catalog` makes needless, and return this cell's other ones.
+
+    A catalog says only what the repository should have, so call this after a new backup has been read back.
+    """
     kept = []
     for directory in abandoned_directories(_PREFIX):
         try:
@@ -74,5 +77,7 @@ def remove_abandoned(repository: str, catalog: Catalog) -> list[Path]:
 
 
 def _can_restore(catalog: Catalog, note: _Note) -> bool:
+    if not note.timeline:  # Without an archive, a later backup may belong to another history.
+        return False
     bases = (one for one in catalog.bases_of(note.timeline) if one.load != "failed" and one.number >= note.number)
     return any(catalog.reach(one) >= note.through for one in bases)

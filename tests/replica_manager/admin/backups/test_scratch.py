@@ -77,6 +77,11 @@ def test_a_backup_that_does_not_load_replaces_nothing() -> None:
     assert remove_abandoned("/vault", Catalog("shop", [replace(BASE, load="failed")], [])) == [path]
 
 
+def test_without_an_archive_no_backup_is_known_to_replace_another() -> None:
+    path = abandon(Content(0, 5, 2))
+    assert remove_abandoned("/vault", Catalog("shop", [replace(BASE, timeline=0)], [])) == [path]
+
+
 def test_what_is_in_use_or_belongs_elsewhere_stays(tmp_path: Path) -> None:
     abandon(Content(7, 1), cell="wiki")
     abandon(Content(7, 1), repository="/other")
