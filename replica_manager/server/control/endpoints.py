@@ -24,7 +24,7 @@ from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import member_report, usage_report
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
-from replica_manager.server.control.status import cell_report, domain_reports, explanation
+from replica_manager.server.control.status import cell_report, domain_reports, explanation, has_lost_votes
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
 from replica_manager.server.lifecycle import Lifecycle
@@ -261,6 +261,9 @@ class ServerHandlers:
         sequence = parameters.get("sequence")
         if not isinstance(sequence, int) or sequence < 1:
             raise RequestRefused("bad_request", "explain needs a sequence number of at least 1")
+        if has_lost_votes(self._server.core, sequence):
+            message = f"the votes on sequence {sequence} are no longer kept: it was decided before this server started"
+            raise RequestRefused("unknown_sequence", message)
         if (found := explanation(self._server.core, sequence)) is None:
             oldest, newest = self._server.core.status().first_explained, self._server.core.cell.sequence
             known = "has not been ordered yet" if sequence > newest else "is no longer kept on this server"

@@ -235,6 +235,14 @@ def explanation(core: ManagerCore, sequence: int) -> dict[str, Any] | None:
     }
 
 
+def has_lost_votes(core: ManagerCore, sequence: int) -> bool:
+    """Return whether a request was decided before this server restarted or joined, so that it knows no vote on it."""
+    record = core.explain(sequence)
+    if not isinstance(record, RequestRecord) or record.stable_digest is not None or record.votes:
+        return False
+    return sequence <= core.status().stable
+
+
 def outcome_of(core: ManagerCore, record: RequestRecord) -> str:
     """Return the state of the vote on a request, in one word."""
     if record.stable_digest == VOID:

@@ -13,6 +13,7 @@ from replica_manager.protocol.maintenance import Windows
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from replica_manager.server import maintenance as tracking
+from replica_manager.server.control.status import explanation, has_lost_votes
 from tests.simulation.cell.options import quiet
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run
@@ -191,3 +192,17 @@ def test_alarms_are_repeated_or_lost_if_the_position_is_ignored(
 ) -> None:
     monkeypatch.setattr(Membership, "was_reported", lambda one, _: is_old and one.member_state != MemberState.SERVING)
     assert alarms(restarts_without_a_server()) == [(0, "server_left")] * count
+
+
+def test_a_restarted_server_does_not_explain_a_decided_request_as_open() -> None:
+    run = cell()
+    wait(run, 3)
+    stop(run, 0)
+    wait_until_back(run)
+    wait(run, 1)
+    restarted, other = run.servers[0].core, run.servers[1].core
+    decided = range(1, restarted.status().stable + 1)
+    lost = [one for one in decided if has_lost_votes(restarted, one)]
+    assert lost
+    assert lost == [one for one in decided if (explanation(restarted, one) or {}).get("outcome") == "open"]
+    assert not any(has_lost_votes(other, one) for one in range(1, other.cell.sequence + 1))
