@@ -49,6 +49,12 @@ def check(settings: Settings, output: str) -> int:
     findings = _findings(settings.path)
     errors = sum(finding.severity == "error" for finding in findings)
     config = None if errors else settings.load()
+    if config is not None and config.front.is_enabled:
+        from replica_manager.hosts.front_check import front_findings
+
+        findings = sorted([*findings, *front_findings(settings.path)], key=lambda finding: finding.line)
+        errors = sum(finding.severity == "error" for finding in findings)
+        config = None if errors else config
     diversity = None if config is None else diversity_of(config)
     tolerance = None
     if config is not None and fault_model(config.cell).has_membership:

@@ -35,9 +35,9 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
 @click.option(
     "--domain",
     "domains",
-    metavar="NAME",
+    metavar="NAME,...",
     multiple=True,
-    help="Serve the site over HTTPS under this DNS name, with certificates from Let's Encrypt. May be repeated.",
+    help="Serve the site over HTTPS under these DNS names, with certificates from Let's Encrypt.",
 )
 @click.option("--address", metavar="IP", default="", help="Unused address that moves between the front hosts.")
 @click.option(
@@ -77,7 +77,8 @@ def init(
     fronts = [Host.parse(word) for word in " ".join(front_hosts).replace(",", " ").split()]
     if domains and mode != "spare" and not fronts:
         raise click.UsageError(f"--mode {mode} needs --front-hosts: two hosts that run no server")
-    front = NewFront([name.lower().removesuffix(".") for name in domains], address, fronts) if domains else None
+    names = [name.strip().lower().removesuffix(".") for given in domains for name in given.split(",")]
+    front = NewFront(names, address, fronts) if domains else None
     members = [Host.parse(word) for word in words]
     for path in create_cell(directory, service, driver, members, expose_metrics, mode, slot, front):
         click.echo(f"created {path}")

@@ -1,12 +1,14 @@
 """Validation rules for `[front]`. Its values go into the files of other programs, so their syntax is strict."""
 
 import re
-from ipaddress import ip_address
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import urlsplit
 
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
-from replica_manager.config.schema import Config, FrontSection
+from replica_manager.config.schema import Config, FrontSection, ServerSection, WitnessSection
+from replica_manager.protocol.addresses import parse_address
 
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _DOMAIN = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*(?![0-9]+\Z){_LABEL}")
@@ -26,8 +28,7 @@ def check_front(config: Config, report: Report) -> None:
         report.error(_key("domains"), "the front needs the site's name", 'write domains = ["NAME"]')
     for name in front.domains:
         if not _DOMAIN.fullmatch(name):
-            hint = "write it in lower case, without a scheme, port or wildcard; an international name begins with xn--"
-            report.error(_key("domains"), f"{name!r} is not a DNS name", hint)
+            report.error(_key("domains"), f"{name!r} is not a DNS name", _domain_hint(name))
     if len(set(front.domains)) < len(front.domains):
         report.error(_key("domains"), "a name is listed twice")
     if front.http_port == front.https_port:
@@ -40,11 +41,19 @@ def check_front(config: Config, report: Report) -> None:
     for network in (one for one in config.http.trusted_proxies if "%" in one):  # a zone may be any text
         report.error(("http", "trusted_proxies"), f"the front cannot match the zone in {network!r}", "remove the zone")
     _check_servers(config, report)
-    _check_address(front, report)
+    _check_address(config, report)
     _check_certificate(front, report)
     for path in (("gateway", "hosts"), ("gateway", "address"), ("gateway", "admin_address")):
         if report.is_given(path):
             report.error(path, "the proxies of the front are the cell's gateways", "remove this key, and see [front]")
+
+
+def _domain_hint(name: str) -> str:
+    if "*" in name:
+        return "list each name of the site; only a certificate from your own files may have a wildcard"
+    if not name.isascii():
+        return "write an international name in its ASCII form, which begins with xn--"
+    return "write one name such as shop.example, in lower case and without a scheme, port or path"
 
 
 def _check_servers(config: Config, report: Report) -> None:
@@ -60,7 +69,8 @@ def _check_servers(config: Config, report: Report) -> None:
         report.warning(("http", "tls_certificate"), message, "move it to `certificate` in [front]")
 
 
-def _check_address(front: FrontSection, report: Report) -> None:
+def _check_address(config: Config, report: Report) -> None:
+    front = config.front
     if not front.address:
         for path in filter(report.is_given, (_key("interface"), _key("router_id"))):
             report.warning(path, "has no effect without `address`", uses=(_key("address"),))
@@ -73,8 +83,26 @@ def _check_address(front: FrontSection, report: Report) -> None:
         is_special = address.is_loopback or address.is_unspecified or address.is_multicast or address.is_link_local
         if is_special or "%" in front.address:
             report.error(_key("address"), f"{front.address} cannot move between hosts", "use one in their network")
+        elif address in _host_addresses(config):
+            hint = "the floating address must be one that no machine has"
+            report.error(_key("address"), f"{front.address} is the address of one of the cell's hosts", hint)
     if front.interface and not _INTERFACE.fullmatch(front.interface):
         report.error(_key("interface"), f"{front.interface!r} is not the name of a network interface")
+
+
+def _host_addresses(config: Config) -> set[IPv4Address | IPv6Address]:
+    """Return the IP addresses that the file gives to members and front hosts. Names are not resolved."""
+    names = list(config.front.hosts)
+    members: list[ServerSection | WitnessSection] = [*config.server, *config.witness]
+    for member in members:
+        names += [member.host, member.ssh]
+        with suppress(ValueError):  # other rules report it
+            names.append(parse_address(member.private_address).host)
+    found = set()
+    for name in names:
+        with suppress(ValueError):
+            found.add(ip_address(name.rpartition("@")[2].strip("[]")))
+    return found
 
 
 def _check_certificate(front: FrontSection, report: Report) -> None:

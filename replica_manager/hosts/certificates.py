@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from replica_manager.config.paths import key_directory
-from replica_manager.config.schema import Config
+from replica_manager.config.schema import Config, FrontSection
 from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.errors import DeployError, HostUnreachable
 from replica_manager.hosts.facts import Request
@@ -81,6 +81,26 @@ def host_files(config: Config, *, is_dry_run: bool = False) -> dict[str, bytes]:
     return files | ({settings.AUTHORITY_FILE: _read(front.acme_ca_file)} if front.acme_ca_file else {})
 
 
+def check_files(front: FrontSection) -> None:
+    """Refuse the operator's files if the hosts could not use them.
+
+    Raises:
+        DeployError: with the file and the reason.
+    """
+    if front.certificate:
+        try:
+            Chain.parse(_read(front.certificate), _read(front.key)).require_valid(front.domains, time.time())
+        except CertificateFailure as error:
+            hint = "name a PEM chain for all `domains` and its unencrypted key in [front]"
+            raise DeployError(f"{front.certificate} cannot be used for HTTPS: {error}", hint) from error
+    if front.acme_ca_file:
+        try:
+            x509.load_pem_x509_certificates(_read(front.acme_ca_file))
+        except ValueError as error:
+            message = f"{front.acme_ca_file} contains no certificate in PEM format"
+            raise DeployError(message, "correct `acme_ca_file` in [front]") from error
+
+
 def summary(status: CertificateStatus) -> str:
     """Return one sentence about the certificate that a host serves."""
     if status.is_placeholder:
@@ -101,19 +121,7 @@ class Certificates:
         Raises:
             DeployError: with the file and the reason.
         """
-        front = self._config.front
-        if front.certificate:
-            try:
-                Chain.parse(_read(front.certificate), _read(front.key)).require_valid(front.domains, time.time())
-            except CertificateFailure as error:
-                hint = "name a PEM chain for all `domains` and its unencrypted key in [front]; no host was changed"
-                raise DeployError(f"{front.certificate} cannot be used for HTTPS: {error}", hint) from error
-        if front.acme_ca_file:
-            try:
-                x509.load_pem_x509_certificates(_read(front.acme_ca_file))
-            except ValueError as error:
-                message = f"{front.acme_ca_file} contains no certificate in PEM format"
-                raise DeployError(message, "correct `acme_ca_file` in [front]") from error
+        check_files(self._config.front)
 
     def deploy(self, hosts: Sequence[Host]) -> bool:
         """Give each host, whose HAProxy must be running, a certificate. Return whether anything changed.

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from images.services.schema import template_names
 from replica_manager.admin.services.description_check import CELL_FILE
 from replica_manager.admin.services.new_site import cell_name, create_site
+from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.hosts.cell_file import Host, require_valid, spread
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.gateways import client_name, gateway_hosts
@@ -31,6 +32,10 @@ _RUBIS = """\
 listen = "http"
 # The time at which the auctions in the image begin.
 clock_start_us = 1700000000000000
+"""
+_BYZANTINE_UPLOAD = f"""\
+# The largest upload: {REQUEST_BYTES_LIMIT >> 20} MiB, which is the most that this mode allows.
+request_bytes_max = {REQUEST_BYTES_LIMIT}
 """
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 _FRONT = """
@@ -82,6 +87,7 @@ def create_cell(
         if mode != "spare":
             text = text.replace("two servers and a witness", "four servers", 1)
             text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
+            text = re.sub(r"# The largest upload: .*\nrequest_bytes_max = .*\n", _BYZANTINE_UPLOAD, text)
         text = spread(text, hosts, exposes_metrics, slot) if hosts else text
         return _with_front(text, front) if front else text
 

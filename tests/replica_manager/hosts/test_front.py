@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import http.server
+import re
 import subprocess
 import threading
 import tomllib
@@ -52,6 +53,12 @@ def test_the_service_learns_its_name(tmp_path: Path, service: str) -> None:
 def test_each_front_of_servers_that_may_lie_is_a_client(tmp_path: Path) -> None:
     config = load(init(tmp_path, "--hosts", "a,b,c,d", "--mode", "rebft", "--front-hosts", "x,ops@y", *FRONT))
     assert (config.front.hosts, config.byzantine.clients) == (["x", "ops@y"], ["gateway-0", "gateway-1"])
+    assert examine(Path(config.path))[1].findings == []
+
+
+def test_domains_are_separated_by_commas_as_hosts_are(tmp_path: Path) -> None:
+    config = load(init(tmp_path, "--hosts", "a,b,c", *FRONT, "--domain", "www.shop.test, old.test"))
+    assert config.front.domains == ["shop.test", "www.shop.test", "old.test"]
 
 
 @pytest.mark.parametrize(
@@ -62,6 +69,9 @@ def test_each_front_of_servers_that_may_lie_is_a_client(tmp_path: Path) -> None:
         (("--hosts", "a,b,c", "--domain", 'a"\nb'), "not a DNS name"),
         (("--hosts", "a,b,c", "--domain", "192.0.2.1"), "not a DNS name"),
         (("--hosts", "a,b,c", *FRONT[:3], "192.0.2.1/24"), "not an IP address"),
+        (("--hosts", "a,b,192.0.2.200", *FRONT), "address of one of the cell's hosts"),
+        (("--hosts", "a,b,c", "--front-hosts", "x,ops@192.0.2.200", *FRONT), "address of one of the cell's hosts"),
+        (("--hosts", "a,b,2001:db8::1", *FRONT[:3], "2001:DB8:0::1"), "address of one of the cell's hosts"),
         (("--hosts", "a,b,c", *FRONT, "--service", "key-value"), "speaks HTTP"),
         (("--hosts", "a,b,c,d", "--mode", "pbft", *FRONT), "needs --front-hosts"),
         (("--hosts", "a,b,c,d", "--mode", "pbft", "--front-hosts", "x,d", *FRONT), "d runs a server"),
@@ -89,6 +99,30 @@ def test_a_wrong_key_is_named(tmp_path: Path, lines: str, cause: str) -> None:
     file = init(tmp_path, "--hosts", "a,b,c", *FRONT)
     file.write_text(f"{file.read_text()}{lines}\n")
     assert [cause in one.message for one in examine(file)[1].findings if one.severity == "error"] == [True]
+
+
+@pytest.mark.parametrize(
+    ("lines", "finding"),
+    [
+        ('certificate = "site.crt"\nkey = "site.key"', "no problems found"),
+        ('certificate = "site.crt"\nkey = "other.key"', r"error: front.certificate: .* does not belong"),
+        ('certificate = "site.crt"\nkey = "lost.key"', r"warning: front.certificate: .*lost.key, which cannot be read"),
+        ('{acme}\nacme_ca_file = "site.key"', r"error: front.acme_ca_file: .* contains no certificate"),
+        ('{acme}\nhosts = ["x", "x"]', "error: front.hosts: a host is listed twice"),
+        ('{acme}\nhosts = ["x:22", "y"]', "error: front.hosts: .* has a port"),
+        ('{acme}\nadmin_address = "0.0.0.0:7300"', "warning: front.admin_address: .* `admin_address` of s0"),
+        ('{acme}\nadmin_address = "0.0.0.0:7300"\nhosts = ["x", "y"]', "no problems found"),
+        ("{acme}\nhttps_port = 7443", "warning: front.https_port: .* by the front itself"),
+    ],
+)
+def test_cell_check_finds_what_would_fail_a_deployment(tmp_path: Path, lines: str, finding: str) -> None:
+    file, acme = init(tmp_path, "--hosts", "a,b,c", *FRONT[:2]), 'acme_directory = "https://acme.test/dir"'
+    issue(file.parent)
+    file.with_name("site.key").rename(file.with_name("other.key"))
+    issue(file.parent, names=["shop.test"])
+    file.write_text(file.read_text().replace(acme, lines.format(acme=acme)))
+    result = CliRunner().invoke(spare, ["cell", "check", "-c", str(file)])
+    assert re.search(finding, result.output), result.output
 
 
 def test_a_trusted_proxy_cannot_add_lines_to_the_file_of_haproxy(tmp_path: Path) -> None:
