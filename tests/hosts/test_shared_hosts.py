@@ -32,6 +32,7 @@ def fetch(desk: Guest, token: str = "") -> str:
 
 
 def releases(cell: Cell) -> set[str]:
+    cell.wait_for_status(0)  # a cell that serves may still be replacing a passive replica
     rows = cell.spare("status").splitlines()
     return {row.split()[-1] for row in rows if row.startswith(("s0 ", "s1 ", "w0 "))}
 
@@ -79,8 +80,6 @@ def test_two_cells_share_three_hosts(bed: Bed, desk: Guest, package: Path, next_
         # The package is now the wiki's, but the shop restarts with its own release, also after its host has.
         hosts[2].power_off()
         bed.power_on(hosts[2])
-        for cell in (shop, wiki):
-            cell.wait_for_status(0)
         assert (releases(shop), releases(wiki)) == ({"1.0"}, {"1.1"})
         others = wiki.processes(), domains(wiki)
         shop.spare("recover")
