@@ -210,6 +210,20 @@ def _absolute(path: str, directory: Path) -> str:
     return os.path.normpath(directory / _with_home(path)) if path else path
 
 
+def derive_defaults(config: Config, report: Report) -> Config:
+    """Return `config` with the defaults that follow from other settings."""
+    return _derive_weight(derive_sizes(config, report), report)
+
+
+def _derive_weight(config: Config, report: Report) -> Config:
+    """A file that sets only `cpu_weight_background` means it for recoveries too, as in release 0.1.0."""
+    given = [report.is_given(("hypervisor", key)) for key in ("cpu_weight_background", "cpu_weight_recovery")]
+    if given != [True, False]:
+        return config
+    weight = config.hypervisor.cpu_weight_background
+    return replace(config, hypervisor=replace(config.hypervisor, cpu_weight_recovery=weight))
+
+
 def derive_sizes(config: Config, report: Report) -> Config:
     """Return `config` with every size limit that the file omits raised enough for the largest request."""
 

@@ -12,11 +12,9 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from msgspec.structs import replace
-
 from images.typed_text import NotText, decode_text
 from replica_manager.config.decode import decode
-from replica_manager.config.defaults import complete, derive_sizes, with_image_defaults
+from replica_manager.config.defaults import complete, derive_defaults, with_image_defaults
 from replica_manager.config.findings import ConfigError, Finding, Report
 from replica_manager.config.member_rules import check_members
 from replica_manager.config.positions import find_positions
@@ -68,7 +66,7 @@ def examine(path: Path) -> tuple[Config, Report]:
     config = decode(values, report)
     check_paths(config, report)
     config = complete(with_image_defaults(config, path, report), path)
-    config = _derive_weight(derive_sizes(config, report), report)
+    config = derive_defaults(config, report)
     if config.cell.is_byzantine or config.cell.servers or report.is_given(("byzantine",)):
         from replica_manager.config.byzantine_rules import check_byzantine  # other cells do not load it
 
@@ -92,15 +90,6 @@ def _parse(text: str) -> tuple[dict[str, Any], Report]:
         parsed = parse(text, Config)
     positions = find_positions(parsed.text)
     return parsed.values, Report(positions, list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
-
-
-def _derive_weight(config: Config, report: Report) -> Config:
-    """A file that sets only `cpu_weight_background` means it for recoveries too, as in release 0.1.0."""
-    given = [report.is_given(("hypervisor", key)) for key in ("cpu_weight_background", "cpu_weight_recovery")]
-    if given != [True, False]:
-        return config
-    weight = config.hypervisor.cpu_weight_background
-    return replace(config, hypervisor=replace(config.hypervisor, cpu_weight_recovery=weight))
 
 
 def read_text(path: Path) -> str | Finding:

@@ -12,7 +12,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.backup_rules import is_remote
 from replica_manager.config.decode import decode
-from replica_manager.config.defaults import complete, with_image_defaults
+from replica_manager.config.defaults import complete, derive_defaults, with_image_defaults
 from replica_manager.config.findings import Report
 from replica_manager.config.key_files import REVOKED, member_name
 from replica_manager.config.paths import SERVED_MARK, CellPaths
@@ -51,7 +51,7 @@ def host_config(text: str, catalog: Path) -> Config | None:
     file = HostNames.of(config).cell_file
     hypervisor = replace(config.hypervisor, image_dir=str(file.parent / config.hypervisor.image_dir))
     config = replace(with_image_defaults(here, file, report), cell=cell, hypervisor=hypervisor)
-    return complete(config, file)
+    return derive_defaults(complete(config, file), report)
 
 
 def require_deployable(config: Config, text: str) -> None:
