@@ -7,7 +7,6 @@ import pytest
 
 from tests.hosts.test_deployment import CHANGE, STATE, Site, sabotage
 from tests.hosts.testbed import Bed, Guest, wait_for
-from tests.replica_manager.hosts_cell import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
@@ -69,8 +68,8 @@ def test_a_cell_is_deployed_and_a_live_host_is_replaced_without_sharing_a_secret
     site.run("server", "replace", "3", "--host", site.hosts[3].address, "--yes")
     require_only_own_secrets()
     assert confirmed()["epoch"] == 3
-    exited = "systemctl show --value -p ExecMainStatus spare-server@3"
-    wait_until(lambda: former.run(exited) == "7", "the former host learns that it was replaced")
+    assert former.attempt("systemctl is-active spare-server@3").stdout.strip() == "inactive"
+    assert former.attempt("spare server run --id 3").returncode == 7
 
     site.file.write_text(site.file.read_text().replace('"rebft"', '"pbft"') + CHANGE.replace("lag_ms", "state_ms"))
     assert "restart server 3" in site.run("deploy")
