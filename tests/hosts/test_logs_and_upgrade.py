@@ -144,7 +144,13 @@ def read_the_logs(site: Guestbook) -> None:
         site.bed.power_on(beta)
         wait_for("new events", lambda: "server started" in output.read_text())
     print(output.read_text())
-    assert output.read_text().count("server started") == 1
+
+    def entries(text: str) -> str:
+        return "\n".join(" ".join(line.split()) for line in text.splitlines() if "  s1  " in line)
+
+    whole = site.run("logs", "-n", "1000", "-m", "s1", "--source", "event", *site.options[:2])
+    assert "server started" in (followed := entries(output.read_text()))
+    assert followed in entries(whole), "the outage has lost or repeated an entry"
     site.run("deploy")  # waits until the cell is whole
 
 
