@@ -22,6 +22,7 @@ from replica_manager.hosts.gateways import Gateways
 from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role
+from replica_manager.hosts.workstation import catalog_directory
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.state_files.fitting import ImportedState
 
@@ -75,6 +76,9 @@ def deploy(
 
 def _admit(config: Config, options: Options, report: Report, *refreshed: str) -> bool:
     """Replace these keys, or else apply the file to the membership. Wait until the cell is whole, if it can be."""
+    # An image implies some of the agreed settings, and `config` was read without the catalog in `options`.
+    if read := host_config(str(read_text(config.path)), catalog_directory(_request(config, options), config)):
+        config = replace(config, service=read.service, http=read.http)
     limit_s = options.timeout_s or 2 * config.timeouts.boot_ms / 1000
     steps = refresh_keys(config, refreshed, report, limit_s) if refreshed else reconfigure(config, report, limit_s)
     wait_until_whole(config, report, limit_s)
