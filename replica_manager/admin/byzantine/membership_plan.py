@@ -70,9 +70,11 @@ def plan_steps(
         )
     if wanted.rules.application != current.rules.application:
         message = "the cell file changes a setting that decides execution, such as `listen` or `determinism`"
-        raise RequestRefused(
-            "bad_request", message, "undo the change; or take a backup, and restore it into a new cell"
+        hint = (
+            "undo the change; or take a backup, and restore it into a new cell. If the cell file leaves such a "
+            "setting to an image that this machine lacks, write the setting into the file"
         )
+        raise RequestRefused("bad_request", message, hint)
     steps, holding = list(_steps(current, wanted, refreshed, renewed, new_key)), set(holders)
     for step in steps:
         if objection := current.objection_to(step.membership):
