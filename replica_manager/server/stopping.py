@@ -3,7 +3,7 @@
 import asyncio
 
 from replica_manager.config.schema import TimeoutsSection
-from replica_manager.core.membership.planned_stop import DRAIN_MS_MAX, NOTICE_MS, PlannedStop, Step
+from replica_manager.core.membership.planned_stop import NOTICE_MS, STEP_MS_MAX, PlannedStop, Step
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.listeners import ClientPorts
@@ -52,7 +52,7 @@ def leave_on_request(
     """Drain the clients and leave the cell. Unlike a stop, this never exits without having left."""
 
     async def leave() -> None:
-        deadline_ms = monotonic_ms() + min(timeouts.unanswered_ms, DRAIN_MS_MAX)
+        deadline_ms = monotonic_ms() + min(timeouts.unanswered_ms, STEP_MS_MAX)
         await asyncio.sleep(NOTICE_MS / 1000)  # the announcement must reach every member before the departure does
         while not _is_drained(server, ports) and monotonic_ms() < deadline_ms:
             await asyncio.sleep(POLL_S)

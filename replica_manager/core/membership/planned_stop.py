@@ -13,8 +13,8 @@ from replica_manager.core.cell.state import CellState
 
 NOTICE_MS = 200
 """The least time before a server leaves. Servers that were all told to stop at once hear of each other within it."""
-DRAIN_MS_MAX = 60_000
-"""Well below the time after which systemd kills the server."""
+STEP_MS_MAX = 60_000
+"""For draining and for leaving. Both together end well before systemd kills the server."""
 
 
 class Step(enum.Enum):
@@ -33,7 +33,7 @@ class PlannedStop:
     def __init__(self, server: int, cell: CellState, now_ms: int, drain_ms: int, leave_ms: int) -> None:
         """The clients get `drain_ms` for their open requests, and the cell then gets `leave_ms` to agree."""
         self._server, self._cell, self._began_ms = server, cell, now_ms
-        self._drain_ms, self._leave_ms = min(drain_ms, DRAIN_MS_MAX), leave_ms
+        self._drain_ms, self._leave_ms = min(drain_ms, STEP_MS_MAX), min(leave_ms, STEP_MS_MAX)
         self._asked_ms: int | None = None
 
     def next_step(self, now_ms: int, *, is_drained: bool, staying: Collection[int]) -> Step:
