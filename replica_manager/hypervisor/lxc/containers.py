@@ -23,7 +23,6 @@ from replica_manager.hypervisor.lxc.container_disk import (
     create_container_disk,
     delete_container_disk,
 )
-from replica_manager.hypervisor.lxc.control_groups import wait_until_reaped
 
 MEMORY_MIB_MIN: Final = 8
 """With less memory, not even the init process starts."""
@@ -131,14 +130,9 @@ class Containers:
         """See `DomainForm.end`.
 
         The processes are killed first. libvirt does not know that they may be frozen, and would fail with "Some
-        processes refused to die". libvirt also signals an init process that has not been reaped yet. AppArmor
-        logs that as a denial if the process has a profile, as busybox does on Debian 13.
+        processes refused to die".
         """
-        init = self.init_process(name)
-        has_profile = init is not None and _has_apparmor_profile(init)
         self._daemon.partition.kill(name)
-        if init is not None and has_profile:
-            wait_until_reaped(init)
         connection.destroy(name)
 
     def belongings(self, xml: str) -> Belongings:
@@ -164,13 +158,6 @@ class Containers:
     def delete_disk(self, disk: Path) -> None:
         """See `DomainForm.delete_disk`."""
         delete_container_disk(disk)
-
-
-def _has_apparmor_profile(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/attr/apparmor/current").read_text().strip() != "unconfined"
-    except OSError:  # AppArmor is off, or the process has exited
-        return False
 
 
 def _first_user(spec: DomainSpec) -> int:

@@ -43,7 +43,6 @@ REMOVE_TIMEOUT_S: Final = 5.0
 """How long to keep trying to remove a cgroup whose processes were just killed."""
 _LIMIT_SUFFIX: Final = ".processes"
 """The suffix of a container's cgroup in the v1 pids hierarchy, which libvirt does not use."""
-_REAP_TIMEOUT_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.01
 _FREEZE_POLL_S: Final = 0.0002
 FREEZE_TIMEOUT_S: Final = 10.0
@@ -309,13 +308,6 @@ def _groups_in(directory: Path, suffix: str) -> list[Path]:
     with contextlib.suppress(OSError):
         return [directory / name for name in os.listdir(directory) if name.endswith(suffix)]
     return []
-
-
-def wait_until_reaped(pid: int) -> None:
-    """Wait briefly until an exited process is gone. That is up to the host's init process, which may never reap it."""
-    deadline_s = time.monotonic() + _REAP_TIMEOUT_S
-    while os.path.exists(f"/proc/{pid}") and time.monotonic() < deadline_s:
-        time.sleep(_POLL_INTERVAL_S)
 
 
 def _remove(group: Path) -> None:
