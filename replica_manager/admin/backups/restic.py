@@ -27,7 +27,7 @@ _ERROR_LENGTH_MAX = 600
 _HINTS = {
     "wrong password": f"put the password that the repository was created with into {{}}/{PASSWORD}",
     "empty password": f"put the repository's password into {{}}/{PASSWORD}",
-    "no space left": "make room on the repository's disk; old backups expire only after a new one is stored",
+    "no space left": "free space on the repository's disk; old backups expire only after a new one is stored",
     "read-only file system": "make the repository writable; only listing, testing and restoring work without that",
     "verification failed": "the repository is damaged; `restic check --read-data` shows where",
     "Is there a repository": "check `repository` in [backup], and that it is mounted or reachable; "

@@ -13,7 +13,7 @@ RETRY = "Save(<lock/1>) returned error, retrying after 1s: write 1: no space lef
     ("output", "cause", "step"),
     [
         ("Fatal: wrong password or no key found", "wrong password or no key found", "/password"),
-        (f"{RETRY * 9}Fatal: no lock: no space left on device", "no lock: no space left on device", "make room"),
+        (f"{RETRY * 9}Fatal: no lock: no space left on device", "no lock: no space left on device", "free space"),
         ("Fatal: no config\nIs there a repository at the following location?\n/vault", "no config", "mounted"),
         ("broken\ngithub.com/restic/restic/internal.Load\n\tload.go:1", "broken", "check the repository"),
     ],
