@@ -165,13 +165,13 @@ def _of_data_set(profile: Profile, systems: _Systems) -> Iterator[Figure]:
     think = ratios(systems.throughput("spare", saturated=False), systems.throughput("crash", saturated=False))
     full = ratios(systems.throughput("spare", saturated=True), systems.throughput("crash", saturated=True))
     yield from figure_of("throughput with think time, SPARE / CRASH", think, at_least(0.99), ">= 0.99")
-    yield from figure_of("throughput at saturation, SPARE / CRASH", full, at_least(0.97), ">= 0.99")
+    yield from figure_of("throughput at saturation, SPARE / CRASH", full, at_least(0.98), ">= 0.99")
     yield from _of_footprint(systems)
     alone = ratios(systems.throughput("spare", saturated=True), systems.throughput("alone", saturated=True))
     yield from figure_of("throughput at saturation, SPARE / service alone", alone)
     name = "CPU, whole cell, SPARE / service alone"
     # The target assumes a service that does real work, unlike the key-value store.
-    goal = at_most(2.4) if profile.service == "rubis" else None
+    goal = at_most(2.25) if profile.service == "rubis" else None
     yield from compared(name, CPU, systems.of("spare"), systems.of("alone"), goal)
     yield from _of_written_bytes(profile, systems)
     yield from _of_passive_domains(systems.of("spare"))

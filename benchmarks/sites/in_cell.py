@@ -15,7 +15,7 @@ from itertools import cycle, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.evaluation.figure import Figure, figure_of
+from benchmarks.evaluation.figure import Figure, at_most, figure_of
 from benchmarks.evaluation.meter import Component, Meter
 from benchmarks.harness.cell import MeasuredPlan, MeasuredService, measured_cell
 from benchmarks.harness.environment import environment, require_real_disk
@@ -39,6 +39,8 @@ STALL_START_MS: Final = 10_000
 """A saturated machine delays replicas unequally. Replacing one for that would not be part of normal operation."""
 WARM_UP_S: Final = 0.5
 MEASURES: Final = {"throughput_rps": "requests/s", "p50_ms": "median latency, ms", "cpu_ms": "CPU per request, ms"}
+GOALS: Final = {("wordpress", "reads", "p50_ms", 1): at_most(1.3)}
+"""The targets for cell / alone, by service, load, measure and number of clients."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,7 @@ def run_in_cell(names: Sequence[str], settings: CellSettings, report: Report) ->
             site = open_site(name, catalog)
             report(f"{name}: building its image, unless the catalog has it")
             samples = document["samples"][name] = measure(site, site.build(catalog), settings, report)
-            document["figures"] += [asdict(one) for one in site_figures(name, samples)]
+            document["figures"] += [asdict(one) for one in site_figures(name, samples, settings.clients)]
             write_report(settings.directory, document)
     return document
 
@@ -148,7 +150,7 @@ def record_loads(site: Site, send: Send) -> Loads:
     write = next(exchange for step, exchange in second if step == "edit" and exchange.request.startswith(b"POST "))
     pages = cycle(reads)
     mixed = [exchange for _ in reads for exchange in (*(next(pages) for _ in range(READS_PER_WRITE)), write)]
-    return {"reads": reads, "10% writes": mixed}
+    return {"reads": reads, "10% writes": mixed, "writes": [write]}
 
 
 def _record_visit(site: Site, send: Send, seed: str) -> list[tuple[str, Exchange]]:
@@ -207,12 +209,16 @@ async def repeat(send: Send, exchanges: Sequence[Exchange], clients: int, sessio
     return load
 
 
-def site_figures(name: str, samples: Sequence[Mapping[str, Any]]) -> Iterator[Figure]:
+def site_figures(
+    name: str, samples: Sequence[Mapping[str, Any]], clients: int = CellSettings.clients
+) -> Iterator[Figure]:
     """Yield each measure for both systems, and its ratio, which is taken within each round."""
     for load, (key, words) in product(dict.fromkeys(one["load"] for one in samples), MEASURES.items()):
         alone, cell = (
             [one[key] for one in samples if (one["load"], one["system"]) == (load, system)]
             for system in ("alone", "cell")
         )
-        for label, values in (("alone", alone), ("cell", cell), ("cell / alone", paired_ratios(cell, alone))):
-            yield from figure_of(f"{name}, {load}: {words}, {label}", values)
+        title, goal = f"{name}, {load}: {words}", GOALS.get((name, load, key, clients))
+        yield from figure_of(f"{title}, alone", alone)
+        yield from figure_of(f"{title}, cell", cell)
+        yield from figure_of(f"{title}, cell / alone", paired_ratios(cell, alone), goal)

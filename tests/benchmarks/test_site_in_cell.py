@@ -45,10 +45,10 @@ def test_options_that_do_not_fit_together_are_refused(words: list[str], message:
 @pytest.mark.vm
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_both_systems_are_measured_under_both_loads(tmp_path: Path) -> None:
+def test_both_systems_are_measured_under_every_load(tmp_path: Path) -> None:
     settings = CellSettings(tmp_path, PROJECT_ROOT / "var" / "images", rounds=1, lanes=2)
     samples = run_in_cell(["django"], settings, lambda _: None)["samples"]["django"]
-    assert len({(sample["load"], sample["system"]) for sample in samples}) == 4
+    assert len({(sample["load"], sample["system"]) for sample in samples}) == 6
     assert all(sample["throughput_rps"] > 0 < sample["cpu_ms"] for sample in samples)
 
 

@@ -53,7 +53,7 @@ def test_the_cell_is_judged_against_the_service_alone_and_by_its_disk_writes_und
     samples["spare-rubis-tiny-f1-u100/16-saturated/round-3"]["components"][0]["write_bytes"] = 20 << 20
     found = by_name(figures(PROFILE, samples))
     cpu = found["CPU, whole cell, SPARE / service alone"]
-    assert (cpu.value, cpu.goal, cpu.reached) == (2.02, "<= 2.4", True)
+    assert (cpu.value, cpu.goal, cpu.reached) == (2.02, "<= 2.25", True)
     for load in PROFILE.loads:
         written = found[f"KiB written per request, SPARE, {load.key}"]
         assert (written.value, written.goal, written.reached, written.rounds) == (0.0125, "<= 6", True, 7)
