@@ -1,6 +1,8 @@
 """`spare demo`: a complete cell on this machine, under load."""
 
+import shutil
 import sys
+import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -27,9 +29,14 @@ from replica_manager.cli.output import print_json, progress
 )
 @directory_option("demo")
 @images_option
-@click.option("--clients", type=click.IntRange(1, 2000), show_default="50 for rubis, else 4", help="Emulated users.")
-@number_option("--session-s", click.FloatRange(10, 3600), default=240, help="Measured time.")
-@number_option("--think-time-scale", click.FloatRange(0, 10), default=0.5)
+@click.option(
+    "--clients",
+    type=click.IntRange(1, 2000),
+    show_default="for rubis, what this machine serves quickly, up to 50; else 4",
+    help="Emulated users.",
+)
+@number_option("--session-s", click.FloatRange(10, 3600), default=20, help="Measured time.")
+@number_option("--think-time-scale", click.FloatRange(0, 10), default=0.2)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option(
     "--cell-name",
@@ -57,13 +64,24 @@ def demo(
         directory.absolute(),
         images.absolute(),
         clients=clients or (DemoSettings.clients if service == RUBIS else demo_site.CLIENTS),
+        sizes_load=clients is None and service == RUBIS,
+        up_ramp_s=2.0,
+        refresh_updates_max=8,  # so that even a short session has a refresh
         service=service,
         stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
         **choices,
     )
-    document = run_demo(settings, progress())
+    document = run_demo(settings, progress(_write_wrapped))
     if output == "json":
         print_json(document)
     else:
         click.echo(document["summary"], nl=False)
         click.echo(f"report: {directory / 'report.json'}")
+
+
+def _write_wrapped(line: str) -> None:
+    """On a terminal, continue a long progress line below its text. URLs and paths stay whole."""
+    if sys.stderr.isatty() and "\n" not in line:
+        width, indent = shutil.get_terminal_size().columns, " " * (line.index("]") + 4)
+        line = textwrap.fill(line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    click.echo(line, err=True)

@@ -21,6 +21,7 @@ from replica_manager.records.events.alarms import alarm_of
 from replica_manager.records.events.wording import event_text
 from replica_manager.system.host_load import slowdown
 from replica_manager.system.processes import wait_for
+from rubis_adapter.auction.addresses import SERVLETS
 
 POLL_S = 0.5
 REQUEST_WAIT_S = 600.0
@@ -46,14 +47,16 @@ refresh_updates_max = %(refresh_updates_max)d
 
 [drills]
 enabled = true
-
+%(drills)s
 [[server]]
 id = 0
 %(publish)s
 [[server]]
 id = 1
 """
-CELL_FILE = _CELL_FILE.replace("%(service)s", f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n')
+_RUBIS_SERVICE = f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n'
+_RUBIS_DRILLS = f'probe_path = "{SERVLETS}ViewItem?itemId=1"  # a page with a price to lie about\n'
+CELL_FILE = _CELL_FILE.replace("%(service)s", _RUBIS_SERVICE).replace("%(drills)s", _RUBIS_DRILLS)
 
 Document = dict[str, Any]
 """The figures of a demo, as they are written to `report.json`."""
@@ -106,7 +109,7 @@ def _cell_text(settings: DemoSettings, image: str) -> str:
     if settings.service == RUBIS:
         text = CELL_FILE % values
     else:
-        text = _CELL_FILE % {**values, "service": f'image = "{image}"\n'} + demo_site.CELL_SECTIONS
+        text = _CELL_FILE % {**values, "service": f'image = "{image}"\n', "drills": ""} + demo_site.CELL_SECTIONS
         hypervisor += demo_site.HYPERVISOR_KEYS
     return text.replace("[hypervisor]\n", f"[hypervisor]\n{hypervisor}")
 

@@ -15,23 +15,27 @@ from replica_manager.system.event_loop import run as run_event_loop
 from replica_manager.system.host_load import slowdown
 from rubis_adapter.client_emulator.emulation import run_emulation
 from rubis_adapter.client_emulator.settings import DEFAULT_TIMEOUT_S, EmulatorSettings, EndSession, Phase, Progress
+from rubis_adapter.client_emulator.visitor import THINK_MEAN_S
 
 POLL_S = 0.2
+REPORT_INTERVAL_S = 8.0
 USERS_TIMEOUT_S = 5.0
 """How long to wait for the users to stop after an interruption. They check for it once a second."""
+BUSY_SHARE = 0.35
+"""How much of the time a sized load keeps the replicas busy. Few requests then have to wait for another."""
 
 
 class Load:
     """One session of emulated users."""
 
     def __init__(self, settings: DemoSettings, cell: LocalCell, report: Report) -> None:
-        """`report` receives a progress line every ten seconds."""
+        """`report` receives a progress line every `REPORT_INTERVAL_S`."""
         self._settings, self._cell, self._report = settings, cell, report
         self.session_began = threading.Event()
         self.session_ended = threading.Event()
         self._has_finished = threading.Event()
         self._must_stop = False
-        self._reported_s = -10.0
+        self._reported_s = 0.0
         self._result: dict[str, Any] | None = None
 
     @contextmanager
@@ -96,13 +100,19 @@ class Load:
             self.session_began.set()
         if progress.phase not in (Phase.UP_RAMP, Phase.RUNTIME_SESSION):
             self.session_ended.set()
-        if progress.elapsed_s - self._reported_s >= 10 or progress.phase is Phase.FINISHING:
+        if progress.elapsed_s - self._reported_s >= REPORT_INTERVAL_S:
             self._reported_s = progress.elapsed_s
             self._report(
                 f"{progress.phase}: {progress.elapsed_s:.0f} of {progress.total_s:.0f} s, "
                 f"{progress.running_clients} users, {progress.requests} requests, "
                 f"{progress.requests_per_s:.0f}/s, {progress.failed_requests} failed"
             )
+
+
+def sized_clients(settings: DemoSettings, capacity_rps: float) -> int:
+    """Return how many RUBiS users send `BUSY_SHARE` of the requests that the cell can serve one after another."""
+    think_s = THINK_MEAN_S * settings.think_time_scale
+    return max(1, min(settings.clients, round(BUSY_SHARE * (capacity_rps * think_s + 1))))
 
 
 def await_event(event: threading.Event) -> None:

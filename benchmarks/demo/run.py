@@ -1,7 +1,7 @@
 """`spare demo`: serves a site from a one-machine cell to emulated users, and shows a fault being masked.
 
 The demo builds the image if needed, and starts the dashboard and a cell with f = 1: two servers, a witness and four
-domains. Then, each under load:
+domains. With `sizes_load`, it measures how many users this machine can serve quickly. Then, each under load:
 
 1. A replica lies, and is outvoted and replaced. This comes first, since it is what a visitor has come to see.
 2. A proactive recovery runs.
@@ -27,7 +27,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.demo.faults import CELL_FILE, IMAGE, Milestones
-from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures
+from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures, sized_clients
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes, scenario_of
 from benchmarks.demo.waiting import cell_progress, waiting_for
@@ -51,7 +51,8 @@ __all__ = [
 CHECKPOINT_TIMEOUT_S = 600.0
 OPEN_ENDED_S = 86_400.0
 """The session length of users that the demo stops itself."""
-FAULTS_SEED, AFTERWARDS_SEED = 1_000_000, 2_000_000
+SIZING_S = 3.0
+FAULTS_SEED, AFTERWARDS_SEED, SIZING_SEED = 1_000_000, 2_000_000, 3_000_000
 """Added to the seed. New users are named after the seed, and a name can be registered only once."""
 SESSION_S_MAX = 1800.0
 """A session with too few writes is repeated for longer, up to this length."""
@@ -128,10 +129,13 @@ def _serve(
         report(line)
     scenario = scenario_of(settings.mode)
     before, first = environment(), _compare_states(cell, report)
+    other_loads = {}
+    if settings.sizes_load:
+        settings, other_loads["sizing"] = _size_load(settings, cell, report)
     # Half of the users leave enough processor time for the replacements to boot.
     with _background_users(settings, cell, settings.clients // 2, FAULTS_SEED).running() as load:
         faults = scenario.show_faults(cell, milestones, report)
-        other_loads = {"faults": failure_figures(load.result(stop=True))}
+        other_loads["faults"] = failure_figures(load.result(stop=True))
     session, is_interrupted = _measure(settings, cell, report)
     if settings.stays_up:
         other_loads["afterwards"] = _stay_up(settings, cell, [] if is_interrupted else urls, report)
@@ -166,6 +170,18 @@ def _compare_states(cell: LocalCell, report: Report) -> Checkpoint:
         found = take_checkpoint(cell.config, CHECKPOINT_TIMEOUT_S)
     report(f"checkpoint at position {found.point}: {'all states are identical' if found.is_equal else 'STATES DIFFER'}")
     return found
+
+
+def _size_load(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[DemoSettings, dict[str, Any]]:
+    """Let one user browse without pauses. Return the settings that suit this machine, and that user's failures."""
+    trial = replace(
+        settings, clients=1, think_time_scale=0.0, up_ramp_s=1.0, session_s=SIZING_S, seed=settings.seed + SIZING_SEED
+    )
+    with Load(trial, cell, ignore).running() as load:
+        result = load.result()
+    clients = sized_clients(settings, result["throughput_rps"])
+    report(f"a page takes {result['latency_ms']['p50']:.0f} ms on this machine; emulated users: {clients}")
+    return replace(settings, clients=clients), failure_figures(result)
 
 
 def _background_users(settings: DemoSettings, cell: LocalCell, clients: int, seed_offset: int) -> Load:

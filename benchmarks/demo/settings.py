@@ -38,6 +38,8 @@ class DemoSettings:
     stays_up: bool = False
     """Keep serving a light load after the session, until `KeyboardInterrupt`."""
     mode: Literal["spare", "rebft", "pbft"] = "spare"
+    sizes_load: bool = False
+    """Measure how fast the cell is, and run only as many RUBiS users as keep it fast, but at most `clients`."""
 
     @property
     def is_byzantine(self) -> bool:

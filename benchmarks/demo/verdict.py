@@ -10,7 +10,7 @@ from benchmarks.sites import demo_site
 FULL_SESSION_S = 120
 WRITES_MIN, REFRESHES_MIN = 100, 3
 """A full-length session must have this many writes, and this many refreshes of each passive replica."""
-OTHER_LOADS = {"afterwards": "after the session"}
+OTHER_LOADS = {"sizing": "before the first fault", "afterwards": "after the session"}
 
 
 def conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]:
@@ -116,7 +116,8 @@ def _summary_lines(document: dict[str, Any]) -> list[str]:
     scenario = _scenario(document)
     members = scenario.members.format_map(document)
     lines = [
-        f"{title} on a cell of {members} and 4 domains ({document['domains']}), with {users} emulated users",
+        f"{title} on a cell of {members} and 4 domains ({document['domains']})",
+        f"  emulated users      {users}",
         *scenario.fault_lines(document),
         *(_rubis_lines(document) if is_rubis else demo_site.summary_lines(document)),
         f"  latency             {percentiles}",

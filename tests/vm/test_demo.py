@@ -39,12 +39,13 @@ def test_a_short_demo_reports_what_a_cell_shows(
         directory / f"report-{driver}",
         catalog.directory,
         clients=20,
-        session_s=30.0,
+        session_s=20.0 if driver == "lxc" else 60.0,
         up_ramp_s=2.0,
         think_time_scale=0.2,
         refresh_updates_max=8,
         cell_name=CELL_NAME,
         driver=driver,
+        sizes_load=True,
     )
     before = machine_traces(str(directory), CELL_NAME)
     lines: list[str] = []
@@ -91,7 +92,7 @@ def _require_faults(report: Report, lines: list[str]) -> None:
 
 def _require_load(report: Report) -> None:
     """The users were served, found something, and changed the databases."""
-    assert report["requests"] > 0
+    assert report["requests"] > 0 < report["other_loads"]["sizing"]["requests"]
     assert (report["failed_requests"], report["failures"]) == (0, {})
     assert report["sorry_share"] <= SORRY_SHARE_MAX
     assert 0 < report["modifying_requests"] < report["requests"]
