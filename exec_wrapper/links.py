@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Callable, Dict, Optional, Protocol, Tuple
 
 from exec_wrapper.errors import LinkClosed, UsageError
+from exec_wrapper.restoring import become_domain, is_unnamed
 
 _logger = logging.getLogger("exec_wrapper")
 
@@ -125,6 +126,8 @@ class VirtioLink:
         """Open the port on the first call. Later calls follow a disconnect of the host, and wait `RETRY_S` first."""
         if self._descriptor is None:
             self._descriptor = self._open_port()
+            if is_unnamed():
+                become_domain(self._descriptor)
         else:
             time.sleep(RETRY_S)
         return PortChannel(self._descriptor)

@@ -34,6 +34,8 @@ CONTAINERS_DIRECTORY: Final = ".containers"
 """Holds the root file systems that `container_root` unpacks, one directory per image."""
 SANDBOXES_DIRECTORY: Final = ".sandboxes"
 """The same for `sandbox_root`."""
+SAVED_DIRECTORY: Final = ".saved"
+"""The same for saved virtual machines."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +165,7 @@ class Catalog:
         removed = self.directory / f".removed-{image.directory.name}"
         image.directory.rename(removed)
         shutil.rmtree(removed)
-        for unpacked in (CONTAINERS_DIRECTORY, SANDBOXES_DIRECTORY):
+        for unpacked in (CONTAINERS_DIRECTORY, SANDBOXES_DIRECTORY, SAVED_DIRECTORY):
             shutil.rmtree(self.directory / unpacked / image.image_id, ignore_errors=True)
 
     def _image_directories(self) -> tuple[Path, ...]:

@@ -58,6 +58,8 @@ class RecipeVariant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, ren
     disk_mib: DiskMib | None = None
     files: tuple[RecipeFile, ...] = ()
     steps: tuple[RecipeStep, ...] = ()
+    cmdline: str | None = None
+    """Overrides the recipe's value."""
 
 
 class Recipe(
@@ -205,6 +207,7 @@ def _with_variant(recipe: Recipe, name: str, directory: Path) -> ImageDefinition
     merged = msgspec.structs.replace(
         _without_variants(recipe),
         entry=variant.entry or recipe.entry,
+        cmdline=recipe.cmdline if variant.cmdline is None else variant.cmdline,
         memory_mib=variant.memory_mib or recipe.memory_mib,
         disk_mib=variant.disk_mib or recipe.disk_mib,
         files=recipe.files + variant.files,

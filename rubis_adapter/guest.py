@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.main import run
+from exec_wrapper.restoring import after_restore
 from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.auction.addresses import SERVLETS
@@ -90,6 +91,8 @@ def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
     try:
         replica.start()
         replica.adapter.warm_up(WARM_UP_REQUESTS)
+        # An emulator does not save its translated code. One page with a query brings back most of it.
+        after_restore(lambda: replica.adapter.warm_up([one for one in WARM_UP_REQUESTS if b"ViewItem" in one]))
         return serve(replica.adapter, options.link, options.image)
     except RubisError as error:
         logging.getLogger("rubis_adapter").error("%s", error)

@@ -43,11 +43,17 @@ class MachineSource:
     images: Path
     driver: str = "libvirt"
     """`libvirt` for a virtual machine, `lxc` for a container, `subprocess` for private namespaces."""
+    saved_machines: bool = True
 
     def sections(self) -> dict[str, Any]:
         """Return the configuration sections for this kind of domain."""
         isolation = "none" if self.driver == "subprocess" else None
-        hypervisor = {"driver": self.driver, "image_dir": self.images.resolve(), "isolation": isolation}
+        hypervisor = {
+            "driver": self.driver,
+            "image_dir": self.images.resolve(),
+            "isolation": isolation,
+            "saved_machines": self.saved_machines,
+        }
         return {"service": {"image": self.image}, "hypervisor": hypervisor}
 
 
@@ -72,6 +78,8 @@ class FreshDomain:
         """Prepare; `boot` starts the domain."""
         self.hello: WrapperHello | None = None
         self.boot_s = 0.0
+        self.events: dict[str, dict[str, Any]] = {}
+        """The fields of the last event of each kind."""
         self.console_path = Path(os.devnull)
         self._frames: asyncio.Queue[FromWrapper | None] = asyncio.Queue()
         self._powered: asyncio.Queue[PowerAction | None] = asyncio.Queue()
@@ -147,7 +155,8 @@ class FreshDomain:
         self._powered.put_nowait(action)
 
     def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
-        """See `DomainHandler`. The report does not need these events."""
+        """See `DomainHandler`."""
+        self.events[kind] = {"domain": domain, **data}
 
 
 @asynccontextmanager
@@ -166,7 +175,10 @@ async def fresh_domain(
     paths = CellPaths.of(config)
     domain = FreshDomain()
     domains = LocalDomains(
-        open_hypervisor(config, SERVER), wrapper_connector(config, MemoryBuffer), domain, lambda: 1.0
+        open_hypervisor(config, SERVER, record_event=domain.on_domain_event),
+        wrapper_connector(config, MemoryBuffer),
+        domain,
+        lambda: 1.0,
     )
     try:
         for place in (paths.runtime("server", SERVER), paths.state_dir / "log", *map(Path, config.server[0].storage)):

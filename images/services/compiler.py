@@ -120,7 +120,7 @@ def compile_recipe(
         kernel_package="linux-image-cloud-amd64",
         modules=("virtio_pci", "virtio_blk", "virtio_console", "virtio_rng", "ext4"),
         # The hypervisor confines the guest. See also `images.build`.
-        cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check",
+        cmdline="mitigations=off apparmor=0 audit=0 cryptomgr.notests no_timer_check spare.restorable=1",
         project_packages=("exec_wrapper",),
         requirements=service.requirements,
         files=(

@@ -135,6 +135,11 @@ class CellPaths:
         return self.state_dir / "keys"
 
     @property
+    def saved_digests(self) -> Path:
+        """The directory with the digests of saved machines, unless the image catalog is trusted with them."""
+        return self.state_dir / ".spare-saved"
+
+    @property
     def processes(self) -> Path:
         """The directory with one record per started member process."""
         return self.runtime_dir / "processes"

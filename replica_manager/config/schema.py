@@ -248,6 +248,9 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     cpu_weight_recovery: Share = 0.02
     """CPU share of background work, in place of `cpu_weight_background`, in a proactive recovery or roll-out while no
     replica is missing. If the file sets `cpu_weight_background` but not this key, that value applies to both."""
+    saved_machines: bool = True
+    """Restore fresh virtual machines from a machine that was saved after its boot. The replicas of a server then share
+    their address layout; see docs/reference/saved-machines.md. If false, every domain boots."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -1,5 +1,6 @@
 """`DomainForm`: the operations in which virtual machines and containers differ under libvirt."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -133,5 +134,35 @@ class DomainForm(Protocol):
 
         Raises:
             OSError: the disk cannot be deleted.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class FreshStart:
+    """The first start of a domain with a new disk. Its functions may be called in any thread."""
+
+    connection: LibvirtConnection
+    spec: DomainSpec
+    name: str
+    xml: str
+    weight: Callable[[], float]
+    """Returns the CPU share that the domain should have now."""
+    is_wanted: Callable[[], bool]
+    """Returns False once the domain is being destroyed."""
+    record: Callable[..., None]
+    """Logs an event, given its kind and its fields."""
+
+
+class Restorer(Protocol):
+    """A faster way than a boot to start a fresh domain."""
+
+    def restore(self, start: FreshStart) -> str | None:
+        """Start the domain under a new UUID and return that, or return None if the domain has to boot.
+
+        Blocks, the first time for as long as a boot takes.
+
+        Raises:
+            HypervisorError: the domain cannot boot either.
         """
         ...

@@ -175,12 +175,12 @@ class LibvirtConnection:
 
     def takes_descriptors(self) -> bool:
         """Return whether `create_with_descriptors` works. It needs libvirt 9.0 in both the daemon and the binding."""
-        with _as_hypervisor_error(f"The version of {self.uri} cannot be read"):
-            is_new = bool(self._require().getLibVersion() >= _DESCRIPTORS_SINCE)
-        return is_new and hasattr(libvirt.virDomain, "FDAssociate")
+        return self.libvirt_version() >= _DESCRIPTORS_SINCE and hasattr(libvirt.virDomain, "FDAssociate")
 
-    def create_with_descriptors(self, name: str, xml: str, groups: Sequence[DescriptorGroup]) -> None:
-        """Like `create`, for a domain whose disks are passed as file descriptors.
+    def create_with_descriptors(
+        self, name: str, xml: str, groups: Sequence[DescriptorGroup], saved: Path | None = None
+    ) -> None:
+        """Like `create`, for a domain whose disks are passed as file descriptors. With `saved`, restore that file.
 
         libvirt accepts descriptors only for a defined domain, so the domain is persistent while it starts.
         """
@@ -192,10 +192,23 @@ class LibvirtConnection:
                 for group in groups:
                     flags = libvirt.VIR_DOMAIN_FD_ASSOCIATE_SECLABEL_WRITABLE if group.is_writable else 0
                     domain.FDAssociate(group.name, list(group.descriptors), flags)
-                domain.create()
+                if saved is None:
+                    domain.create()
+                else:
+                    self._require().restore(str(saved))
             finally:
                 with suppress(libvirt.libvirtError):  # the next start removes a leftover definition
                     domain.undefine()
+
+    def save(self, name: str, file: Path) -> None:
+        """Write the memory and the devices of an active domain to `file`, and stop the domain."""
+        with _as_hypervisor_error(f"Domain {name} cannot be saved"):
+            self._lookup(name).save(str(file))
+
+    def libvirt_version(self) -> int:
+        """Return the version of the daemon or of the embedded driver: 9_000_000 for 9.0.0."""
+        with _as_hypervisor_error(f"The version of {self.uri} cannot be read"):
+            return int(self._require().getLibVersion())
 
     def qemu_version(self) -> int:
         """Return the version of the QEMU that libvirt runs: 7_002_001 for 7.2.1."""

@@ -14,7 +14,7 @@ from typing import Any, Final, ParamSpec
 
 from replica_manager.hypervisor.console import cut_console
 from replica_manager.hypervisor.cpu_share import set_cpu_share
-from replica_manager.hypervisor.domain_form import Belongings, DomainForm
+from replica_manager.hypervisor.domain_form import Belongings, DomainForm, FreshStart, Restorer
 from replica_manager.hypervisor.domain_process import (
     NOTHING_USED,
     ProcessUsage,
@@ -125,8 +125,20 @@ DISK_FULL: Final = "a domain is paused because its host's disk is full; it conti
 class LibvirtHypervisor:
     """Runs domains of one `DomainForm`. Implements `Hypervisor`."""
 
-    def __init__(self, options: LibvirtOptions, form: DomainForm) -> None:
-        """Create the driver. It has no effect on the host until `open` is called."""
+    def __init__(
+        self,
+        options: LibvirtOptions,
+        form: DomainForm,
+        *,
+        restorer: Restorer | None = None,
+        record_event: Callable[..., object] | None = None,
+    ) -> None:
+        """Create the driver. It has no effect on the host until `open` is called.
+
+        Without a `restorer`, every domain boots. `record_event` logs the restorer's events, in the event loop.
+        """
+        self._restorer = restorer
+        self._record_event = record_event
         self._options = options
         self._form = form
         self._watch = ProcessWatch()
@@ -285,7 +297,8 @@ class LibvirtHypervisor:
             await self._session.in_thread(self._form.bury, record.name)
         record.run = run
         try:
-            await self._session.in_thread_reaping(self._form.boot, self._connection, spec, record.name, xml)
+            if not await self._restore(record, run, spec, xml):
+                await self._session.in_thread_reaping(self._form.boot, self._connection, spec, record.name, xml)
         except HypervisorError:
             record.run = None
             raise
@@ -293,6 +306,28 @@ class LibvirtHypervisor:
         await self._watch_process(record, run)
         if record.weight != 1.0:
             await self._apply_weight(record)
+
+    async def _restore(self, record: MachineRecord, run: MachineRun, spec: DomainSpec, xml: str) -> bool:
+        """Try to start a fresh domain without a boot. Failed attempts have other UUIDs, so they cause no events."""
+        if self._restorer is None or spec.reuse_disk or record.was_started:
+            return False
+        loop = asyncio.get_running_loop()
+
+        def is_wanted() -> bool:
+            return not run.is_ending and self._on_event is not None and not loop.is_closed()
+
+        def record_event(kind: str, **data: object) -> None:
+            if (log := self._record_event) is not None:
+                loop.call_soon_threadsafe(lambda: log(kind, **data))
+
+        start = FreshStart(self._connection, spec, record.name, xml, lambda: record.weight, is_wanted, record_event)
+        restored = await self._session.in_thread_reaping(self._restorer.restore, start)
+        if restored is not None:
+            run.uuid = restored
+            self._note_state(record, run, DomainState.RUNNING, "started restored", time.monotonic())
+        elif not is_wanted():
+            raise DomainNotRunning(f"Domain {record.domain_id} was destroyed while it started.")
+        return restored is not None
 
     async def _watch_process(self, record: MachineRecord, run: MachineRun) -> None:
         """Watch the domain's process if it is on this host. libvirt reports its exit 0.2 s later, or not at all."""

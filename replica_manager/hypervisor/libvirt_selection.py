@@ -1,5 +1,6 @@
 """Builds a server's libvirt driver from the configuration: the connection and the choice between KVM and TCG."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -13,25 +14,49 @@ from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 if TYPE_CHECKING:
     from replica_manager.hypervisor.qemu.acceleration import AccelerationChooser, OnChoice
     from replica_manager.hypervisor.qemu.domain_xml import DomainType
+    from replica_manager.hypervisor.qemu.saved_machines import SavedPlace
 
 HOST_DIRECTORY = ".host"
 """The subdirectory of the image directory that caches probe results for all servers and cells on this host."""
 
 
 def open_libvirt(
-    config: Config, server_id: int, paths: CellPaths, on_acceleration: "OnChoice | None" = None
+    config: Config,
+    server_id: int,
+    paths: CellPaths,
+    on_acceleration: "OnChoice | None" = None,
+    record_event: Callable[..., object] | None = None,
 ) -> LibvirtHypervisor:
     """Return the server's libvirt driver. The caller must still call its `open`."""
     if config.hypervisor.driver == "lxc":
         return open_containers(config, server_id, paths)
     from replica_manager.hypervisor.qemu.domain_xml import disk_cache_of
+    from replica_manager.hypervisor.qemu.saved_machines import SavedMachines
     from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 
     options, disk_cache = libvirt_options(config, server_id, paths), disk_cache_of(config.cell.durability)
     if options.full_uri.startswith("test:"):
         return LibvirtHypervisor(options, VirtualMachines(_test_type, disk_cache))
     chooser = acceleration_chooser(config.hypervisor.acceleration, Path(config.hypervisor.image_dir), on_acceleration)
-    return LibvirtHypervisor(options, VirtualMachines(chooser.choose, disk_cache, config.hypervisor.qemu_user))
+    machines = VirtualMachines(chooser.choose, disk_cache, config.hypervisor.qemu_user)
+    restorer = None
+    if config.hypervisor.saved_machines:
+        restorer = SavedMachines(machines, saved_place(config, server_id, paths), config.timeouts.boot_ms / 1000)
+    return LibvirtHypervisor(options, machines, restorer=restorer, record_event=record_event)
+
+
+def saved_place(config: Config, server_id: int, paths: CellPaths) -> "SavedPlace":
+    """Return where a server keeps saved machines. Only the servers of one-machine cells share them.
+
+    With approvals, write access to the catalog must not suffice to run code, so the digests are kept elsewhere.
+    """
+    from images.catalog import SAVED_DIRECTORY
+    from replica_manager.hypervisor.qemu.saved_machines import SavedPlace
+
+    root = Path(config.hypervisor.image_dir).absolute() / SAVED_DIRECTORY
+    if config.cell.kind == "hosts":
+        return SavedPlace(root, paths.saved_digests / f"s{server_id}")
+    return SavedPlace(root, paths.saved_digests if config.approval.public_key else None)
 
 
 def acceleration_chooser(

@@ -1,6 +1,7 @@
 """Creates the hypervisor driver that the configuration selects, and imports no other."""
 
 import importlib
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from replica_manager.config.paths import CellPaths
@@ -27,12 +28,17 @@ def preload_libvirt() -> None:
 
 
 def open_hypervisor(
-    config: Config, server_id: int, paths: CellPaths | None = None, on_acceleration: "OnChoice | None" = None
+    config: Config,
+    server_id: int,
+    paths: CellPaths | None = None,
+    on_acceleration: "OnChoice | None" = None,
+    record_event: Callable[..., object] | None = None,
 ) -> Hypervisor:
     """Return the driver that `[hypervisor]` selects. The caller must still call its `open`.
 
     The server's `[[server]] uri` overrides `[hypervisor] uri`, and `paths` overrides the configured paths.
     `on_acceleration` is called with the choice between KVM and emulation, before the first boot and on each change.
+    `record_event` is called with the kind and the fields of each event about saved machines.
 
     Raises:
         DomainRefused: `driver = "subprocess"` without `isolation = "none"`.
@@ -46,4 +52,4 @@ def open_hypervisor(
     # Import this only when it is needed: libvirt and its dependencies take 12 MiB.
     from replica_manager.hypervisor.libvirt_selection import open_libvirt
 
-    return open_libvirt(config, server_id, paths or CellPaths.of(config), on_acceleration)
+    return open_libvirt(config, server_id, paths or CellPaths.of(config), on_acceleration, record_event)

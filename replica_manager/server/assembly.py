@@ -443,7 +443,9 @@ class ServerAssembly:
         weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
         self._specs, storage = DomainSpecs(config, self._id), DomainStorage(config, self._id)
         storage.claim()
-        hypervisor = open_hypervisor(config, self._id, on_acceleration=self._on_acceleration)
+        hypervisor = open_hypervisor(
+            config, self._id, on_acceleration=self._on_acceleration, record_event=self.events.record
+        )
         connect = (
             wrapper_connector(config, self._spool.new_buffer, self.server.service_watch)
             if self._import is None

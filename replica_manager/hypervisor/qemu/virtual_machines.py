@@ -38,6 +38,7 @@ from replica_manager.hypervisor.qemu.domain_xml import (
     with_boot_files,
     with_descriptor_groups,
 )
+from replica_manager.hypervisor.qemu.saved_files import SavedFiles
 
 
 class VirtualMachines:
@@ -86,13 +87,35 @@ class VirtualMachines:
         if spec.disk_base is not None:
             require_self_contained(spec.disk_path)
         if connection.embedded_root is not None:
-            account, _ = choose_account(self._qemu_user, Privileges.own())
-            root = empty_directory(connection.embedded_root)
-            connection.create(name, with_arguments(xml, confining_arguments(account, root, connection.qemu_version())))
+            connection.create(name, self._confined(xml, connection.embedded_root, connection.qemu_version()))
         elif is_system_daemon(connection.uri):
             start_in_daemon(connection, spec, name, xml)
         else:
             connection.create(name, xml)
+
+    def boot_with_descriptors(
+        self, connection: LibvirtConnection, spec: DomainSpec, name: str, xml: str, saved: SavedFiles | None = None
+    ) -> None:
+        """Like `boot`, for a machine that will be saved, or that is restored from `saved`.
+
+        QEMU reopens the disk on both occasions. By then it is confined, and cannot open a path.
+
+        Raises:
+            HypervisorError, OSError: a file is unreadable or damaged, or libvirt refuses.
+        """
+        require_self_contained(spec.disk_path)
+        with ExitStack() as stack:
+            if connection.embedded_root is not None:
+                xml = self._confined(xml, connection.embedded_root, connection.qemu_version())
+            elif is_system_daemon(connection.uri):
+                xml = _with_copied_boot_files(xml, spec, stack)
+            xml = with_descriptor_groups(xml)
+            memory = None if saved is None else stack.enter_context(saved.memory_for(xml))
+            connection.create_with_descriptors(name, xml, _open_disks(spec, stack), memory)
+
+    def _confined(self, xml: str, embedded_root: Path, qemu_version: int) -> str:
+        account, _ = choose_account(self._qemu_user, Privileges.own())
+        return with_arguments(xml, confining_arguments(account, empty_directory(embedded_root), qemu_version))
 
     def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
         """See `DomainForm.warnings`. Checks the user that the process really runs as, not the configured one."""
@@ -166,13 +189,9 @@ def start_in_daemon(connection: LibvirtConnection, spec: DomainSpec, name: str, 
     Raises:
         HypervisorError: a file cannot be opened or copied, or libvirt refuses.
     """
-    _delete_abandoned_copies()
     with ExitStack() as stack:
         try:
-            directory = _directory_for_copies(spec, stack)
-            xml = with_boot_files(
-                xml, _copy(spec.kernel, directory / "kernel"), _copy(spec.initrd, directory / "initrd")
-            )
+            xml = _with_copied_boot_files(xml, spec, stack)
             groups = _open_disks(spec, stack) if connection.takes_descriptors() else []
         except OSError as error:
             raise HypervisorError(f"The files of domain {name} cannot be passed to libvirtd: {error}.") from error
@@ -180,6 +199,12 @@ def start_in_daemon(connection: LibvirtConnection, spec: DomainSpec, name: str, 
             connection.create_with_descriptors(name, with_descriptor_groups(xml), groups)
         else:
             connection.create(name, xml)
+
+
+def _with_copied_boot_files(xml: str, spec: DomainSpec, stack: ExitStack) -> str:
+    _delete_abandoned_copies()
+    directory = _directory_for_copies(spec, stack)
+    return with_boot_files(xml, _copy(spec.kernel, directory / "kernel"), _copy(spec.initrd, directory / "initrd"))
 
 
 def _directory_for_copies(spec: DomainSpec, stack: ExitStack) -> Path:

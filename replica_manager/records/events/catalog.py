@@ -78,6 +78,17 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("certificates_renewed renewal_failed", "The supervisor renewed certificates, or could not."),
     ),
     "Domains and votes": (
+        Entry(
+            "machine_saved machine_restored",
+            "A booted machine was saved, or a fresh domain was restored from it.",
+            "domain image",
+        ),
+        Entry(
+            "saved_machine_refused",
+            "A saved machine is damaged or does not run. A new one is booted.",
+            "domain image reason",
+        ),
+        Entry("machine_not_saved", "Saving failed, so fresh domains boot for the next hour.", "domain image reason"),
         Entry("domain_booted domain_ready domain_gone", "A domain booted, responded, or stopped.", "domain"),
         Entry("update_not_applied", "A domain could not apply an agreed update or load a snapshot.", "domain reason"),
         Entry("stray_change", "The service changed data outside a request; that was undone.", "domain reason"),

@@ -15,7 +15,7 @@ STEP_KINDS = frozenset(
     domain_booted domain_ready role_planned refreshed domain_rewound stall_began stall_ended vote_stalled round_opened
     sleeper_alerted sleeper_awake offer_ordered caught_up stalled_voted repaired repair_ordered recovery_ordered
     checkpoint_ordered export_ordered state_given repair_state_agreed filling_began state_handed_over next_booting
-    next_filled updates_spooled set_aside_deleted drill_injected
+    next_filled updates_spooled set_aside_deleted drill_injected machine_restored
     """.split()  # noqa: SIM905
 )
 _WARNINGS = frozenset(
@@ -25,7 +25,7 @@ _WARNINGS = frozenset(
     export_retried state_part_lost rolled_back proxy_untrusted control_garbage control_full events_suppressed
     host_warning host_overloaded loop_warning leftover_destroyed disk_left recording_full management_unavailable
     server_misbehaved slots_skipped replacement_retried link_shut_out link_unproven signing_key_left settings_differ
-    warm_up_failed
+    warm_up_failed machine_not_saved saved_machine_refused
     """.split()  # noqa: SIM905
 )
 _ERROR_ALARMS = frozenset(

@@ -152,7 +152,9 @@ class _Assembly:
             self._events,
             audit,
             self._on_storage_failure,
-            hypervisor=open_hypervisor(config, self._id, on_acceleration=self._on_acceleration),
+            hypervisor=open_hypervisor(
+                config, self._id, on_acceleration=self._on_acceleration, record_event=self._events.record
+            ),
             connect=connect,
             service_watch=watch,
             state_import=state_import,

@@ -7,6 +7,7 @@ PROGRAM is `exec_wrapper` with its usual arguments, or another module that serve
 import argparse
 import importlib
 import logging
+import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from exec_wrapper.errors import UsageError
 from exec_wrapper.host_link import HostLink
 from exec_wrapper.links import open_link
 from exec_wrapper.main import USAGE_EXIT_CODE, load_adapter
+from exec_wrapper.restoring import after_restore
 from exec_wrapper.service_adapter import ServiceAdapter
 
 from .channel_faults import FaultyLink
@@ -40,6 +42,7 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 def run(adapter: ServiceAdapter, link_spec: str, image: str, domain: str, orders: OrderFile) -> int:
     """Serve `adapter` with fault injection until it fails; the counterpart of `exec_wrapper.main.run`."""
     injector = FaultInjector(domain)
+    after_restore(lambda: injector.rename(os.environ["SPARE_DOMAIN"]))
     faulty = FaultyAdapter(adapter, injector, orders)
     return HostLink(faulty, FaultyLink(open_link(link_spec), injector), image).serve()
 

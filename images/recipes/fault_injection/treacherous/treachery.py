@@ -39,10 +39,13 @@ class FaultInjector:
     def __init__(self, domain: str) -> None:
         """`domain` is this domain's id in the cell, such as `s0.g1`."""
         self._domain = domain
-        self._server = domain.partition(".")[0]
         self._armed: Tuple[_Armed, ...] = ()
         self._numbers: Set[int] = set()
         self._staged: Dict[int, List[FaultOrder]] = {}
+
+    def rename(self, domain: str) -> None:
+        """Take the id of the domain that a saved machine has become."""
+        self._domain = domain
 
     def take_orders(self, data: bytes) -> List[FaultOrder]:
         """Arm and return the commands in `data` that target this domain and have not been seen before."""
@@ -82,7 +85,7 @@ class FaultInjector:
         return self._staged.pop(sequence, [])
 
     def _is_mine(self, order: FaultOrder) -> bool:
-        return order.target in (self._domain, self._server) and order.number not in self._numbers
+        return order.target in (self._domain, self._domain.partition(".")[0]) and order.number not in self._numbers
 
 
 Treachery = FaultInjector  # alias for release 0.1.0

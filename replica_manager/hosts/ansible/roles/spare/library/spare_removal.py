@@ -167,7 +167,7 @@ def data(layout: Any) -> Iterator[Path]:
         for catalog in directories(member, "image_dir"):
             for place in (catalog / ".containers", catalog / ".sandboxes", catalog):
                 yield from matching(place, member["images"])
-            yield from (catalog / ".host", catalog / ".incoming")
+            yield from (catalog / ".host", catalog / ".saved", catalog / ".incoming")
     yield from matching(state, member["state_entries"])
     yield state / "keys"
 
