@@ -28,7 +28,7 @@ UNUSED_KEYS: Mapping[str, str] = {
     "cell": "speak_at_most max_protocol_version extra_active repair passive_mode",
     "service": "record unordered_reads",
     "drills": "enabled probe_path",
-    "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms",
+    "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms backlog_bytes_max",
     "recovery": "resilient_every proving_votes",
     "limits": "lag_requests_max lag_bytes_max client_table_entries_max open_requests_max own_entries_max "
     "connections_max",

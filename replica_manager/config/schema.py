@@ -412,6 +412,9 @@ class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     buffer_disk_bytes_max: Bytes = 4 * 1024 * 1024 * 1024
     """Space in `state_dir` for updates that wait during a snapshot transfer. Once this space or the disk is full,
     further updates stay in memory."""
+    backlog_bytes_max: Annotated[int, Meta(ge=0, le=1 << 40)] = 256 * 1024 * 1024
+    """Space in `state_dir` for the updates that an absent server misses. With them, it resumes with its own disks;
+    once they exceed this limit, it loads snapshots. With 0, a server always returns with fresh domains."""
 
 
 class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -455,7 +458,7 @@ class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     briefly needs twice the size of its log in memory."""
     lag_requests_max: Count = 20_000
     """Number of answered requests that the cell keeps for a server that lags. A server that is further behind, and also
-    `lag_ms` behind in time, is evicted and rejoins from a snapshot. If twice this number pile up, clients get
+    `lag_ms` behind in time, is evicted and rejoins. If twice this number pile up, clients get
     `unavailable`."""
     lag_bytes_max: Bytes = 512 * 1024 * 1024
     """Bytes of requests and results that the cell keeps for a server that lags; see `lag_requests_max`. The default

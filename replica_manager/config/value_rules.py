@@ -47,6 +47,7 @@ PASSIVE_REPLICA_KEYS: Sequence[KeyPath] = (
     ("updates", "buffer_entries_max"),
     ("updates", "buffer_bytes_max"),
     ("updates", "buffer_disk_bytes_max"),
+    ("updates", "backlog_bytes_max"),
     ("recovery", "interval_s"),
     ("recovery", "updates"),
     ("recovery", "resilient_every"),

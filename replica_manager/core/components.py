@@ -5,6 +5,7 @@ from replica_manager.core.admission.gate import GateSettings, IntakeGate, LargeR
 from replica_manager.core.cell.entries import CellEntry, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.domain_answers import DomainAnswers
+from replica_manager.core.execution.backlog import Backlog
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.retention import Retention
@@ -26,6 +27,7 @@ from replica_manager.core.recovery.deletion import DeletionRule
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
 from replica_manager.core.recovery.repair import Booting, Repair
+from replica_manager.core.recovery.resumption import Resumption
 from replica_manager.core.recovery.rollout import RollOutDriver
 from replica_manager.core.settings import CoreHooks, CoreSettings
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
@@ -93,6 +95,7 @@ class Components:
         resend_timeout_ms = settings.stall_start_ms // 2
         self.catch_up = CatchUp(resend_timeout_ms, is_helping=mode.is_voting)
         self.transfer = ResultTransfer(settings.fragments, requests, run_id, hooks.new_buffer)
+        self.backlog = Backlog(settings.backlog, cell, buffer, hooks.backlog_store, self.emit)
         self.retention = Retention(
             cell,
             requests,
@@ -103,6 +106,7 @@ class Components:
             records_kept=settings.records_kept,
             followers_stable=self._followers_stable,
             is_whole_log_needed=lambda: self.membership.is_coming_back,
+            before_drop=self.backlog.follow,
         )
 
         # Admission.
@@ -134,12 +138,23 @@ class Components:
         self.need = FreshNeed(server, settings.repair, cell, feeds, buffer)
         self.booting = Booting(server, settings.repair, cell, feeds, self.need)
         self.repair = Repair(server, settings.repair, cell, feeds, buffer, self.need, self.booting)
+        self.resumption = Resumption(
+            server,
+            settings.repair,
+            cell,
+            feeds,
+            buffer,
+            self.need,
+            self.booting,
+            has_own_disk=lambda domain: self.backlog.is_enabled and hooks.has_own_disk(domain),
+            new_buffer=hooks.new_buffer,
+        )
         self.recovery = ProactiveRecovery(server, settings.recovery, cell, feeds, now_ms)
         dissenters = () if self.settling is None else self.settling.disputes.dissents
         self.roll_out = RollOutDriver(
             server, settings.recovery.proving_votes, cell, feeds, requests, buffer, self.booting.images, dissenters
         )
-        self.deletion = DeletionRule(cell, feeds, lambda: self.membership.is_current)
+        self.deletion = DeletionRule(cell, feeds, lambda: self.membership.is_current, self.resumption.needs_disk)
 
         # Membership and restart.
         self.restart = CellRestart(server, cell, feeds, requests, buffer, self._make_feed, run_id)

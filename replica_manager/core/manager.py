@@ -367,6 +367,8 @@ class ManagerCore:
             parts.export.on_timer(now_ms, parts.output)
             parts.lag_monitor.on_timer(now_ms, parts.retention.stable_request, parts.output)
         parts.answers.tell_states(parts.output)
+        if parts.need.is_joining:
+            parts.resumption.maybe_begin(parts.output)
         parts.repair.on_timer(now_ms, parts.output)
         parts.membership.on_timer(now_ms, parts.output)
         for domain, reason in parts.watch.on_timer(now_ms, parts.faults.clock.limit_ms, parts.output):
@@ -437,6 +439,8 @@ class ManagerCore:
         parts = self.parts
         if parts.membership.is_coming_back:
             return  # the first sequence number to vote on is known only when all domains are back
+        if parts.need.is_joining:
+            parts.resumption.advance(parts.now_ms, parts.output)
         for feed in list(self.feeds.values()):
             parts.answers.pump(feed, parts.buffer, parts.output)
             action = feed.plan_power(parts.buffer)
@@ -582,6 +586,11 @@ class ManagerCore:
     def fresh_domain(self) -> DomainId | None:
         """The local domain that is booting or loading a snapshot; None if there is none."""
         return self.parts.repair.fresh
+
+    def former_of(self, domain: DomainId) -> DomainId | None:
+        """Return the domain whose disk one in `CoreOutput.boots` must take over; None if it boots a clean image."""
+        fresh = self.parts.need.fresh
+        return DomainId(fresh.former) if fresh is not None and fresh.name == domain and fresh.former else None
 
     @property
     def filling(self) -> Filling | None:

@@ -97,6 +97,7 @@ class CoreOutput:
     points_ended: list[int] = field(default_factory=list)
     """Snapshot positions whose stored parts can be deleted."""
     boots: list[FreshBoot] = field(default_factory=list)
+    """Domains with new names. `ManagerCore.former_of` says whether one takes over an existing disk."""
     boots_from_disk: list[DomainId] = field(default_factory=list)
     """Domains to boot from their own disks after a cell restart."""
     joins_with: tuple[DomainId, ...] | None = None

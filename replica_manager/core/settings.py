@@ -14,6 +14,7 @@ from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.voting.disputes import DisputeSettings
+from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.version import NEWEST_VERSION
@@ -62,6 +63,8 @@ class CoreSettings:
     read_holds: tuple[str, ...] = ()
     """Why this server needs every request in the log for as long as it runs, such as a recording."""
     records_kept: int = RECORDS_KEPT
+    backlog: SpoolSettings = field(default_factory=lambda: SpoolSettings(disk_bytes_max=0))
+    """Limits of the updates that are kept for absent servers. Without disk space, this server does not resume."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,3 +88,7 @@ class CoreHooks:
     """Creates a buffer for a large value."""
     update_store: SegmentStore
     """Keeps the waiting updates that do not fit into memory."""
+    backlog_store: SegmentStore
+    """The same for the updates that are kept for absent servers."""
+    has_own_disk: Callable[[DomainId], bool]
+    """Whether a former domain's disk is here, and nothing suggests that it stems from another history (L15)."""

@@ -215,6 +215,39 @@ class LogReport(_PeerMessage, frozen=True, tag=75):
     """What the sender remembers of the receiver's log."""
 
 
+class FetchUpdates(_PeerMessage, frozen=True, tag=90):
+    """Requests the stable updates from `cursor` to `through` for a resuming domain; from version 4 on."""
+
+    cursor: int
+    through: int
+    offset: int
+    """How many bytes of the first update the sender already has."""
+    bytes_max: int
+    """The size limit of the answer. A larger update is sent in pieces."""
+
+
+class Updates(_PeerMessage, frozen=True, tag=91):
+    """The reply to `FetchUpdates`: all non-empty updates from `cursor` to `up_to`, with their sequence numbers."""
+
+    cursor: int
+    up_to: int
+    updates: list[tuple[int, bytes]]
+    offset: int = 0
+    size: int = 0
+    """If not 0, there is only one update, which has this size, and `updates` holds its piece at `offset`."""
+
+    def __post_init__(self) -> None:
+        """Check that a piece is there, as `Votes` checks its digests."""
+        if self.size and len(self.updates) != 1:
+            raise ValueError(f"{len(self.updates)} pieces of a large update in one message")
+
+
+class UpdatesDropped(_PeerMessage, frozen=True, tag=92):
+    """The refusal of `FetchUpdates`: the sender has only the updates after `through`."""
+
+    through: int
+
+
 def _require_digests(sequences: list[int], digests: bytes) -> None:
     if len(digests) not in (DIGEST_BYTES * len(sequences), 2 * DIGEST_BYTES * len(sequences)):
         raise ValueError(f"{len(digests)} bytes of digests for {len(sequences)} sequence numbers")
@@ -237,5 +270,8 @@ ManagerMessage = (
     | Overloaded
     | Reads
     | ReadVotes
+    | FetchUpdates
+    | Updates
+    | UpdatesDropped
 )
 PeerMessage = AgreementMessage | ManagerMessage | Links | ClockReading | Maintenance

@@ -61,6 +61,9 @@ EXECUTED_SKIPPED = _reason(
     "it was handed request {sequence}, which was skipped",
     "it may have executed request {sequence}, which was later skipped",
 )
+RESUMING = _reason("resumes with the disk of {domain}")
+RESUMPTION_REVOKED = _reason("its server may no longer resume with its former disks")
+RESUMPTION_FAILED = _reason("it could not resume: {text}")
 BOOTED_AGAIN = _reason("booted again", "booted again from its disk")
 BACK_AFTER_RESTART = _reason("back after a restart", "active after a cell restart")
 RESTARTED_BEFORE_FILLED = _reason(

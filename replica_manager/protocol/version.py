@@ -16,6 +16,7 @@ Never: guesses the meaning of a newer version.
 | 4 | unreleased | the entries with tags from 60 on |
 | 4 | unreleased | members compare their clocks; an operator can set the service's time back |
 | 4 | unreleased | members announce planned stops |
+| 4 | unreleased | a returning server resumes with its own disks |
 
 Version 4 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -86,5 +87,8 @@ FRESH_TURNS_SINCE = 4
 
 CLOCKS_SINCE = 4
 """The first protocol version in which members compare their clocks, and that has the entry `ClockAccepted`."""
+
+RESUMPTION_SINCE = 4
+"""The first protocol version in which a returning server resumes with its own disks."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3

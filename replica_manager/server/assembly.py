@@ -74,7 +74,7 @@ from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints
 from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive, open_archive
 from replica_manager.server.tally import Tally
-from replica_manager.server.transfer.part_spool import DirectorySpool, UpdateSpool
+from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
 from replica_manager.server.transfer.state_import import StateImport
 from replica_manager.system.clock import OffsetClock, monotonic_ms
@@ -162,7 +162,7 @@ class ServerAssembly:
         self._audit = open_audit_log(self._config, own, self._clock.wall_us, self.events.report, self._stack)
         parts = DirectorySpool(self._paths.state("server", self._id))
         self._stack.callback(parts.close)
-        core = self._make_core(UpdateSpool(parts))
+        core = self._make_core(parts)
         self._recorder = self._open_recorder()
         archive = self._open_archive(core)
         self._core = core
@@ -245,7 +245,7 @@ class ServerAssembly:
         self.server.monitor.unanswered_ms = config.timeouts.unanswered_ms
         self._maintenance.configure(config)
 
-    def _make_core(self, update_store: UpdateSpool) -> ManagerCore:
+    def _make_core(self, parts: DirectorySpool) -> ManagerCore:
         skew_us = 1000 * self._config.cell.max_clock_skew_ms
         hooks = CoreHooks(
             is_from_the_future=lambda now_us: now_us > self._clock.wall_us() + skew_us,
@@ -254,7 +254,9 @@ class ServerAssembly:
             on_prefix=self._on_prefix if self._config.service.record or self._config.backup.is_archiving else None,
             before_skip=self._before_skip,
             new_buffer=self._spool.new_buffer,
-            update_store=update_store,
+            update_store=UpdateSpool(parts),
+            backlog_store=UpdateSpool(parts, BACKLOG_FIRST_KEY),
+            has_own_disk=lambda domain: self._provisioner.has_own_disk(domain),
         )
         settings, log = core_settings(self._config, self._id), self._log
         return ManagerCore(settings, hooks, monotonic_ms(), log.member_state, log.start.cell, self._clock.wall_us())
@@ -459,7 +461,7 @@ class ServerAssembly:
         self.domains: LocalDomains = LocalDomains(
             hypervisor, connect, self.server, background_weight, boot_s, unapplied
         )
-        self._provisioner = Provisioner(
+        self._provisioner: Provisioner = Provisioner(
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log
         )
 

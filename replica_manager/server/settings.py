@@ -22,6 +22,8 @@ ENTRY_OVERHEAD_BYTES = large_values.ENTRY_OVERHEAD_BYTES
 """Bytes that a log entry adds to a client's request: ids, counters and random bytes."""
 SYNC_MS = 5_000
 """How often domains sync their state to disk. This bounds the log, and the replay after a power failure."""
+BACKLOG_MEMORY_ENTRIES, BACKLOG_MEMORY_BYTES = 65_536, 8 << 20
+"""The part of the backlog that stays in memory. It normally holds the updates between two syncs."""
 REFRESH_LAG_MAX = 20_000
 """A passive replica that is this many sequence numbers behind is refreshed even if none of them changed the state, so
 that the log can be compacted.
@@ -51,6 +53,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         witness_count=len(config.witness),
         newest_version=config.cell.speak_at_most,
         spool=_spool_settings(config),
+        backlog=SpoolSettings(updates.backlog_bytes_max, BACKLOG_MEMORY_ENTRIES, BACKLOG_MEMORY_BYTES),
         feed=_feed_settings(config),
         faults=FaultSettings(
             stall_start_ms=timeouts.stall_start_ms,

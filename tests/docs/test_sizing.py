@@ -19,7 +19,13 @@ PAGE = (Path(__file__).parents[2] / "docs/sizing.md").read_text()
 def test_the_tables_have_the_default_limits() -> None:
     limits, updates = LimitsSection(), UpdatesSection()
     memory = [updates.buffer_bytes_max, limits.lag_bytes_max, REPLY_BYTES_MAX, HELD_BYTES_MAX, UNREAD_BYTES_MAX]
-    disk = [updates.buffer_disk_bytes_max, 4 * limits.log_bytes_max, 5 * FILE_BYTES_MAX, 9 * CONSOLE_BYTES_MAX]
+    disk = [
+        updates.buffer_disk_bytes_max,
+        updates.backlog_bytes_max,
+        4 * limits.log_bytes_max,
+        5 * FILE_BYTES_MAX,
+        9 * CONSOLE_BYTES_MAX,
+    ]
     rows = re.findall(r"(?m)\| (?:Fixed|[^|]*_max`) \| (\d+) \|$", PAGE)
     assert [int(mib) << 20 for mib in rows] == [*memory, *disk]
     assert sum(memory) + HELD_BYTES_MAX + UNREAD_BYTES_MAX < 2 << 30, "with two ports"

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 def test_a_manager_killed_under_load_rejoins_and_no_acknowledged_write_is_lost(
     make_cell: Callable[..., LiveCell], victim: int
 ) -> None:
-    """`kill -9`; the keeper starts it again, it rejoins with two fresh domains; full redundancy, no operator."""
+    """`kill -9`; the keeper starts it again, it rejoins with two domains; full redundancy, no operator."""
     cell = make_cell()
     cell.ok("cell", "up")
     writers = Writers(cell)

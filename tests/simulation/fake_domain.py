@@ -3,6 +3,7 @@
 The service is a register file: `set KEY VALUE`, `get KEY`, `append KEY VALUE`.  Its update is the changed row.
 """
 
+from collections import deque
 from collections.abc import Iterator
 
 from exec_wrapper.protocol.wire import (
@@ -46,6 +47,13 @@ class FakeDisk:
         self.rows: dict[bytes, bytes] = {}
         self.cursor = 1
         self._unsynced: list[tuple[int, dict[bytes, bytes]]] = []
+        self.backups: deque[tuple[int, dict[bytes, bytes]]] = deque([(1, {})], maxlen=4)
+        """Its latest durable states."""
+
+    def restore(self, backup: tuple[int, dict[bytes, bytes]]) -> None:
+        """Go back to an older state, as a disk that has acknowledged syncs without writing."""
+        self.cursor, self.rows = backup
+        self._unsynced.clear()
 
     def write(self, cursor: int, rows: dict[bytes, bytes]) -> None:
         """Write the state before `cursor`; durable with the next `sync`."""
@@ -65,6 +73,7 @@ class FakeDisk:
         kept = self._unsynced[: len(self._unsynced) - count]
         if kept:
             self.cursor, self.rows = kept[-1]
+            self.backups.append(kept[-1])
         self._unsynced.clear()
 
 

@@ -204,7 +204,8 @@ class DomainTable:
         for name, role in zip(alive, roles, strict=False):
             known = self.records.get(name)
             image, state_format = ("", 0) if known is None else (known.image, known.state_format)
-            reason, was_active = SERVER_JOINED.format(server=server), role is Role.ACTIVE
+            reason = SERVER_JOINED.format(server=server)
+            was_active = role is Role.ACTIVE or (known is not None and known.role is Role.STARTING and known.was_active)
             yield self._add(DomainRecord(name, role, True, reason, position, "", was_active, image, state_format))
 
     def _is_retired(self, name: DomainId) -> bool:

@@ -7,6 +7,7 @@ Source: SPARE §4.2.4.
 
 from dataclasses import astuple, dataclass
 from hashlib import sha256
+from typing import NamedTuple
 
 import msgspec
 
@@ -44,6 +45,15 @@ class MemberRecord:
     """For a server that has left: whether it is known to have stopped."""
     stable: int = 0
     durable: int = 0
+
+
+class Absence(NamedTuple):
+    """What a server that has left may resume with. `transitions.absence` has the rules."""
+
+    left_at: int
+    """Position of its `ServerLeft`."""
+    disks: tuple[DomainId, ...]
+    """Its former domains, in the order in which it should try their disks."""
 
 
 class CellState:
@@ -84,6 +94,8 @@ class CellState:
         self.rounds = Rounds()
         self.poison = Poison()
         self.revival = Revival()
+        self.absences: dict[int, Absence] = {}
+        """By server. One that has left and is not listed returns from snapshots."""
         self.recoveries = Recoveries()
         self.roll_outs = RollOuts()
         self.state_point: StatePoint | None = None
@@ -240,7 +252,7 @@ class CellState:
         return [*rows, self.version] if self.version == 2 else [*rows, self.version, self._sections()]
 
     def _sections(self) -> dict[str, object]:
-        """Return the named sections that protocol version 3 adds to the state."""
+        """Return the named sections that protocol versions 3 and 4 add to the state."""
         sections: dict[str, object] = {}
         if self.mode.is_best_effort:
             sections["settlement"] = astuple(self.settlement)
@@ -248,6 +260,8 @@ class CellState:
             sections["fragments"] = partials
         if is_reviving(self):
             sections["revival"] = self.revival.row()
+        if self.absences:
+            sections["absences"] = sorted(self.absences.items())
         return sections
 
     def digest(self) -> bytes:
@@ -286,6 +300,7 @@ class CellState:
         state = cls(f, entries_max, clock_start_us, mode, "best-effort" if "settlement" in sections else "strict")
         state.settlement = Settlement(*sections.get("settlement", ()))
         state.revival = Revival.of_row(sections["revival"]) if "revival" in sections else Revival()
+        state.absences = {server: Absence(at, tuple(disks)) for server, (at, disks) in sections.get("absences", ())}
         state.version = version
         state.sequence = sequence
         state.members = {server: MemberRecord(*rest) for server, *rest in members}

@@ -32,7 +32,7 @@ from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read,
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
-from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.execution.update_buffer import Batch, UpdateBuffer
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.peer_messages import Reads
@@ -213,6 +213,9 @@ class Feed:
         """
         self.is_expecting = False
         """Whether the position is known of the snapshot that this fresh domain will load."""
+        self.has_former_disk = False
+        """Whether it resumes with a former domain's disk, which holds an older state even before it is filled."""
+        self._flush_at = 0
 
     def take_turns(self, first_refresh_updates: int) -> None:
         """Give a fresh domain its server's turn, counted from the snapshot that it will load (M8)."""
@@ -316,6 +319,8 @@ class Feed:
         self._note_confirmed()
         if self.applying_count:
             self._has_unsynced = True
+        if self._applying_from <= self._flush_at <= up_to:
+            self._has_unsynced = self.is_sync_due = True
         return self.applying_count
 
     def on_rewound(self, cursor: int) -> None:
@@ -410,6 +415,11 @@ class Feed:
         """Request a sync if anything is unsynced. An active domain syncs now, a passive one at its next refresh."""
         self.is_sync_due = self._has_unsynced
 
+    def flush_through(self, position: int) -> None:
+        """Move the cursor on the domain's disk past a command, even if the domain is passive or the cell is idle."""
+        self._flush_at = position
+        self.is_sync_due |= self._has_unsynced
+
     def durable_through(self, buffer: UpdateBuffer) -> int:
         """Return the sequence number up to which all effects are on the domain's disk. Entries without effect count."""
         if self._has_unsynced or self.is_syncing:
@@ -453,6 +463,7 @@ class Feed:
             or (waiting > 0 and buffer.waiting_bytes(self.cursor) >= self._settings.refresh_bytes_max)
             or (bool(self.points) and buffer.prefix >= self.points[0] - 1)
             or self.cursor <= buffer.wanted_on_disk
+            or self.cursor <= self._flush_at <= buffer.prefix
         )
 
     def plan_power(self, buffer: UpdateBuffer) -> PowerAction | None:
@@ -517,7 +528,8 @@ class Feed:
         if self.applying_up_to:
             return False
         # A command needs no frame. Even an empty batch of updates would wait for all lanes, and end the run of reads.
-        if self.cursor <= buffer.prefix and not self.is_replaying and not requests.is_command(self.cursor):
+        is_behind = self.cursor <= buffer.prefix and not self.is_replaying
+        if is_behind and (not requests.is_command(self.cursor) or self.cursor == self._flush_at):
             return self._apply(buffer, out)
         if self.cursor > requests.last or len(self.executing) >= EXECUTES_IN_FLIGHT_MAX:
             return False
@@ -581,7 +593,7 @@ class Feed:
             if self.role is Role.STARTING and self._keeps_turn:
                 return self._catch_up(buffer, out)
             # A snapshot or a long log refreshes the passive replicas of all servers at once. Stagger them again.
-            is_common = bool(self.points) or self.cursor <= buffer.wanted_on_disk
+            is_common = bool(self.points) or self.cursor <= max(buffer.wanted_on_disk, self._flush_at)
             self._refresh_updates = self._first_refresh_updates if is_common else self._settings.refresh_updates_max
             return self._apply(buffer, out)
         if self.is_sync_due and self.confirmed == self.cursor - 1:
@@ -625,13 +637,20 @@ class Feed:
         if limit < self.cursor:
             return False
         batch = buffer.batch(self.cursor, limit, self._settings.batch_bytes_max)
-        assert self.previous < self.cursor <= batch.up_to <= buffer.prefix, "L1: updates are stable, and sent once"
-        out.append(ApplyUpdates(self.previous, batch.up_to, batch.updates))
-        self._applying_from, self._has_reached_prefix = self.cursor, batch.up_to == buffer.prefix
+        assert batch.up_to <= buffer.prefix, "L1: updates are stable"
+        self._has_reached_prefix = batch.up_to == buffer.prefix
+        out.append(self.send_batch(batch))
+        return True
+
+    def send_batch(self, batch: Batch) -> ApplyUpdates:
+        """Move the cursor past the next stable updates, and return the frame that the caller must send."""
+        assert self.previous < self.cursor <= batch.up_to, "L1: updates are sent once"
+        frame = ApplyUpdates(self.previous, batch.up_to, batch.updates)
+        self._applying_from = self.cursor
         self.applying_up_to = self.previous = batch.up_to
         self.applying_count = len(batch.updates)
         self.cursor = batch.up_to + 1
-        return True
+        return frame
 
     # Alias for release 0.1.0.
     on_state_given = on_snapshot_sent

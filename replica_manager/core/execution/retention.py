@@ -62,6 +62,7 @@ class Retention:
         records_kept: int,
         followers_stable: Callable[[], Mapping[int, int]],
         is_whole_log_needed: Callable[[], bool],
+        before_drop: Callable[[], None],
     ) -> None:
         """Start without a report.
 
@@ -71,6 +72,7 @@ class Retention:
             records_kept: see `RECORDS_KEPT`.
             followers_stable: returns the stable prefix that each live peer and learner has reported.
             is_whole_log_needed: returns whether domains with unknown cursors may still come back from their disks.
+            before_drop: called before any update leaves the memory of the update buffer.
         """
         self._cell = cell
         self._requests = requests
@@ -79,6 +81,7 @@ class Retention:
         self._evidence = evidence
         self._kept_bytes_max, self._records_kept = kept_bytes_max, records_kept
         self._followers_stable, self._is_whole_log_needed = followers_stable, is_whole_log_needed
+        self._before_drop = before_drop
         self._is_spool_blocked = False
         self._digests: dict[int, bytes] = {}
         self._last_request = 0
@@ -154,6 +157,7 @@ class Retention:
             executing = [feed.confirmed for feed in self._present() if _needs_records(feed)]
             self._requests.drop_through(min([stable_all - self._records_kept, *executing]))
         assert self._requests.first <= self._buffer.prefix + 1, "L12: a request is kept until it is stable"
+        self._before_drop()
         self._buffer.drop_below(needed_from)
 
     def maybe_spool(self, settings: SpoolSettings, emit: Callable[..., None]) -> None:

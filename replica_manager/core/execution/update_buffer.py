@@ -9,6 +9,7 @@ Source: SPARE §4.3.2.
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple, Protocol
 
@@ -84,6 +85,10 @@ class UpdateBuffer:
         """No update up to `prefix` will be needed. `spool` moves segments to `store`; without one, it moves none."""
         self.prefix = prefix
         """Every sequence number up to and including this one is stable here, and its update was added."""
+        self.dropped_through = prefix
+        """Every update after this sequence number is still here."""
+        self._memory_after = prefix
+        """Every update after this one is in memory."""
         self.wanted_on_disk = 0
         """The log is too long, so domains must sync everything up to here without waiting for their next refresh."""
         self._store = store
@@ -112,6 +117,21 @@ class UpdateBuffer:
             self._before_skip(prefix)
         self.prefix = prefix
         self.drop_below(prefix + 1)
+        self.dropped_through = self._memory_after = prefix
+
+    def copy_from(self, source: "UpdateBuffer") -> None:
+        """Extend the prefix to that of `source`. If an update has already left its memory, start again after it."""
+        if source._memory_after > self.prefix:
+            self.restart_at(source._memory_after)
+        start = bisect_right(source._sequences, self.prefix)
+        updates = source._updates[start:]
+        ends = list(accumulate(map(len, updates), initial=self._added_bytes))
+        self._sequences += source._sequences[start:]
+        self._updates += updates
+        self._ends += ends[1:]
+        self.memory_count += len(updates)
+        self.memory_bytes += ends[-1] - ends[0]
+        self.prefix, self._added_bytes = source.prefix, ends[-1]
 
     @property
     def entry_count(self) -> int:
@@ -168,9 +188,11 @@ class UpdateBuffer:
         if self._segments:
             self._drop_segments(bisect_left(self._segments, cursor, key=_last))
         if count := bisect_left(self._sequences, cursor):
+            self.dropped_through = self._sequences[count - 1]
             self._drop_from_memory(count)
 
     def _drop_from_memory(self, count: int) -> None:
+        self._memory_after = self._sequences[count - 1]
         self.memory_count -= count
         self.memory_bytes = self._added_bytes - self._ends[count - 1]
         for held in (self._sequences, self._updates, self._ends):
@@ -189,6 +211,11 @@ class UpdateBuffer:
             obstacle = self._add_segment(self._store, settings)
         self.is_filling_up = bool(obstacle) or 2 * self._disk_used > settings.disk_bytes_max
         return obstacle
+
+    @property
+    def view_count(self) -> int:
+        """How many large updates stay in files of their own."""
+        return sum(not isinstance(segment.place, int) for segment in self._segments)
 
     @property
     def _disk_used(self) -> int:
@@ -225,6 +252,7 @@ class UpdateBuffer:
     def _drop_segments(self, count: int) -> None:
         assert self._store is not None
         for segment in self._segments[:count]:
+            self.dropped_through = segment.last
             if isinstance(segment.place, int):
                 self._store.release(segment.place)
         del self._segments[:count]

@@ -99,7 +99,8 @@ class FaultHandling:
         Both prove a fault. A correct domain also cast the stable digest, correct domains agree, and each votes once. No
         signature is needed, because only trusted replica managers forward votes.
         """
-        if finding.domain in self._convicting or not self._cell.is_counted(finding.domain):
+        may_resume = any(finding.domain in absence.disks for absence in self._cell.absences.values())
+        if finding.domain in self._convicting or not (self._cell.is_counted(finding.domain) or may_resume):
             return
         self._convicting.add(finding.domain)
         reason = f"its vote on {finding.sequence} {finding.kind}"

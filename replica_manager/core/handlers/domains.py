@@ -56,6 +56,7 @@ class DomainHandler:
         if core.membership.member_state is MemberState.RESTARTING:
             core.restart.on_linked(domain, hello.cursor, core.output)
         core.repair.on_linked(domain, now_ms, core.output)
+        core.resumption.on_linked(domain, hello.cursor, now_ms, core.output)
         core.needs_pump = True
 
     def on_frames(self, domain: DomainId, frames: Sequence[FromWrapper], now_ms: int) -> None:

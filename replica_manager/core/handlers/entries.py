@@ -208,6 +208,8 @@ class EntryHandler:
         core.output.departures.clear()  # these evictions were planned for the previous membership
         if effect.left_server is not None:
             core.resolver.on_server_left()
+        else:
+            self._flush_disks()
         core.admission.on_membership_changed()
         core.membership.on_membership_changed(core.output)
         core.membership.maybe_leave(core.output)
@@ -215,6 +217,13 @@ class EntryHandler:
         core.values.on_roles_changed()
         core.voter.recount()
         core.retention.drop()  # nothing is retained for a server that has left
+
+    def _flush_disks(self) -> None:
+        """Bring the local disks up to a join or a restart, because some server's backlog starts only here (L15)."""
+        core = self._core
+        if core.backlog.is_enabled:
+            for feed in core.feeds.values():
+                feed.flush_through(core.cell.sequence)
 
     def _on_role_changed(self, effect: RoleChanged, now_ms: int) -> None:
         core = self._core
@@ -225,6 +234,8 @@ class EntryHandler:
             core.faults.on_activated(now_ms)
         if feed is not None:
             feed.take_role(effect.role, core.cell.sequence)
+        if effect.role is Role.STARTING and core.resumption.on_starting(effect.domain, effect.reason, now_ms):
+            core.admission.replies_from = core.cell.sequence
         if effect.role is Role.RETIRED:
             record = core.cell.domains[effect.domain]
             core.faults.clock.on_retired(effect.domain, is_at_fault=bool(record.suspicion) or not record.is_counted)
@@ -281,6 +292,7 @@ class EntryHandler:
         if core.membership.on_cell_restarted(effect, core.output):
             core.reboot.has_helped = False
             self._domains.retire_unfeedable(now_ms)
+            self._flush_disks()
             core.voter.advance_prefix()
             core.voter.recount()
             core.membership.maybe_leave(core.output)

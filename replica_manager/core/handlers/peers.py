@@ -10,6 +10,7 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import (
     FetchPart,
     FetchResult,
+    FetchUpdates,
     ManagerMessage,
     Overloaded,
     Part,
@@ -24,6 +25,8 @@ from replica_manager.protocol.peer_messages import (
     StableNotice,
     StateDigests,
     StatusMessage,
+    Updates,
+    UpdatesDropped,
     Votes,
 )
 
@@ -74,6 +77,11 @@ class PeerHandler:
                 core.output.parts_wanted.append(PartWanted(point, DomainId(domain), index, server))
             case Part():
                 self.on_part(message)
+            case FetchUpdates():
+                if (answer := core.backlog.answer(message)) is not None:
+                    core.output.sends.append((server, answer))
+            case Updates() | UpdatesDropped():
+                core.resumption.on_answer(server, message, now_ms, core.output)
             case StatusMessage(standing=member_state, delivered=delivered):
                 core.membership.on_status_message(server, MemberState(member_state), delivered, core.output)
             case Returned():

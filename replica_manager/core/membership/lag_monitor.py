@@ -2,7 +2,7 @@
 
 Votes, requests and values are dropped once they are stable on every live server. A silent server is soon removed from
 the cell. But if a server's agreement stage answers while its stable prefix does not advance, the others would keep
-everything until they run out of memory. Such a server is evicted as if it had crashed, and rejoins from a snapshot.
+everything until they run out of memory. Such a server is evicted as if it had crashed, and rejoins.
 
 In: the amount of data that this server keeps, and each live server's `Progress` entries.
 Out: servers to evict.

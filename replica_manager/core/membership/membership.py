@@ -16,9 +16,9 @@ A restarted server has lost its votes and no longer knows which replies were sta
 `RETURNING` until its peers' status messages decide between two cases:
 
 1. A live peer is serving, so the cell has continued without this server. It rejoins as a learner (`LEARNING`) under a
-   new incarnation, which is in no quorum and so cannot contradict what its earlier process run promised. It loads an
-   agreed snapshot into fresh domains, and asks to join only when they are nearly up to date. `ServerJoined` thus raises
-   `T` at the same log position at which it adds the domains that can meet it.
+   new incarnation, which is in no quorum and so cannot contradict what its earlier process run promised. It resumes
+   with its own disks or loads snapshots, and asks to join only when its domains are nearly up to date. `ServerJoined`
+   thus raises `T` at the same log position at which it adds the domains that can meet it.
 2. Every live server has restarted, so there is no running domain to take a snapshot from. The servers become
    `RESTARTING`, and boot their domains from their disks (`cell_restart`).
 
@@ -32,6 +32,7 @@ from replica_manager.core.cell.entries import (
     Convicted,
     DomainReady,
     RepairPoint,
+    Resuming,
     Stopped,
     Suspected,
     decode_entry,
@@ -62,7 +63,7 @@ RESTART_MS = 10_000
 """How long a paused server then waits for all peers to stop serving. Without witnesses, a server that restarts while a
 peer's old process is still running would have to rejoin.
 """
-RELAYED = (RepairPoint, DomainReady, Stopped, Suspected, Convicted)
+RELAYED = (RepairPoint, Resuming, DomainReady, Stopped, Suspected, Convicted)
 """The entries that a learner asks a serving peer to propose for it."""
 
 

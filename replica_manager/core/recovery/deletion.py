@@ -14,7 +14,8 @@ may hold state is therefore deleted only when all of the following are true:
 3. `T + f'` other domains hold the state, less one for each fault that is already proven (`core.cell.copies`).
 4. In a cell below protocol version 3, one of those copies is local. A peer may run an older release, which deletes a
    disk as soon as its domain stops.
-5. The cell does not list the domain as one that a restart may boot again (`core.cell.transitions.restart`).
+5. The cell does not list the domain as one that a restart may boot again (`core.cell.transitions.restart`), and this
+   server is not about to resume with its disk (`resumption`).
 
 An operator who forces the deletion replaces conditions 3 to 5 by "`T` other domains hold the state". The disk of a
 domain that never finished loading a snapshot holds no copy, and needs only condition 1.
@@ -34,8 +35,15 @@ from replica_manager.protocol.identifiers import DomainId
 class DeletionRule:
     """Applies the rule to the disks and logs of one server."""
 
-    def __init__(self, cell: CellState, feeds: Mapping[DomainId, Feed], is_current: Callable[[], bool]) -> None:
-        """`is_current` returns whether this server has read the agreed log up to the present."""
+    def __init__(
+        self,
+        cell: CellState,
+        feeds: Mapping[DomainId, Feed],
+        is_current: Callable[[], bool],
+        may_resume: Callable[[DomainId], bool],
+    ) -> None:
+        """The hooks return whether this server has read the log up to the present, and may resume with a disk."""
+        self._may_resume = may_resume
         self._cell = cell
         self._feeds = feeds
         self._is_current = is_current
@@ -45,7 +53,7 @@ class DeletionRule:
     def on_destroyed(self, feed: Feed) -> None:
         """Record a destroyed domain. If it never finished loading a snapshot, its disk can always be deleted."""
         self.destroyed_count += 1
-        if not feed.is_filled:
+        if not feed.is_filled and not feed.has_former_disk:
             self._empty.add(feed.domain)
 
     def on_deleted(self, domain: DomainId) -> None:
@@ -73,4 +81,6 @@ class DeletionRule:
             return "all other copies may be on servers of an older release, which delete a disk when its domain ends"
         if not has_enough_copies(cell):
             return f"{count} other domains hold the state, and {copies_needed(cell)} are needed"
+        if domain is not None and self._may_resume(domain):
+            return "this server may resume with it"
         return "its domain may be booted again" if domain in cell.revival.ended else ""

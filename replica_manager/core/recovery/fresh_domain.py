@@ -47,6 +47,8 @@ class FreshDomain:
     """Whether `RecoveryAborted` has been proposed for its recovery."""
     failure: str = ""
     """Why it is being retired, while `Stopped` is not delivered yet; empty if it is not."""
+    former: str = ""
+    """The domain with whose disk it resumes (`resumption`); empty if it loads a snapshot."""
 
 
 class FreshNeed:

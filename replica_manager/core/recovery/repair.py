@@ -136,6 +136,11 @@ class Booting:
             self._needed_since_ms = now_ms
         if not is_expected and now_ms - self._needed_since_ms < self._settings.settle_ms:
             return
+        self.begin(output)
+
+    def begin(self, output: CoreOutput, former: str = "") -> FreshDomain:
+        """Boot a domain under a new name: from a clean image, or from the disk of the domain `former`."""
+        need = self._need
         generation = self._tried_generation = self._new_generation()
         fresh = need.fresh = FreshDomain(domain_id(self._server, generation), need.image, need.renewal is not None)
         settings = self._settings.feed
@@ -143,9 +148,11 @@ class Booting:
         feed = self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, settings, settings.refresh_updates_max)
         if self._cell.version >= FRESH_TURNS_SINCE:
             feed.take_turns(settings.first_refresh_updates(self._server, self._cell.mode.server_count))
+        fresh.former, feed.has_former_disk = former, bool(former)
         output.boots.append(FreshBoot(fresh.name, fresh.image))
         kind = "next_booting" if fresh.is_spare else "repair_began"
         output.events.append(NamedEvent(kind, {"domain": fresh.name}))
+        return fresh
 
     def _new_generation(self) -> int:
         """Return a generation number that, as far as this server knows, none of its domains has had."""
@@ -382,7 +389,7 @@ class Repair:
     def on_linked(self, domain: DomainId, now_ms: int, output: CoreOutput) -> None:
         """Handle the `Hello` of a domain: a fresh one can now be used."""
         fresh = self._need.fresh
-        if fresh is not None and domain == fresh.name:
+        if fresh is not None and domain == fresh.name and not fresh.former:
             self._retries.restart_timeout(now_ms)
             self._booting.put_to_use(fresh, now_ms, output)
 
@@ -394,7 +401,7 @@ class Repair:
         is_here = point.kind == RECOVERY or (point.kind == REPAIR and point.host == self._server)
         if not is_here or fresh is None or fresh.name not in point.domains:
             return
-        if self._booting.is_name_taken(fresh):
+        if fresh.former or self._booting.is_name_taken(fresh):
             return  # an earlier process run proposed this entry (docs/protocol.md, L9)
         fresh.is_ordered = False
         if self._need.is_joining and not self._need.filled() and self._buffer.prefix < point.point - 1:
@@ -636,6 +643,8 @@ class Repair:
         self._learner.on_timer(now_ms, output)
         self._booting.maybe_begin(now_ms, output)
         fresh = self._need.fresh
+        if fresh is not None and fresh.former:
+            return  # `Resumption` advances it
         if fresh is None or self._feeds[fresh.name].power is Power.STARTING:
             self._retries.restart_timeout(now_ms)  # booting has a timeout of its own
             if fresh is not None:

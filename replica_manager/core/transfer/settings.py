@@ -22,3 +22,5 @@ class RepairSettings:
     """Delay from the need for a fresh domain to its boot. The same fault usually stalls a reply too, and the domains
     that resolve the stall need the CPU first.
     """
+    fetch_bytes_max: int = 256 * 1024
+    """How much a resuming domain fetches at a time. A larger message would delay votes and heartbeats on its link."""

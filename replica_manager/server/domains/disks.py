@@ -82,6 +82,17 @@ class DomainStorage:
         found = [index for index, directory in enumerate(self.directories) if os.path.exists(directory / name)]
         return found[0] if found else None
 
+    def hand_over(self, former: DomainId, domain: DomainId) -> None:
+        """Give the disk of `former`, if there is one, to `domain`, which must have none. Blocks.
+
+        Raises:
+            OSError: the disk cannot be renamed.
+        """
+        if (index := self.disk_of(former)) is not None:
+            directory = self.directories[index]
+            (directory / disk_name(self._config, former)).rename(directory / disk_name(self._config, domain))
+            sync_directory(directory)
+
     def choose(self, disks: Mapping[DomainId, Path], staying: Container[DomainId]) -> int:
         """Return the index of the directory for a fresh domain's disk.
 

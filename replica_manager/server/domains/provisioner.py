@@ -45,11 +45,17 @@ class Provisioner:
             self._core.note_image(domain, spec.image)
             await self._domains.start(spec)
 
-    async def boot(self, domain: DomainId, image: str, is_fresh: bool) -> str | None:
-        """Boot a domain from a clean image (`is_fresh`) or from its own disk. Return why that failed, or None.
+    def has_own_disk(self, domain: DomainId) -> bool:
+        """See `CoreHooks`."""
+        return not self._log.marks.has_doubtful_disks and self._storage.disk_of(domain) is not None
 
-        The core puts the reason into the agreed log.
+    async def boot(self, domain: DomainId, image: str, is_fresh: bool) -> str | None:
+        """Boot a domain under a new name (`is_fresh`) or from its own disk. Return why that failed, or None.
+
+        A new name gets a clean image, or the disk of a former domain. The core puts the reason into the agreed log.
         """
+        former = self._core.former_of(domain)
+        is_clean = is_fresh and former is None
         try:
             if is_fresh and self._log.member_state is MemberState.LEARNING and not self._log.has_dropped_former:
                 # A learner boots nothing until a peer serves and has enough domains to provide a snapshot. Until then,
@@ -60,11 +66,13 @@ class Provisioner:
                 await self._log.drop_former()
             if is_fresh:
                 await asyncio.to_thread(self._set_aside.clear_name, domain)
-            index = self._storage_of_fresh() if is_fresh else self._storage.disk_of(domain)
+            if former is not None:
+                await asyncio.to_thread(self._storage.hand_over, former, domain)
+            index = self._storage_of_fresh() if is_clean else self._storage.disk_of(domain)
             if index is None:
                 return "its disk is not there"
             await asyncio.to_thread(self._storage.delete_old_consoles, self._core.feeds)
-            make = partial(self._specs.make, domain, index, image, reuse_disk=not is_fresh)
+            make = partial(self._specs.make, domain, index, image, reuse_disk=not is_clean)
             spec = await asyncio.to_thread(make)
             if domain not in self._core.feeds:
                 return "it is no longer needed"

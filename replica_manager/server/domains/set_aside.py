@@ -98,7 +98,7 @@ class SetAside:
         """
         fresh = self._core.fresh_domain
         feed = self._core.feeds.get(fresh) if fresh is not None and fresh in self._cleared else None
-        if feed is not None and not feed.is_filled:
+        if feed is not None and not feed.is_filled and not feed.has_former_disk:
             disks = await asyncio.to_thread(DomainStorage(self._config, self._server).disks)
             await asyncio.to_thread(delete_disks, [disk for disk, owner in disks if owner == fresh])
 

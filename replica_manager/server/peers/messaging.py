@@ -11,6 +11,7 @@ from replica_manager.protocol.peer_messages import (
     ClockReading,
     FetchPart,
     FetchResult,
+    FetchUpdates,
     Links,
     Maintenance,
     ManagerMessage,
@@ -28,6 +29,8 @@ from replica_manager.protocol.peer_messages import (
     StableNotice,
     StateDigests,
     StatusMessage,
+    Updates,
+    UpdatesDropped,
     Votes,
 )
 from replica_manager.server.health_monitor import HealthMonitor
@@ -38,7 +41,7 @@ from replica_manager.system.clock import monotonic_ms
 
 MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
-    ResultPart, ResultReceived, Overloaded, Reads, ReadVotes,
+    ResultPart, ResultReceived, Overloaded, Reads, ReadVotes, FetchUpdates, Updates, UpdatesDropped,
 )  # fmt: skip
 _ABOUT_READS = (Reads, ReadVotes)
 

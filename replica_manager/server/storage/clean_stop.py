@@ -27,6 +27,8 @@ FORMER = "former-log"
 """The directory in which an unusable log is kept for `--accept-loss`."""
 IMPORTING = "import-unfinished"
 """Marker: the cell was bootstrapped with an import that this server's first domains have not finished loading."""
+DOUBTFUL = "disks-in-doubt"
+"""Marker: the server has lost its log, so nothing shows that its domains' disks belong to the cell's history."""
 LOG = "agreement.db"
 REASON = "reason"
 """The file in `FORMER` that records why the log was moved there."""
@@ -91,6 +93,19 @@ class LogMarks:
     def end_import(self) -> None:
         """Record that the first domains hold the imported state, or that the server got its state from its peers."""
         remove_mark(self._directory / IMPORTING)
+
+    @property
+    def has_doubtful_disks(self) -> bool:
+        """Whether the server must not resume with its disks (docs/protocol.md, L15)."""
+        return self._has(DOUBTFUL) or self.is_importing
+
+    def doubt_disks(self) -> None:
+        """Record that the log is lost. The new log would otherwise hide that from the next process."""
+        make_mark(self._directory / DOUBTFUL)
+
+    def trust_disks(self) -> None:
+        """Record that the server serves, so that its domains hold the cell's state."""
+        remove_mark(self._directory / DOUBTFUL)
 
     def put_aside(self, reason: str = NOT_SYNCED) -> None:
         """Move the closed log to `FORMER`.

@@ -12,7 +12,7 @@ from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import NOT_SYNCED
 from replica_manager.server.lifecycle import StartOptions
-from replica_manager.server.storage.clean_stop import DAMAGED, LOG, LogMarks, label_for
+from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, OLDER_COPY, LogMarks, label_for
 from replica_manager.server.storage.member_log import keep_agreed_settings, open_member_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import StartState, read_log, recall
@@ -103,6 +103,9 @@ class ServerLog:
         self.loss = self.marks.former_reason or self.start.objection or self.loss
         self._has_former_log = self.marks.has_former and not self.loss.startswith(DAMAGED)
         keep_agreed_settings(self._directory, self._config, is_new=self.member_state is MemberState.SERVING)
+        is_log_kept = self.marks.has_former and not self.loss.startswith((DAMAGED, CUT_SHORT, OLDER_COPY))
+        if self.member_state is MemberState.LEARNING and not is_log_kept:
+            self.marks.doubt_disks()
         if self.start.objection:
             self._record("memory_lost", reason=self.loss)
 
@@ -143,6 +146,7 @@ class ServerLog:
         """
         self.marks.trust()
         self.marks.end_import()
+        self.marks.trust_disks()
 
     async def drop_former(self) -> None:
         """Stop keeping the log of an earlier run for `--accept-loss`: the cell has continued without it."""

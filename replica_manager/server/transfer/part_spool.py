@@ -25,6 +25,7 @@ CLOSED_IN_THREAD_BYTES = 16 << 20
 """Closing an unlinked file frees its pages and blocks. For gigabytes, that could outlast an election timeout."""
 SEGMENTS_PER_FILE = 32
 """Segments of updates that share a file. Their disk space is freed together."""
+BACKLOG_FIRST_KEY = 1 << 48
 
 
 class PartSpool(Protocol):
@@ -128,10 +129,10 @@ class UpdateSpool:
 
     _OWNER = DomainId("updates")
 
-    def __init__(self, spool: PartSpool) -> None:
-        """Share the disk space and the reserve of `spool`."""
+    def __init__(self, spool: PartSpool, first_key: int = 0) -> None:
+        """Share the disk space and the reserve of `spool`. Two stores in one spool need keys that are far apart."""
         self._spool = spool
-        self._next_key = 0
+        self._next_key = first_key
         self._checksums: dict[int, int] = {}
 
     def keep(self, data: bytes) -> int:

@@ -100,6 +100,8 @@ def new_core(
         before_skip=None,
         new_buffer=MemoryBuffer,
         update_store=UpdateSpool(MemorySpool()),
+        backlog_store=UpdateSpool(MemorySpool()),
+        has_own_disk=lambda _domain: False,
     )
     core = ManagerCore(settings, replace(usual, **hooks), now_ms, member_state, cell, run_id)
     return core

@@ -121,6 +121,9 @@ class Budget:
         return has_ended and not runs_bad_image(self.remaining, image)
 
     def _is_over(self, domain: DomainId) -> bool:
+        formers = self._servers[0].history.formers
+        if not all(self._is_over(resumed) for resumed, former in formers.items() if former == domain):
+            return False  # the fault has come back with its disk
         for server in self.remaining:
             record = server.core.cell.domains.get(domain)
             if record is None:

@@ -100,6 +100,10 @@ class History:
         """Whether a lethal request ends its domain only after it is on the disk, as one whose reply is too large."""
         self.fresh: set[DomainId] = set()
         """Domains that were booted for a repair."""
+        self.formers: dict[DomainId, DomainId] = {}
+        """Domain → the one with whose disk it has booted."""
+        self.resumed: list[tuple[DomainId, int, dict[bytes, bytes]]] = []
+        """Each correct one of these with which a server has joined, with the cursor and the rows on its disk then."""
         self.given_up: set[DomainId] = set()
         """Domains whose disks were deleted, as their server was to come back as somebody new."""
         self._kinds_of_bad: dict[str, type[Misbehaviour]] = {}

@@ -120,6 +120,30 @@ class HostedDomains:
         if is_bad(self.images.get(domain, "")) and not is_bad(image):
             # Nobody was told of the one that had this name before.
             self.misbehaviours.pop(domain, None)
+        self._take_name(domain, image)
+        self.on_boot(domain)
+        if is_bad(image):
+            server.misbehave(domain, server.history.kind_of_bad(image, server.world.random)(server.world.random))
+        self._start(domain, FakeDisk(), BOOT_US)
+        check_alone(server)
+
+    def resume(self, domain: DomainId, former: DomainId) -> None:
+        """Boot from a former domain's disk. A fault of that domain comes back with it."""
+        server, history = self._server, self._server.history
+        self._take_name(domain, self.images.get(former, ""))
+        history.formers[domain] = former
+        if former in history.faulty and former not in history.ended:
+            history.faulty[domain] = history.faulty[former]
+        if former in self.misbehaviours:
+            self.misbehaviours[domain] = self.misbehaviours[former]
+        disk = self.disks.pop(former)
+        if server.world.random.random() < server.options.older_disk_share:
+            disk.restore(server.world.random.choice(disk.backups))
+        self._start(domain, disk, BOOT_US)
+
+    def _take_name(self, domain: DomainId, image: str) -> None:
+        server = self._server
+        server.history.formers.pop(domain, None)
         self.images[domain] = image
         require(domain not in server.core.cell.domains, "names of domains are never used again", domain)
         if domain in server.history.names_known:
@@ -127,11 +151,6 @@ class HostedDomains:
         if server.history.ended.pop(domain, None) and domain not in self.misbehaviours:
             server.history.faulty.pop(domain, None)  # it was another domain, which ended before it was announced
         server.history.fresh.add(domain)
-        self.on_boot(domain)
-        if is_bad(image):
-            server.misbehave(domain, server.history.kind_of_bad(image, server.world.random)(server.world.random))
-        self._start(domain, FakeDisk(), BOOT_US)
-        check_alone(server)
 
     def serving_on_bad_images(self) -> list[DomainId]:
         """Return the domains on bad images that run and were not given up."""

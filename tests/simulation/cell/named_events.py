@@ -63,6 +63,8 @@ NAMED_EVENTS = (
     "state_given",
     "filling_began",
     "updates_spooled",
+    "domain_resumed",
+    "resume_failed",
     "repair_state_agreed",
     "part fetched",
     "state_handed_over",

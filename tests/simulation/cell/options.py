@@ -176,6 +176,11 @@ class Options:
     """None: every request is ordered."""
     clock_jump_us: int = 0
     """The clocks of all servers jump by this much, and the servers watch their clocks; 0: neither happens."""
+    backlog: SpoolSettings = SpoolSettings(disk_bytes_max=0)  # noqa: RUF009  (frozen)
+    """What is kept for absent servers; by default nothing, so that they return from snapshots."""
+    fetch_bytes_max: int = 4_000
+    older_disk_share: float = 0.0
+    """Share of the disks that are an older copy when their server resumes. That is no fault."""
 
     @property
     def mode(self) -> Mode:
@@ -208,11 +213,13 @@ class Options:
                 is_immediate=self.mode.has_passive_replicas,
                 timeout_ms=2_000,
                 feed=self.feed_settings(),
+                fetch_bytes_max=self.fetch_bytes_max,
                 domains_to_join=len(self.mode.first_roles),
                 extra_active=self.mode.extra_active(self.extra_active),
             ),
             lag=self.lag_settings(),
             spool=self.spool,
+            backlog=self.backlog,
             records_kept=self.records_kept,
             disputes=DISPUTES,
             resolves_held=self.resolves_held,
@@ -276,7 +283,7 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw what happens in a run. Most cells have unordered reads."""
     drawn, draw = _draw_version_3(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
-    drawn = _draw_planned_stops(seed, _draw_clock_jump(seed, drawn))
+    drawn = _draw_backlog(seed, _draw_planned_stops(seed, _draw_clock_jump(seed, drawn)))
     if draw.random() >= READS_SHARE:
         return drawn
     reads = ReadOptions(
@@ -308,6 +315,14 @@ def draw_without_reads(seed: int, mode_name: ModeName = "spare") -> Options:
     if old_version == NEWEST_VERSION:
         return _draw_determinism(seed, _draw_common_cause(seed, replace(drawn, is_upgraded=True, old_servers=())))
     return replace(drawn, old_version=old_version, old_servers=drawn.old_servers or (draw.randrange(drawn.f + 1),))
+
+
+def _draw_backlog(seed: int, drawn: Options) -> Options:
+    """Let most servers resume. Some backlogs overflow, and some updates are sent in pieces."""
+    draw = random.Random(f"backlog {seed}")
+    backlog = SpoolSettings(draw.choice((0, 300, 300, *[1 << 20] * 7)), memory_entries=draw.choice((0, 16, 1000)))
+    share = draw.choice((0, 0, 0.5)) if drawn.is_faulty else 0
+    return replace(drawn, backlog=backlog, fetch_bytes_max=draw.choice((12, 100, 4_000)), older_disk_share=share)
 
 
 def _draw_clock_jump(seed: int, drawn: Options) -> Options:

@@ -51,12 +51,19 @@ def unrest(server: "SimulatedServer", options: Options) -> str | None:
         f"{core.parts.admission.waiting_count} clients wait": core.parts.admission.waiting_count > 0,
         "an unordered read is open": not is_idle(core),
         f"{core.parts.voter.early_vote_count} votes wait for their entry": core.parts.voter.early_vote_count > 0,
+        "updates are kept for nobody": not core.cell.absences and _has_needless_backlog(core),
         f"{values} values are kept": values > 0,
         f"{core.parts.buffer.entry_count} updates are kept": core.parts.buffer.entry_count > update_limit,
     }
     found |= {f"{what} of {feed.domain} is owed": True for feed in core.feeds.values() for what in _owed(feed)}
     lacking = next((what for what, holds in found.items() if holds), None)
     return lacking or missing_redundancy(core)
+
+
+def _has_needless_backlog(core: ManagerCore) -> bool:
+    """Whether the backlog has an update, or a whole segment of them, that is on all disks."""
+    updates = core.parts.backlog.updates
+    return updates.waiting_count(core.cell.durable_all + 1) < updates.entry_count
 
 
 def _owed(feed: Feed) -> list[str]:

@@ -20,6 +20,7 @@ from tests.simulation.cell.member import SimulatedWitness
 from tests.simulation.cell.network import Network, NetworkFaults
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, Options, ReadOptions, draw_options
 from tests.simulation.cell.reads import check_reads
+from tests.simulation.cell.resumed import check_resumed
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.server import SimulatedServer
 from tests.simulation.cell.settled_model import SettledModel, check_best_effort
@@ -225,6 +226,7 @@ class Run:
         checkers.check_at_most_once(self.history)
         kind = SettledModel if self.options.is_best_effort else Model
         model = kind(self.history, self.options.mode, CLIENT_TABLE_ENTRIES_MAX)
+        check_resumed(self.history, model)
         checkers.check_linearizable(self.history, model)
         check_reads(self.history, model, len(self.servers))
         checkers.check_client_history(self.history, model)

@@ -39,7 +39,7 @@ from replica_manager.server.storage.stored_state import (
     delete_all_checkpoints,
     recall,
 )
-from replica_manager.server.transfer.part_spool import UpdateSpool
+from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, UpdateSpool
 from tests.simulation.cell.checkers import SKEW_US
 from tests.simulation.cell.domain_checkers import check_can_go_on, check_log_is_kept
 from tests.simulation.cell.exported import ExportedFile
@@ -54,6 +54,7 @@ from tests.simulation.cell.network import Network
 from tests.simulation.cell.nondeterminism import choices_of
 from tests.simulation.cell.options import Options
 from tests.simulation.cell.reads import deliver_reply, frontier
+from tests.simulation.cell.resumed import note_resumed
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.world import World
 from tests.simulation.fake_domain import FakeDomain
@@ -129,6 +130,8 @@ class SimulatedServer(SimulatedMember):
             before_skip=None,
             new_buffer=MemoryBuffer,
             update_store=UpdateSpool(self.spool),
+            backlog_store=UpdateSpool(self.spool, BACKLOG_FIRST_KEY),
+            has_own_disk=self.hosted.disks.__contains__,
         )
         self.core = ManagerCore(settings, hooks, self.world.now_ms, memory.member_state, memory.cell, self.life + 1)
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
@@ -500,6 +503,8 @@ class SimulatedServer(SimulatedMember):
                 self.maintenance.record(event.kind, **data)
             if event.kind == "repaired":
                 check_can_go_on([self], self.history)
+            if event.kind == "standing_changed" and event.data["former"] == MemberState.LEARNING.value:
+                note_resumed(self)
         self.hosted.held -= {resolution.sequence for resolution in output.resolved}
 
     def _move(self, output: CoreOutput) -> None:
@@ -552,7 +557,10 @@ class SimulatedServer(SimulatedMember):
             self.spool.drop(point)
         for domain, image in output.boots:
             self.core.note_image(domain, image)
-            self.hosted.boot_fresh(domain, image)
+            if (former := self.core.former_of(domain)) is not None:
+                self.hosted.resume(domain, former)
+            else:
+                self.hosted.boot_fresh(domain, image)
         for domain in output.boots_from_disk:
             self.core.note_image(domain, self.hosted.images.get(domain, ""))
             self.hosted.boot_from_disk(domain)

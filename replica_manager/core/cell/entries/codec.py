@@ -30,6 +30,7 @@ from replica_manager.core.cell.entries.recovery import (
     RecoveryBegun,
     RecoveryPoint,
     RepairPoint,
+    Resuming,
     RollOutBegun,
     SettleImage,
     Switch,
@@ -84,6 +85,7 @@ CellEntry = (
     | Paused
     | AutoResolve
     | ClockAccepted
+    | Resuming
 )
 
 NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59, 4: 79}

@@ -50,6 +50,15 @@ class RepairPoint(BaseEntry, frozen=True, tag=13):
     """The highest state format that they can read, as they report it."""
 
 
+class Resuming(BaseEntry, frozen=True, tag=70):
+    """A joining server has booted a domain from the disk of a former one, and fetches the updates before this entry."""
+
+    domain: str
+    former: str
+    state_format: int
+    """The highest state format that it can read, as it reports it."""
+
+
 class DomainReady(BaseEntry, frozen=True, tag=14):
     """A fresh domain has loaded the agreed state and can be given a role."""
 

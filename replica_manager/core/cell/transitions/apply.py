@@ -55,6 +55,7 @@ from replica_manager.core.cell.entries import (
     Resolve,
     RestartBegun,
     Restarted,
+    Resuming,
     RollOutBegun,
     Settle,
     SettleImage,
@@ -69,6 +70,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, MemberRecord, is_reviving, release_point
+from replica_manager.core.cell.transitions.absence import apply_resuming, begin_absence, revoke_for_accusation
 from replica_manager.core.cell.transitions.faults import (
     abort_skips,
     apply_demote,
@@ -187,6 +189,8 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             effects = apply_demote(cell, sequence, entry)
         case RepairPoint():
             effects = apply_repair(cell, sequence, entry)
+        case Resuming():
+            effects = apply_resuming(cell, sequence, entry)
         case DomainReady():
             effects = apply_ready(cell, sequence, entry)
             release_ended(cell)
@@ -213,6 +217,8 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             effects = apply_halt(cell, sequence, entry)
         case _:
             assert_never(entry)
+    if isinstance(entry, (Convicted, Suspected, Dissented, Stopped)):
+        effects = (*effects, *revoke_for_accusation(cell, sequence, entry.domain))
     return _follow_up(cell, sequence, effects)
 
 
@@ -289,6 +295,7 @@ def _apply_left(cell: CellState, sequence: int, server: int, *, is_fenced: bool)
     member.is_fenced = is_fenced
     if is_reviving(cell):
         cell.revival.doubtful_through = sequence
+    begin_absence(cell, sequence, server)
     effects: list[Effect] = list(cell.table.leave(server, sequence))
     for record in cell.domains_of(server):
         effects += release_point(cell, record.domain)
@@ -311,6 +318,7 @@ def _apply_left(cell: CellState, sequence: int, server: int, *, is_fenced: bool)
 def _apply_joined(cell: CellState, sequence: int, server: int, incarnation: int, payload: bytes) -> tuple[Effect, ...]:
     names = msgspec.msgpack.decode(payload, type=tuple[str, ...])
     cell.members[server] = MemberRecord(True, incarnation, stable=cell.stable_all, durable=cell.durable_all)
+    cell.absences.pop(server, None)
     effects: list[Effect] = list(cell.table.join(server, names, cell.mode.first_roles, sequence))
     for name in names:
         effects += release_point(cell, DomainId(name))

@@ -32,6 +32,7 @@ from replica_manager.core.cell.entries import (
 )
 from replica_manager.core.cell.poison import Death
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
+from replica_manager.core.cell.transitions.absence import revoke_for_skip
 from replica_manager.core.cell.transitions.restart import conclude_restart, note_ended
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import (
@@ -217,6 +218,7 @@ def conclude_skips(cell: CellState, sequence: int) -> tuple[Effect, ...]:
         domains = () if objection else tuple(map(DomainId, executed[number]))
         if not objection and is_reviving(cell):
             cell.revival.note_skip(number)
+            effects += revoke_for_skip(cell, sequence, number)
         for record in filter(None, map(cell.domains.get, domains)):
             # The domain did nothing wrong, but its state and its later votes may reflect the skipped request.
             effects += cell.table.set_aside(record, EXECUTED_SKIPPED.format(sequence=number), sequence)

@@ -22,6 +22,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recover
 from replica_manager.core.cell.rollouts import RollStep
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
+from replica_manager.core.cell.transitions.absence import revoke_all
 from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import NEXT_GENERATION, SWITCHED, SWITCHED_TO_IMAGE
@@ -41,7 +42,7 @@ def apply_begun(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[E
         return (RecoveryRefused(entry.token),)
     kind = RESILIENT if recoveries.owes_comparison else entry.kind
     begun = recoveries.begin(kind, entry.token, cell.live_servers, sequence)
-    return (RecoveryBegan(begun.number, begun.kind, begun.token),)
+    return (RecoveryBegan(begun.number, begun.kind, begun.token), *revoke_all(cell, sequence))
 
 
 def _begin_step(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:

@@ -32,6 +32,7 @@ from replica_manager.core.cell.effects import CellRestarted, Effect, RestartWant
 from replica_manager.core.cell.entries import Ended, Paused, RebootWanted, RestartBegun, Restarted, Stopped
 from replica_manager.core.cell.restarting import End, Restarting
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
+from replica_manager.core.cell.transitions.absence import revoke_all
 from replica_manager.protocol.identifiers import DomainId, generation_of
 from replica_manager.protocol.reasons import (
     AHEAD_OF_HELD_REQUEST,
@@ -89,7 +90,7 @@ def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, 
         return ()  # proposed during a restart that has since completed, so no server would answer it
     cell.restart_token = token
     cell.poison.abort_skipping()  # the consents depended on votes that the restart has lost
-    effects: list[Effect] = []
+    effects = revoke_all(cell, sequence)
     for record in cell.domains_in(Role.STARTING):
         effects.append(cell.table.change(record, Role.RETIRED, RESTARTED_BEFORE_FILLED, sequence))
     if cell.state_point is not None:

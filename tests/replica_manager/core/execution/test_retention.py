@@ -191,6 +191,7 @@ def test_the_log_is_kept_for_a_domain_that_is_loading_its_snapshot() -> None:
         records_kept=0,
         followers_stable=dict,
         is_whole_log_needed=lambda: False,
+        before_drop=lambda: None,
     )
     assert retention.durable == 12, "it may still get a later state"
     fresh.await_state(5)

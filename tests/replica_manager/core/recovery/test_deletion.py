@@ -27,7 +27,7 @@ class Bench:
         own = [record for record in self.cell.domains_of(0) if record.domain not in stopped]
         self.feeds = {record.domain: Feed(record.domain, record.role, FEED, 10) for record in own}
         self.is_current = True
-        self.rule = DeletionRule(self.cell, self.feeds, lambda: self.is_current)
+        self.rule = DeletionRule(self.cell, self.feeds, lambda: self.is_current, lambda _domain: False)
 
 
 @pytest.mark.parametrize("is_forced", [False, True])

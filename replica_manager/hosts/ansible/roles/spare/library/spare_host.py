@@ -427,7 +427,7 @@ def allow_writes(member: Any) -> None:
 
 
 def stop(layout: Any, names: list[str], *, may_leave: bool = False) -> dict[str, Any]:
-    """Stop members, and wait until they have exited. A server that leaves the cell needs fresh domains afterwards."""
+    """Stop members, and wait until they have exited. A server that leaves the cell must rejoin afterwards."""
     for name in names:
         if layout["members"][name]["storage"] and not may_leave:
             ask(layout["members"][name]["socket"], "stop", reason="the deployment has stopped it")
