@@ -39,6 +39,7 @@ from replica_manager.protocol.peer_messages import (
     ClockReading,
     FetchPart,
     FetchResult,
+    FetchUpdates,
     Links,
     Overloaded,
     Part,
@@ -54,6 +55,8 @@ from replica_manager.protocol.peer_messages import (
     StableNotice,
     StateDigests,
     StatusMessage,
+    Updates,
+    UpdatesDropped,
     Votes,
 )
 from replica_manager.server.peers.codec import PeerCodec
@@ -165,6 +168,7 @@ def cell_entries() -> list[bytes]:
         entries.Retire("s0.g1", "retired by an operator", 41),
         entries.RebootWanted(41, 2),
         entries.Paused(42, 17),
+        entries.Resuming("s1.g3", "s1.g1", 1),
         entries.ClockAccepted(1_700_000_000_000_000),
         entries.AutoResolve(17, "skip", 3),
     ]
@@ -201,6 +205,10 @@ def peer_messages() -> list[PeerMessage]:
         Relay(payloads[0]),
         Returned(1, 1),
         Overloaded(),
+        FetchUpdates(3, 9, 0, 1024),
+        Updates(3, 9, [(4, b"update")]),
+        Updates(3, 4, [(4, b"date")], 2, 6),
+        UpdatesDropped(5),
         Reads(1, bytes(16), 1000, 1_700_000_000_000_000, [b"GET / HTTP/1.1", b""]),
         ReadVotes(bytes(16), 1000, "s1.g2", [0, 1], [digest, b"d"]),
         ResultPart(1, 7, 2, 9, 0, b"part"),

@@ -82,6 +82,8 @@ def repair_report(core: ManagerCore) -> dict[str, Any] | None:
     if filling is not None:
         report["step"] = "takes its state"
         report["parts"], report["parts_total"] = filling.progress
+    elif core.former_of(fresh) is not None and core.feeds[fresh].is_linked:
+        report["step"] = f"applies missed updates, at position {core.feeds[fresh].confirmed}"
     elif fresh in core.feeds and core.feeds[fresh].power is not Power.STARTING:
         report["step"] = "waits for agreed state"
     return report

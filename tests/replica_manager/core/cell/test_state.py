@@ -55,7 +55,7 @@ from replica_manager.core.cell.restarting import End, Restarting, Revival
 from replica_manager.core.cell.rollouts import RollOut, RollOuts
 from replica_manager.core.cell.rounds import Round, Rounds
 from replica_manager.core.cell.settlement import Settlement
-from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state import Absence, CellState
 from replica_manager.core.cell.state_points import StatePoint
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.protocol.identifiers import ClientId, DomainId
@@ -156,7 +156,7 @@ def test_a_server_that_continues_from_a_snapshot_has_the_same_effects_as_the_oth
 
 DERIVED = {"f_prime", "threshold", "chain", "clients", "assembled"}
 """Recomputed from others or by each entry, or covered by tests of their own."""
-SINCE_VERSION_3 = {"revival", "settlement", "partials"}
+SINCE_VERSION_3 = {"revival", "settlement", "partials", "absences"}
 """Tested in a best-effort cell, which begins at that version."""
 
 
@@ -187,6 +187,8 @@ def test_every_attribute_of_the_state_is_in_a_snapshot(path: tuple[str, ...]) ->
 
 def _another(owner: Any, name: str) -> Any:
     value = getattr(owner, name)
+    if name == "absences":
+        return {1: Absence(7, tuple(owner.domains))}
     if isinstance(value, PartialEntries):
         return PartialEntries.of_rows([[1, 2, 3, 9, 4]], [b"part"])
     if isinstance(value, Settlement):
