@@ -183,6 +183,18 @@ class Replica:
             self._roles.on_leaving(server)
             self._views.on_leaving(server)
 
+    def can_vouch(self, epoch: int) -> bool:
+        """Return whether this server knows all its votes in an epoch, and has not seen that epoch end (F2)."""
+        context = self.context
+        is_current = epoch == context.epoch == context.history.ledger.membership.epoch
+        return is_current and context.is_voter and not self._forgotten.is_waiting
+
+    @property
+    def floor_slot(self) -> int:
+        """No later slot of this epoch has a `Commit` of this server, in any view and from any of its processes (F1)."""
+        done = max(self.context.delivered_slot, self.context.stable_slot)
+        return max([slot.number for slot in self._slots.above(done) if slot.prepared is not None], default=done)
+
     @property
     def pending(self) -> list[Request]:
         """The requests that wait for delivery, oldest first."""

@@ -52,7 +52,7 @@ class Session(NamedTuple):
 
 
 SIZES = (Shape("4/0", 64, bulk="request"), Shape("0/4", 64, bulk="reply"), Shape("4/0 with updates", 64, bulk="update"))
-WRITES, READS = Shape("null write, both ordered", 64, 1), Shape("null read, unordered in spare", 64)
+WRITES, READS = Shape("null write, both ordered", 64, 1), Shape("null read, both unordered", 64)
 ONE_CLIENT, RUBIS = Shape("null write, 1 client", 1, 1), Shape("RUBiS", 16)
 
 CPU, CPU_WITH_PROXY, PEER_BYTES, ALL_BYTES = "CPU", "CPU with proxy", "bytes between servers", "all bytes sent"
@@ -156,13 +156,17 @@ def compare(
     shapes: Sequence[Shape],
     service: Service,
     report: Report,
+    *,
+    orders_reads: bool = False,
 ) -> Comparison:
     """Run the cells `keys` side by side, and measure each load on each of them in every round."""
     found, seeds = Comparison(), itertools.count(1)
     with ExitStack() as stack:
         systems = {}
         for name, key in keys.items():
-            place = Place(settings.cells, settings.cells, has_networks=False, stall_start_ms=STALL_MS)
+            place = Place(
+                settings.cells, settings.cells, has_networks=False, stall_start_ms=STALL_MS, orders_reads=orders_reads
+            )
             place = place if key.mode == "spare" else replace(place, election_ms=ELECTION_MS)
             system = stack.enter_context(running(key, service, place, report))
             assert isinstance(system, CellSystem)
@@ -188,22 +192,30 @@ def _session(system: CellSystem, shape: Shape, session_s: float, number: int, se
 def measure_sizes(settings: ByzantineSettings, report: Report) -> PartResult:
     """Compare `rebft` with `pbft` when requests, replies or updates have 4 KiB."""
     keys = {"rebft": key_value_cell("rebft"), "pbft": key_value_cell("pbft")}
-    found, figures = compare(settings, keys, SIZES, KeyValueService(), report), list[Figure]()
+    found, figures = compare(settings, keys, SIZES, KeyValueService(), report, orders_reads=True), list[Figure]()
     for shape in SIZES:
         figures += found.ratios(shape, "rebft", "pbft", CPU, CPU_WITH_PROXY, PEER_BYTES, ALL_BYTES, THROUGHPUT)
     figures += found.levels(SIZES[0], list(keys), THROUGHPUT, CPU, PEER_BYTES, BATCH)
-    return found.result(figures, "4/0 means requests of 4 KiB and empty replies; 64 clients; bytes include TLS")
+    return found.result(
+        figures, "4/0 means requests of 4 KiB and empty replies; all ordered; 64 clients; bytes include TLS"
+    )
 
 
-def measure_null(settings: ByzantineSettings, report: Report) -> PartResult:
+def measure_null(settings: ByzantineSettings, report: Report, shapes: Sequence[Shape] = (WRITES, READS)) -> PartResult:
     """Compare `pbft` with `spare` when the service does almost nothing."""
     keys = {"pbft": key_value_cell("pbft"), "spare": key_value_cell("spare")}
-    found, figures = compare(settings, keys, (WRITES, READS), KeyValueService(), report), list[Figure]()
-    for shape in (WRITES, READS):
+    found, figures = compare(settings, keys, shapes, KeyValueService(), report), list[Figure]()
+    for shape in shapes:
         figures += found.ratios(shape, "pbft", "spare", THROUGHPUT, CPU_WITH_PROXY)
         figures += found.levels(shape, list(keys), THROUGHPUT, CPU_WITH_PROXY)
-    figures += found.levels(WRITES, ["pbft"], BATCH)
+    if WRITES in shapes:
+        figures += found.levels(WRITES, ["pbft"], BATCH)
     return found.result(figures, "64 clients, at the proxy of pbft and directly at the leader of spare")
+
+
+def measure_reads(settings: ByzantineSettings, report: Report) -> PartResult:
+    """Measure only the reads of `measure_null`."""
+    return measure_null(settings, report, (READS,))
 
 
 def measure_scaling(settings: ByzantineSettings, report: Report) -> PartResult:

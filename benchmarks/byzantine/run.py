@@ -16,6 +16,7 @@ from benchmarks.harness.run_directory import alone_in
 PARTS: Mapping[str, Callable[[ByzantineSettings, Report], PartResult]] = {
     "sizes": loads.measure_sizes,
     "null": loads.measure_null,
+    "reads": loads.measure_reads,
     "scaling": loads.measure_scaling,
     "switch": switch.measure_switch,
     "wide-area": wide_area.measure_wide_area,

@@ -44,7 +44,7 @@ FAULTS = (SWITCH, BOTH, VIEW_CHANGE)
 def measure_switch(settings: ByzantineSettings, report: Report) -> PartResult:
     """Inject each fault once per round."""
     section = {"checkpoint_slots": CHECKPOINT_SLOTS, "calm_slots": CALM_SLOTS}
-    place, samples = Place(settings.cells, settings.cells, has_networks=False, byzantine=section), []
+    place, samples = Place(settings.cells, settings.cells, has_networks=False, byzantine=section, orders_reads=True), []
     with ExitStack() as stack:
         cells = {}
         for mode in (SWITCH.mode, VIEW_CHANGE.mode):

@@ -390,26 +390,28 @@ def _conclude(document: dict[str, Any], lines: Sequence[str], directory: Path, o
 
 # -- the Byzantine modes ---------------------------------------------------------------------------------------
 
-PARTS = ("sizes", "null", "scaling", "switch", "wide-area", "rubis")
+PARTS = ("sizes", "null", "reads", "scaling", "switch", "wide-area", "rubis")
 
 
 @bench.command("byzantine")
 @output_option
 @directory_option("bench/byzantine")
-@choices_option("--part", "parts", PARTS, "Repeatable.  [default: all]")
+@choices_option("--part", "parts", PARTS, "Repeatable.  [default: all but reads]")
 @judged_rounds_option
 @session_option(default_s=1, least_s=0.1, most_s=180, summary="Length of one measurement; three times this with RUBiS.")
 def byzantine_command(directory: Path, parts: tuple[str, ...], output: str, **numbers: Any) -> int:
     """Compare the modes rebft, pbft and spare.
 
-    sizes: rebft against pbft with 4 KiB requests, replies or updates. null: pbft against spare. scaling: f = 2 against
-    f = 1. switch: the longest wait when a server freezes. wide-area: weighted against plain quorums, simulated. rubis:
-    all three modes; needs root. Domains are child processes. The exit code is 1 if a request fails.
+    sizes: rebft against pbft with 4 KiB requests, replies or updates. null: pbft against spare. reads: only the reads
+    of null. scaling: f = 2 against f = 1. switch: the longest wait when a server freezes. wide-area: weighted against
+    plain quorums, simulated. rubis: all three modes; needs root. Domains are child processes. The exit code is 1 if a
+    request fails.
     """
     from benchmarks.byzantine.run import run_byzantine_benchmark, summary_lines
     from benchmarks.byzantine.settings import ByzantineSettings
 
-    settings = ByzantineSettings(directory.absolute(), tuple(dict.fromkeys(parts or PARTS)), **numbers)
+    parts = parts or tuple(part for part in PARTS if part != "reads")
+    settings = ByzantineSettings(directory.absolute(), tuple(dict.fromkeys(parts)), **numbers)
     document = run_byzantine_benchmark(settings, progress())
     show(document, output, summary_lines(document), directory)
     return ExitCode.ERROR if document["failed_requests"] else ExitCode.OK

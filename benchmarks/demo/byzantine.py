@@ -27,7 +27,14 @@ CALM_SLOTS = 10
 SLOTS_WITHOUT = OPEN_SLOTS_MAX + 1
 """The server stays frozen until the others have delivered this many slots. It cannot have voted on the last one."""
 FROZEN_S_MIN = 5.0
-UNPLANNED = ("results_contradicted", "results_diverged", "request_disputed", "domain_misbehaved", "server_equivocated")
+UNPLANNED = (
+    "results_contradicted",
+    "results_diverged",
+    "read_outvoted",
+    "request_disputed",
+    "domain_misbehaved",
+    "server_equivocated",
+)
 
 
 def cell_text(settings: DemoSettings, image: str) -> str:

@@ -189,7 +189,7 @@ def cell_text(plan: MeasuredPlan) -> str:
         "service": {
             "listen": service.listen,
             **program,
-            "unordered_reads": False if plan.orders_reads and not plan.is_byzantine else None,
+            "unordered_reads": False if plan.orders_reads else None,
             **tomllib.loads(service.settings),
         },
     }

@@ -13,6 +13,7 @@ Never:  believes a single other server; is loaded by a cell with `mode = "spare"
 | `core`, `context`, `output`, `settings` | the interface, `core.ByzantineCore`, and when the log is cut |
 | `journal`, `feed`, `domains` | what a domain is sent, and what happens when it stops |
 | `execution`, `replies` | results, and their comparison between servers |
+| `reads` | unordered reads |
 | `passive` | verified updates for passive servers |
 | `skipping` | operations that stop every domain |
 | `clocks`, `jobs` | wrong clocks, and periodic jobs |

@@ -405,6 +405,11 @@ class TentativeFeed(Feed):
         """See `Feed`."""
         return super().is_owing or bool(self._running) or self._is_rewinding
 
+    @property
+    def is_final(self) -> bool:
+        """See `Feed`."""
+        return super().is_final and not self.tentative_count and not self._is_rewinding
+
     def may_have_tried(self, sequence: int) -> bool:
         """Return whether the domain was sent this operation, or a later one, to execute since it last booted."""
         return sequence <= self._last_executed
@@ -423,12 +428,13 @@ class TentativeFeed(Feed):
 
     def on_gone(self) -> None:
         """See `Feed`. An operation that has used up the execution limit gets no second attempt."""
-        if self._running and not self.is_streaming:
+        if self._running and not self.is_streaming and not self.reading_count:
             position, has_hung = self._running[0][0], self.silent_ms > self._context.settings.execution_limit_ms
             deaths = self.deaths + 1 if position == self.deadly else 1
             self.deadly, self.deaths = position, DEATHS_MAX if has_hung else deaths
             self._probe_through = max(self._probe_through, self._running[-1][0])
-        elif self._last_executed and not self._owed:  # It may be a late effect, so the domain is not replaced for it.
+        elif self._last_executed and not self._owed and not self.reading_count:
+            # It may be a late effect, so the domain is not replaced for it.
             self.deadly, self.deaths = self._last_executed, 1
         self.answered.clear()
         self._running.clear()

@@ -1,12 +1,20 @@
 """What clients and servers send each other, after both have proved their keys. The tags are 140 to 149."""
 
+from hashlib import sha256
 from typing import Annotated
 
 from msgspec import Meta
 
-from agreement.pbft.membership import Digest, Number, Value
-from agreement.pbft.messages import OPERATIONS_MAX, AnyHandover, Request, Summary
+from agreement.pbft.membership import Digest, Number, ServerNumber, Value
+from agreement.pbft.messages import OPERATIONS_MAX, AnyHandover, Random, Request, Summary
+from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from replica_manager.protocol.requests import Outcome
+
+BATCH_READS_MAX = 64
+OPEN_READS_MAX = 1024
+"""The unanswered reads of one client."""
+READ_BYTES_MAX, READ_REPLY_BYTES_MAX = 8 * 1024, 1024 * 1024
+"""A larger request, or one with a larger reply, is ordered."""
 
 
 class Submit(Value, frozen=True, tag=140):
@@ -68,5 +76,53 @@ class Ordered(Value, frozen=True, tag=144):
     sequence: Number
 
 
-ToServer = Submit | Recall | AnyHandover
-ToClient = Reply | Superseded | AnyHandover
+class ReadOffer(Value, frozen=True, tag=145):
+    """The server answers unordered reads. Release 0.2.0 makes no offer, and is therefore never sent `Reads`."""
+
+    epoch: Number
+    prefixes: Annotated[tuple[bytes, ...], Meta(max_length=READ_PREFIXES_MAX)]
+    """An operation that starts with one of these probably changes nothing. Empty to withdraw the offer."""
+
+
+class Reads(Value, frozen=True, tag=146):
+    """Operations to execute without ordering, and with writes prevented. Only the link authenticates them."""
+
+    random: Random
+    """Names the batch, and yields the seeds."""
+    epoch: Number
+    time_us: Number
+    """The client's clock."""
+    replier: ServerNumber
+    payloads: Annotated[
+        tuple[Annotated[bytes, Meta(max_length=READ_BYTES_MAX)], ...], Meta(min_length=1, max_length=BATCH_READS_MAX)
+    ]
+
+
+class ReadResults(Value, frozen=True, tag=147):
+    """The results of some of the reads in a batch."""
+
+    random: Random
+    sequence: Number
+    time_us: Number
+    """The last operation in the state, and the time that the reads saw. They decide only who is blamed."""
+    results: Annotated[tuple[tuple[Number, bytes | None], ...], Meta(max_length=BATCH_READS_MAX)]
+    """By index: the reply from the replier, and its `vote_of` from the others. None if the read must be ordered."""
+
+
+class ReadsRefused(Value, frozen=True, tag=148):
+    """The server sends no further results for this batch."""
+
+    random: Random
+
+
+class ReadOutvoted(Value, frozen=True, tag=149):
+    """The client claims that `f + 1` servers have contradicted the receiver's reply to a read, on the same state."""
+
+
+def vote_of(reply: bytes | None) -> bytes | None:
+    """Return the digest of the reply to a read, or the reply itself if that is shorter."""
+    return reply if reply is None or len(reply) < 32 else sha256(reply).digest()
+
+
+ToServer = Submit | Recall | Reads | ReadOutvoted | AnyHandover
+ToClient = Reply | Superseded | ReadOffer | ReadResults | ReadsRefused | AnyHandover

@@ -68,4 +68,5 @@ def settings_of(config: Config, *, is_founder: bool) -> Settings:
         recovery_interval_ms=1000 * config.recovery.interval_s,
         recovery_updates=config.recovery.updates,
         dissent_interval_ms=1000 * config.recovery.dissent_interval_s,
+        has_reads=config.service.unordered_reads,
     )

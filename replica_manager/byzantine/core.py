@@ -13,10 +13,10 @@ from agreement.pbft.messages import Checkpoint, Handover, Request
 from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, SlotsSkipped, ViewBegan, VoteForgotten
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
-from exec_wrapper.protocol.wire import Failed, FromWrapper, StatePart, WrapperHello
+from exec_wrapper.protocol.wire import Failed, FromWrapper, ReadDone, StatePart, WrapperHello
 from replica_manager.byzantine.archiving import Archiving
 from replica_manager.byzantine.best_effort import BestEffort, SettledJournal, TentativeFeed
-from replica_manager.byzantine.client_messages import Recall, Result, ToServer
+from replica_manager.byzantine.client_messages import ReadOutvoted, Reads, Recall, Result, Submit, ToServer
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
@@ -38,6 +38,7 @@ from replica_manager.byzantine.messages import (
 )
 from replica_manager.byzantine.output import CoreStatus, DomainStatus, Explanation, Output, PeerStatus
 from replica_manager.byzantine.passive import Passive
+from replica_manager.byzantine.reads import Reading
 from replica_manager.byzantine.recovery import Recovery
 from replica_manager.byzantine.replies import Replies, result_of
 from replica_manager.byzantine.settings import Application, Settings
@@ -115,6 +116,7 @@ class ByzantineCore:
         self._execution.archiving = None if archive is None else Archiving(context, archive)
         self._donor = Donor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
+        self._reading = Reading(context, self._domains)
         self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)
         self._tick_ms = self._heartbeat_ms = self._beacon_ms = now_ms
         self._epoch = context.agreement.epoch
@@ -129,9 +131,18 @@ class ByzantineCore:
     def on_client(self, client: str, message: ToServer, now_ms: int) -> str:
         """Handle a message of a client that has proved its key. Return why it is invalid, or an empty string."""
         self.context.now_ms = now_ms
-        if isinstance(message, Handover):
-            self.replica.receive(_NO_SERVER, message, now_ms)
-            return ""
+        match message:
+            case Reads():
+                self._reading.on_reads(client, message)
+            case ReadOutvoted():
+                self._reading.on_outvoted(client)
+            case Handover():
+                self.replica.receive(_NO_SERVER, message, now_ms)
+            case _:
+                return self._on_request(client, message, now_ms)
+        return ""
+
+    def _on_request(self, client: str, message: Submit | Recall, now_ms: int) -> str:
         request = message.summary if isinstance(message, Recall) else message.request
         if request.client != client:
             return "the request names another client"
@@ -228,6 +239,7 @@ class ByzantineCore:
         if now_ms >= self._beacon_ms:
             self._beacon_ms = now_ms + BEACON_MS
             self._send_beacons()
+            self._reading.repeat_offer()
 
     def _send_beacons(self) -> None:
         context = self.context
@@ -257,7 +269,9 @@ class ByzantineCore:
         feed.silent_ms = 0
         try:
             for frame in frames:
-                if not feed.take(frame) and not self._on_other_frame(feed, frame):
+                if type(frame) is ReadDone:
+                    self._reading.on_done(feed, frame)
+                elif not feed.take(frame) and not self._on_other_frame(feed, frame):
                     return
         except (FeedMisuse, StateOrderError) as misuse:
             self.context.report("domain_misbehaved", domain=domain, reason=str(misuse))
@@ -271,7 +285,7 @@ class ByzantineCore:
             self._domains.on_gone(feed, WRAPPER_ERROR.format(text=frame.text))
         elif isinstance(frame, StatePart):
             self._donor.on_part(feed.domain, frame)
-        elif transfer is None or not transfer.on_frame(frame):
+        elif not self._reading.take_prefixes(feed, frame) and (transfer is None or not transfer.on_frame(frame)):
             raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
         return feed.is_linked
 
@@ -319,7 +333,9 @@ class ByzantineCore:
             feed.pump(context.journal.end.sequence if limit is None else limit, is_lazy=is_lazy)
             if not donor.pump():
                 break
-        if self._execution.speculate(feed, is_paused=is_lazy or limit is not None):
+        self._reading.pump()
+        is_read_next = self._reading.is_waiting and not feed.is_final  # Steady writes would keep the state tentative.
+        if self._execution.speculate(feed, is_paused=is_lazy or limit is not None or is_read_next):
             self._drain()
 
     def _drain(self) -> None:
@@ -485,7 +501,7 @@ class ByzantineCore:
             domains=tuple(listed),
             recovery=self._recovery.status,
             stuck_sequence=feed.deadly if feed.deaths > 1 else None,
-            contradictions=self._outcomes.contradictions,
+            contradictions=self._outcomes.contradictions + self._reading.outvoted_count,
             has_view_begun=agreement.has_begun,
             has_pending=bool(self.replica.pending),
             checkpoint=(0, b"") if stable is None else (stable.slot, stable.digest),
@@ -494,6 +510,8 @@ class ByzantineCore:
             peers=peers,
             wrong_clocks=dict(self._clocks.wrong),
             jobs_wait_for=tuple(self._jobs.holding_back),
+            reads_answered=self._reading.answered_count,
+            reads_declined=self._reading.declined_count,
         )
 
     def _member_state(self) -> Literal["voter", "follower", "joining", "leaving", "removed"]:

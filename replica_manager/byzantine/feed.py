@@ -66,6 +66,9 @@ class Feed:
         """Whether `deadly` is not sent again for now."""
         self.has_hung = False
         """Whether it last stopped because it had used up the execution limit."""
+        self.reading_count = self.stop_count = 0
+        """The unordered reads that it owes, and how often it has stopped."""
+        self.has_read = False
         self._probe_through = self._refresh_through = self._owed_bytes = 0
         self._owed: deque[tuple[int, int, Outcome | None]] = deque()
         """For each unanswered frame: its last sequence number, its size, and its outcome (None for updates)."""
@@ -91,7 +94,12 @@ class Feed:
     @property
     def is_owing(self) -> bool:
         """Whether a frame is unanswered."""
-        return bool(self._owed) or self._syncing is not None or self.is_streaming
+        return bool(self._owed) or self._syncing is not None or self.is_streaming or self.reading_count > 0
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the journal has every effect that a read would see. A domain can be ahead after a power cut."""
+        return self.sent <= self._journal.end.sequence
 
     # -- from the domain -------------------------------------------------------------------------------------------
 
@@ -109,14 +117,15 @@ class Feed:
         """Note that the domain has stopped, and which operation may have caused that.
 
         Answers can be lost with the domain, so the cause may be any unanswered operation. These are sent one at a time
-        after the next boot.
+        after the next boot. None is blamed if an unordered read may be the cause (F4).
         """
-        if self._owed and not self.is_streaming:
+        if self._owed and not self.is_streaming and not self.reading_count:
             position = self.confirmed + 1
             self.deadly, self.deaths = position, self.deaths + 1 if position == self.deadly else 1
             self._probe_through, self.is_held = max(self._probe_through, self.sent), self.deaths >= DEATHS_MAX
             self.has_hung = self.silent_ms > self._context.settings.execution_limit_ms
         self.power, self.is_streaming, self._syncing, self._owed_bytes = Power.GONE, False, None, 0
+        self.reading_count, self.stop_count = 0, self.stop_count + 1
         self._owed.clear()
 
     def take(self, frame: FromWrapper) -> bool:

@@ -22,6 +22,7 @@ from agreement.pbft.messages import (
     ServerSet,
     Signature,
 )
+from replica_manager.byzantine.client_messages import ReadOffer
 from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.state_digest import PARTS_MAX
@@ -171,4 +172,4 @@ def in_version_1(message: object) -> object | None:
     """Return what a server or client of release 0.2.0 is sent instead of a message; None for nothing."""
     if isinstance(message, Handover):
         return message.unsigned
-    return None if isinstance(message, AskVotes | LastVotes | Beacon | Cosigned | Maintenance) else message
+    return None if isinstance(message, AskVotes | LastVotes | Beacon | Cosigned | Maintenance | ReadOffer) else message

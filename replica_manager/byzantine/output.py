@@ -12,7 +12,7 @@ import msgspec
 from agreement.pbft.membership import Membership
 from agreement.storage import Write
 from exec_wrapper.protocol.wire import ToWrapper
-from replica_manager.byzantine.client_messages import ToClient
+from replica_manager.byzantine.client_messages import ReadOffer, ToClient
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
@@ -68,6 +68,8 @@ class Output:
     boots: list[Boot] = field(default_factory=list)
     discards: list[Discard] = field(default_factory=list)
     events: list[NamedEvent] = field(default_factory=list)
+    offer: ReadOffer | None = None
+    """For every client, including those that connect later. It is sent before `replies`."""
 
 
 class DomainStatus(msgspec.Struct, frozen=True):
@@ -141,6 +143,9 @@ class CoreStatus(msgspec.Struct, frozen=True):
     """The servers whose clocks are wrong, each with a sentence that says so."""
     jobs_wait_for: tuple[int, ...]
     """The peers for whose upgrade the periodic jobs wait."""
+    reads_answered: int = 0
+    reads_declined: int = 0
+    """The unordered reads for which it has sent a result since this process started, and the others."""
 
 
 class Explanation(msgspec.Struct, frozen=True):

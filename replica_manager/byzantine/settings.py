@@ -83,3 +83,5 @@ class Settings:
     """What the key directory says about the epochs after the first."""
     accepts_loss: bool = False
     """Whether the operator lets this server vote with a log whose end may be missing."""
+    has_reads: bool = False
+    """Whether the server offers unordered reads, if its domain supports them."""

@@ -10,6 +10,7 @@ Example:
 import asyncio
 import contextlib
 import itertools
+import os
 import random
 import socket
 import ssl
@@ -23,8 +24,8 @@ import msgspec
 
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs, Trust
-from agreement.pbft.membership import Membership, client_name_of
-from agreement.pbft.messages import AnyHandover, Command, Handover, Reconfigure
+from agreement.pbft.membership import OPERATOR, Membership, client_name_of
+from agreement.pbft.messages import RANDOM_BYTES, AnyHandover, Command, Handover, Reconfigure
 from replica_manager.byzantine.client_messages import Ordered, ToClient
 from replica_manager.byzantine.link_proof import (
     LENGTH,
@@ -172,7 +173,12 @@ class VotingClient:
         self._memory = memory and memory / f"handovers-{credentials.first.cell_id.hex()[:16]}"
         self._load_handovers()
         self.core = VotingCore(
-            credentials.name, self._epochs, signatures, settings or VotingSettings(), lambda: time.time_ns() // 1000
+            credentials.name,
+            self._epochs,
+            signatures,
+            settings or VotingSettings(),
+            lambda: time.time_ns() // 1000,
+            None if credentials.name == OPERATOR else lambda: os.urandom(RANDOM_BYTES),
         )
         self._links: dict[int, _Link] = {}
         self._dialers: dict[int, asyncio.Task[None]] = {}
@@ -453,4 +459,5 @@ def settings_of(config: Config, deadline_ms: int = 30_000, open_requests_max: in
         stall_ms=config.timeouts.stall_start_ms,
         pause_ms_max=max(2000, 2 * config.timeouts.stall_start_ms),
         open_requests_max=open_requests_max,
+        read_ms=max(5000, 4 * config.timeouts.stall_start_ms),
     )

@@ -7,9 +7,12 @@ itself is never sent again, however slowly it executes: a small `Recall` asks fo
 A result needs equal digests from `f + 1` servers, and a body with that digest from any server. So do the view and the
 number of a superseded session. A request is never signed again, because only an identical one is executed at most once.
 
+An operation that probably changes nothing is first tried without ordering; see `voting_reads`.
+
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §4.2 and §6.1.
 """
 
+from bisect import insort
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -22,6 +25,9 @@ from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership
 from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigure, Request, Summary
 from replica_manager.byzantine.client_messages import (
     Ordered,
+    ReadOffer,
+    ReadResults,
+    ReadsRefused,
     Recall,
     Reply,
     Result,
@@ -30,6 +36,7 @@ from replica_manager.byzantine.client_messages import (
     ToClient,
     ToServer,
 )
+from replica_manager.client.voting_reads import ReadLimits, VotingReads
 from replica_manager.protocol.requests import Outcome
 
 # -- settings --------------------------------------------------------------------------------------------------
@@ -61,6 +68,10 @@ class VotingSettings:
     """Has no effect: a delivered operation counts as executed only when `f + 1` servers have a result for it."""
     large_bytes: int = 64 * 1024
     """From this size on, a request is repeated later, and seldom to a server that has been sent it."""
+    read_ms: int = 5_000
+    """An unordered read is ordered after this time at the latest, or after half of `deadline_ms`."""
+    survey_ms: int = 1_000
+    """The interval at which a batch of reads goes to all servers, to find the fastest quorum."""
 
 
 # -- the core --------------------------------------------------------------------------------------------------
@@ -149,9 +160,21 @@ class VotingCore:
     """One client of a Byzantine cell. Inputs are method calls; `take_output` returns the work."""
 
     def __init__(
-        self, name: str, epochs: Epochs, signatures: Signatures, settings: VotingSettings, wall_us: Callable[[], int]
+        self,
+        name: str,
+        epochs: Epochs,
+        signatures: Signatures,
+        settings: VotingSettings,
+        wall_us: Callable[[], int],
+        random: Callable[[], bytes] | None = None,
     ) -> None:
-        """Create the client `name`. `wall_us` returns the time in microseconds, from which requests are numbered."""
+        """Create the client `name`. `wall_us` returns the time in microseconds, from which requests are numbered.
+
+        `random` returns 16 unpredictable bytes for unordered reads. Without it, every operation is ordered.
+        """
+        read_ms = min(settings.read_ms, settings.deadline_ms // 2)
+        limits = ReadLimits(settings.stall_ms, read_ms, settings.survey_ms, settings.unverified_bytes_max)
+        self.reads, self._has_reads = VotingReads(self, limits, wall_us, random or bytes), random is not None
         self.name, self.epochs, self._signatures, self._settings = name, epochs, signatures, settings
         self._wall_us = wall_us
         self.connected: set[int] = set()
@@ -191,7 +214,7 @@ class VotingCore:
     def next_timer_ms(self) -> float:
         """When `on_timer` is next due, as of the last `take_output`. `NEVER` if the client is idle."""
         due_ms = [min(one.repeat_ms, one.fetch_ms, one.deadline_ms) for one in self._flights.values()]
-        return min([*due_ms, self._queue[0].deadline_ms if self._queue else NEVER])
+        return min([*due_ms, self.reads.next_timer_ms, self._queue[0].deadline_ms if self._queue else NEVER])
 
     def _vouched(self, claims: Iterable[int]) -> int:
         """Return the highest number that a correct server has reached, given one claim per server."""
@@ -220,10 +243,12 @@ class VotingCore:
             self._output.append(Decided(token, Outcome.UNAVAILABLE, b""))
         else:
             self.open_count, self._open_bytes = self.open_count + 1, self._open_bytes + size
-            self._queue.append(_Operation(token, payloads, command, size, now_ms + settings.deadline_ms))
+            if command is not None or not self.reads.maybe_open(token, payloads[0], now_ms):
+                self._queue.append(_Operation(token, payloads, command, size, now_ms + settings.deadline_ms))
 
     def take_output(self, now_ms: float) -> list[Action]:
         """Return all pending work. Calling this once for many inputs makes the requests larger."""
+        self.reads.flush(now_ms)
         # Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed.
         while self._is_request_due() and self.is_member and len(self.connected) > self.membership.f:
             self._launch(now_ms)
@@ -284,6 +309,25 @@ class VotingCore:
     def _send(self, servers: Iterable[int], message: ToServer) -> None:
         self._output += [Send(server, message) for server in sorted(servers)]
 
+    # -- for `VotingReads` -----------------------------------------------------------------------------------------
+
+    def post(self, server: int, message: ToServer) -> None:
+        """See `voting_reads.Owner`."""
+        self._output.append(Send(server, message))
+
+    def note(self, kind: str, server: int, detail: str) -> None:
+        """See `voting_reads.Owner`."""
+        self._output.append(Noted(kind, server, detail))
+
+    def end_read(self, token: int, payload: bytes, submitted_ms: float, reply: bytes | None) -> None:
+        """See `voting_reads.Owner`. A read that is ordered keeps its deadline."""
+        if reply is None:
+            operation = _Operation(token, (payload,), None, len(payload), submitted_ms + self._settings.deadline_ms)
+            insort(self._queue, operation, key=lambda one: one.deadline_ms)
+        else:
+            self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - len(payload)
+            self._output.append(Decided(token, Outcome.ANSWERED, reply))
+
     # -- links and time --------------------------------------------------------------------------------------------
 
     def on_connected(self, server: int, now_ms: float) -> None:
@@ -299,6 +343,7 @@ class VotingCore:
         if server not in self.connected:
             return
         self.connected.remove(server)
+        self.reads.on_lost(server)
         for flight in self._flights.values():
             if flight.request is not None and server == self.leader and flight.pause_ms == self._settings.stall_ms:
                 flight.repeat_ms = now_ms
@@ -307,6 +352,7 @@ class VotingCore:
 
     def on_timer(self, now_ms: float) -> None:
         """Repeat requests, fetch bodies and enforce deadlines. It may be called at any time."""
+        self.reads.on_timer(now_ms)
         while self._queue and self._queue[0].deadline_ms <= now_ms:
             self._decide(self._queue.popleft(), Outcome.UNAVAILABLE)
         for flight in list(self._flights.values()):
@@ -373,6 +419,9 @@ class VotingCore:
             self._on_handover(server, message, now_ms)
         elif server not in self.connected:
             return
+        elif isinstance(message, ReadOffer | ReadResults | ReadsRefused):
+            if self._has_reads:
+                self.reads.receive(server, message, now_ms)
         elif isinstance(message, Reply):
             self._views[server] = message.view
             if (flight := self._flights.get(message.request)) is not None:
@@ -463,6 +512,7 @@ class VotingCore:
             return
         self._output.append(handover)
         self._views.clear()
+        self.reads.on_epoch()
         # A new key begins with empty sessions, so a request that was signed again could be executed a second time.
         if self.membership.client_keys.get(self.name) != own_key:
             self._numbers = [0] * SESSIONS_PER_CLIENT  # The thief of the former key may have used every number.

@@ -26,7 +26,7 @@ WEIGHTS: KeyPath = ("byzantine", "weights")
 PROXY: KeyPath = ("byzantine", "proxy_address")
 UNUSED_KEYS: Mapping[str, str] = {
     "cell": "speak_at_most max_protocol_version extra_active repair passive_mode",
-    "service": "record unordered_reads",
+    "service": "record",
     "drills": "enabled probe_path",
     "updates": "buffer_entries_max buffer_disk_bytes_max applied_timeout_ms backlog_bytes_max",
     "recovery": "resilient_every proving_votes",

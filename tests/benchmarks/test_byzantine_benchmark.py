@@ -48,7 +48,9 @@ def test_a_weighted_quorum_does_not_wait_for_the_distant_servers() -> None:
 @pytest.mark.timeout(300)
 def test_rebft_sends_a_request_to_two_of_its_three_backups(tmp_path: Path) -> None:
     settings, shape = ByzantineSettings(tmp_path, (), rounds=1), loads.SIZES[0]
-    found = loads.compare(settings, {"rebft": loads.key_value_cell("rebft")}, [shape], KeyValueService(), ignore)
+    found = loads.compare(
+        settings, {"rebft": loads.key_value_cell("rebft")}, [shape], KeyValueService(), ignore, orders_reads=True
+    )
     (sent,) = found.values(shape, "rebft", loads.PEER_BYTES)
     assert 2 * 4096 < sent < 3 * 4096
     (sample,), notes = found.result([])[1:]
@@ -65,7 +67,7 @@ def test_a_run_of_all_parts_reports_every_goal(tmp_path: Path) -> None:
     done = CliRunner().invoke(spare, ["bench", "byzantine", "--directory", str(tmp_path), "--rounds", "1"])
     assert done.exit_code == 0, done.output
     report = json.loads((tmp_path / "report.json").read_text())
-    assert tuple(report["samples"]) == PARTS
+    assert set(report["samples"]) == set(PARTS) - {"reads"}
     assert all(one["rounds"] == 1 or "no refresh occurred" in one["note"] for one in report["figures"])
     assert len({one["figure"] for one in report["figures"] if one["goal"]}) == 7
     assert not list((tmp_path / "cells").iterdir())

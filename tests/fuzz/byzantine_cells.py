@@ -23,7 +23,16 @@ from agreement.pbft.messages import (
     ViewChange,
     Vote,
 )
-from replica_manager.byzantine.client_messages import Recall, Submit, Superseded
+from replica_manager.byzantine.client_messages import (
+    ReadOffer,
+    ReadOutvoted,
+    ReadResults,
+    Reads,
+    ReadsRefused,
+    Recall,
+    Submit,
+    Superseded,
+)
 from replica_manager.byzantine.messages import Cosigned, StateFetched, StateWanted, Stuck, Update
 from replica_manager.byzantine.passive import body_digest
 from replica_manager.byzantine.settings import Application
@@ -169,7 +178,8 @@ def client_traffic(cell: Cell) -> list[Any]:
     """Return what the client alice could have sent to a cell."""
     batches = [message.batch for _, _, message in cell.sent if isinstance(message, PrePrepare)]
     requests = [request for batch in batches for request in batch.requests if request.client == "alice"]
-    return [*map(Submit, requests), *(Recall(one.summary, (0, 1)) for one in requests), *_handovers(cell)]
+    reads = [Reads(bytes(16), 1, cell.wall_us(), 0, (b"get a", b"get b")), ReadOutvoted()]
+    return [*reads, *map(Submit, requests), *(Recall(one.summary, (0, 1)) for one in requests), *_handovers(cell)]
 
 
 def _handovers(cell: Cell) -> list[Any]:
@@ -192,7 +202,9 @@ class WaitingClient:
     def __init__(self) -> None:
         cell, signatures = strict_cell(), Signatures(FakeSigner(key_of("bob")))
         settings, self._now_ms = VotingSettings(), 0
-        self._core = VotingCore("bob", Epochs(cell.first, signatures), signatures, settings, cell.wall_us)
+        self._core = VotingCore(
+            "bob", Epochs(cell.first, signatures), signatures, settings, cell.wall_us, lambda: bytes(16)
+        )
         for server in range(4):
             self._core.on_connected(server, 0)
         for token, operation in enumerate((b"set b 1", b"get b")):
@@ -203,6 +215,12 @@ class WaitingClient:
         cell.run(10 * TICK_MS)
         replies = [reply for _, client, reply in cell.replies if client == "bob"]
         self.traffic = [*replies, Superseded(send.message.request.digest, 2**61), *_handovers(cell)]
+        offer = ReadOffer(0, (b"get ",))
+        for server in range(4):
+            self._core.receive(server, offer, 0)
+        self._core.submit(2, b"get c", 0)
+        self._core.take_output(0)
+        self.traffic += [offer, ReadResults(bytes(16), 1, 1, ((0, b"value"), (1, None))), ReadsRefused(bytes(16))]
 
     def run(self, duration_ms: int) -> None:
         self._now_ms += duration_ms

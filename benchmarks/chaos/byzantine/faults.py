@@ -79,6 +79,13 @@ def _wrong_replies(scene: Scene) -> Iterator[Evidence]:
     return scene.lying("wrong-replies", "forged replies sent", lambda: {"reports by the proxy": scene.told(text)})
 
 
+def _wrong_reads(scene: Scene) -> Iterator[Evidence]:
+    def effect() -> dict[str, int]:
+        return {"alarms after a client's report": len(scene.events("read_outvoted"))}
+
+    return scene.lying("wrong-reads", "forged replies to unordered reads sent", effect)
+
+
 def _wrong_updates(scene: Scene) -> Iterator[Evidence]:
     def effect() -> dict[str, int]:
         receivers = scene.passive or scene.others
@@ -158,6 +165,7 @@ class Fault(NamedTuple):
 POWER_CUT = "power-cut"
 FAULTS: Mapping[str, Fault] = {
     "wrong-replies": Fault(_wrong_replies, is_on_leader=True, is_lie=True),
+    "wrong-reads": Fault(_wrong_reads, is_lie=True),
     "wrong-updates": Fault(_wrong_updates, is_lie=True),
     "wrong-state-parts": Fault(_wrong_state_parts, is_lie=True),
     "flood": Fault(_flood, is_lie=True),

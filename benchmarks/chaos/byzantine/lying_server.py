@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from agreement.pbft.messages import Checkpoint, Fetch, Forward, Kind, Prepare, PrePrepare
 from agreement.pbft.state import Delivery
 from exec_wrapper.examples.key_value_commands import OK, encode_field
-from replica_manager.byzantine.client_messages import Reply, Result, ToClient, ToServer
+from replica_manager.byzantine.client_messages import ReadResults, Reply, Result, ToClient, ToServer
 from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.messages import Body, FetchState, PeerMessage, StateFetched, StateOffer, Update
 from replica_manager.byzantine.output import Output
@@ -122,6 +122,8 @@ class LyingCore(ByzantineCore):
         return told
 
     def _to_client(self, message: ToClient) -> ToClient:
+        if self._order == "wrong-reads" and isinstance(message, ReadResults):
+            return replace(message, results=tuple((index, FORGED_REPLY) for index, _ in message.results))
         if self._order != "wrong-replies" or not isinstance(message, Reply) or not message.results:
             return message
         forged = Result(Outcome.ANSWERED, sha256(FORGED_REPLY).digest(), FORGED_REPLY)

@@ -24,6 +24,7 @@ from benchmarks.linearizability.model import KeyValueModel
 from benchmarks.linearizability.recorded import read_history
 from exec_wrapper.examples.key_value_commands import SCAN_ENTRIES_MAX, decode_reply, encode_echo, encode_scan
 from replica_manager.admin.operations import take_checkpoint
+from replica_manager.byzantine.client_messages import READ_BYTES_MAX
 from replica_manager.client.voting_client import VotingClient
 from replica_manager.config.schema import Config
 from replica_manager.lab.cell import NotInTime, ignore, wait_until
@@ -83,7 +84,8 @@ class _Bystander:
     async def _work(self, phases: Phases) -> None:
         async with VotingClient.of(self._config, BYSTANDER) as self._client:
             while not phases.stopping.is_set():
-                outcome, reply = await self._client.request(encode_echo(sent := b"%d" % time.monotonic_ns()))
+                sent = (b"%d" % time.monotonic_ns()).ljust(READ_BYTES_MAX)  # too large for an unordered read
+                outcome, reply = await self._client.request(encode_echo(sent))
                 if outcome is Outcome.ANSWERED and decode_reply(reply).fields != [sent]:
                     raise LoadFailed(f"the second client got the wrong reply {reply!r}")
                 await asyncio.sleep(4 * PAUSE_S)
@@ -173,6 +175,8 @@ class _Run:
         accused |= {str(event["name"]) for event in scene.events("link_shut_out")}
         step.wrongly_accused = sorted(accused - {step.target} if fault.is_lie else accused)
         step.wrongly_accused += sorted({str(event["domain"]) for event in scene.events("results_contradicted")})
+        outvoted = {str(event["domain"]).partition(".")[0] for event in scene.events("read_outvoted")}
+        step.wrongly_accused += sorted(outvoted - {step.target} if fault.is_lie else outvoted)
 
     def _statuses(self) -> list[dict[str, Any]]:
         """Return the servers' reports if all of them serve and none replaces its domain, and otherwise nothing."""

@@ -68,6 +68,8 @@ class ProxyMonitor:
         self.access_log, self.listening, self._certificate_status = access_log, listening, certificate_status
         self.drain_s, self.last_request_s = drain_s, 0.0
         self.link_expires: datetime.datetime | None = None
+        self.read_counts: Callable[[], dict[str, int]] = dict
+        """Returns the unordered reads by outcome. Only a voting proxy has any."""
         self.registry = own = CollectorRegistry()
         self._requests = Counter(
             "spare_proxy_requests", "Finished HTTP requests, by status and outcome.", ("code", "outcome"), registry=own
@@ -140,6 +142,11 @@ class ProxyMonitor:
         yield GaugeMetricFamily("spare_proxy_servers_connected", "Servers with a link.", state.servers_connected)
         yield GaugeMetricFamily("spare_proxy_connections", "Open connections of HTTP clients.", state.connections)
         yield GaugeMetricFamily("spare_proxy_open_requests", "Requests that wait for the cell.", state.open_requests)
+        text = "With pbft or rebft: attempted unordered reads, by whether they had to be ordered."
+        reads = CounterMetricFamily("spare_proxy_reads", text, labels=("outcome",))
+        for outcome, count in self.read_counts().items():
+            reads.add_metric((outcome,), count)
+        yield reads
         if self.access_log is not None:
             dropped = self.access_log.writer.dropped_count
             yield CounterMetricFamily("spare_proxy_access_log_dropped", "Lines that could not be written.", dropped)

@@ -70,6 +70,9 @@ class VotingProxy(ProxyFront):
             config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys, self._on_ordered
         )
         self.port = VotingPort(self._client.submit, self._loop.call_soon, self._door.spool_bytes_max)
+        if settings.monitor is not None:
+            reads = self._client.core.reads
+            settings.monitor.read_counts = lambda: {"answered": reads.answered_count, "ordered": reads.ordered_count}
 
     async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:
         """Serve on bound sockets until a signal arrives, then finish the pending requests and return."""

@@ -47,6 +47,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("request_held", "request_held"),
     AlarmRule("request_disputed", "request_disputed"),
     AlarmRule("request_disputed", "results_contradicted"),
+    AlarmRule("request_disputed", "read_outvoted"),
     AlarmRule("vote_exceeded", "results_diverged"),
     AlarmRule("request_skipped", "request_skipped"),
     AlarmRule("request_skipped", "read_skipped"),

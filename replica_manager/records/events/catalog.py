@@ -142,6 +142,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("server_misbehaved", "A server sent what no correct server sends.", "server reason"),
         Entry("server_equivocated", "A server signed two conflicting votes.", "server votes"),
         Entry("results_contradicted results_diverged", "`f+1` servers contradict this one, or no `f+1` agree.", "slot"),
+        Entry("read_outvoted", "A client reports that `f+1` servers contradict a reply to a read.", "domain client"),
         Entry("slots_skipped", "No server supplies the slots that this one lacks; it needs a state transfer."),
         Entry(
             "replacement_began replacement_retried replacement_failed domain_replaced",

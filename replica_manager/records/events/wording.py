@@ -158,6 +158,7 @@ SENTENCES: Mapping[str, str] = {
     "passive_set_changed": "passive servers from slot {slot} on: {passive}",
     "server_misbehaved": "server {server} misbehaved: {reason}",
     "server_equivocated": "server {server} has signed conflicting votes on slot {slot}",
+    "read_outvoted": "the client {client} reports that other servers contradict the reply of {domain} to a read",
     "results_contradicted": "the results of {domain} for slot {slot} differ from those of the servers {servers}",
     "results_diverged": "too few servers agree on the results for slot {slot}",
     "slots_skipped": "no server supplies the slots {first} to {last}, so this server needs a state transfer",

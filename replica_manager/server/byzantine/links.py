@@ -16,7 +16,7 @@ from agreement.identifiers import MemberId
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
-from replica_manager.byzantine.client_messages import Ordered, Reply, ToClient, ToServer
+from replica_manager.byzantine.client_messages import Ordered, ReadOffer, Reply, ToClient, ToServer
 from replica_manager.byzantine.link_proof import (
     UNPROVEN_FRAME_BYTES_MAX,
     VERSION_2,
@@ -207,6 +207,7 @@ class Links:
         """The last message, since a broadcast is a series of equal sends."""
         self._pauses: dict[str, tuple[float, float]] = {}
         """The end and the length of the last pause, by proven name or else by the identity in the certificate."""
+        self._offer = ReadOffer(0, ())
         self.counters, self.client_counters = PeerCounters(), PeerCounters()
 
     def is_up(self, server: int) -> bool:
@@ -251,6 +252,12 @@ class Links:
         if is_wanted and isinstance(message, Reply) and message.results and (sequence := sequence_of(message.request)):
             self.send(client, Ordered(message.request, sequence))
         self.reply(client, message)
+
+    def offer_reads(self, offer: ReadOffer) -> None:
+        """Send an offer to all clients, and keep it for those that connect later."""
+        self._offer = offer
+        for client in self.clients:
+            self.send(client, offer)
 
     def _post(self, link: Link, message: object) -> None:
         if not link.session.reads_version_2 and (message := in_version_1(message)) is None:
@@ -395,6 +402,8 @@ class Links:
             link.frame_bytes_max = request_bytes_max if link.is_of_client else FRAME_BYTES_MAX
             self._counters(link).link_count += 1
             self._record("peer_up", member=link.name)
+            if link.is_of_client and self._offer.prefixes:
+                self._post(link, self._offer)
 
     def _take_name(self, link: Link) -> None:
         if link.name:

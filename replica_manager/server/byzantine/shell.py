@@ -9,7 +9,7 @@ from agreement.identifiers import MemberId
 from agreement.pbft.membership import Membership, client_name_of
 from agreement.pbft.messages import AskVotes, Handover, LastVotes
 from exec_wrapper.protocol.wire import FromWrapper, WrapperHello
-from replica_manager.byzantine.client_messages import ToServer
+from replica_manager.byzantine.client_messages import Reads, ReadsRefused, ToServer
 from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.domains import ends_import
 from replica_manager.byzantine.messages import PeerMessage
@@ -141,7 +141,9 @@ class ByzantineServer:
     def on_client_message(self, client: str, message: ToServer) -> None:
         """See `LinkHandler`."""
         if self.pause.is_paused:
-            return  # the client repeats its message
+            if isinstance(message, Reads):
+                self.links.send(client, ReadsRefused(message.random))
+            return  # the client repeats any other message
         if objection := self.core.on_client(client, message, monotonic_ms()):
             self.links.shut_out(client, objection)
 
@@ -222,6 +224,8 @@ class ByzantineServer:
                 self.core.receive(server, LastVotes(message.epoch), monotonic_ms())
         for server in output.offenders:
             links.shut_out(client_name_of(server), "it sent a message that no correct server sends")
+        if output.offer is not None:
+            links.offer_reads(output.offer)
         if output.replies and not self._has_answered:
             mark_served(CellPaths.of(self.config).state_dir)
             self._has_answered = True

@@ -105,6 +105,7 @@ class Server:
         self._unwritten += [output] if output.token is not None else []
         for receiver, message in output.sends:
             cell.send(self.id, receiver, message)
+        cell.replies += [] if output.offer is None else [(self.id, "alice", output.offer)]
         cell.replies += [(self.id, client, message) for client, message in output.replies]
         for name, frame in output.frames:
             self._feed(name, frame)

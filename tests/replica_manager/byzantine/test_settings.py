@@ -35,7 +35,9 @@ def membership_for(config):
 
 def test_a_core_that_is_given_no_settings_has_the_defaults_of_the_configuration():
     configured = settings_of(config_of(), is_founder=True)
-    assert dataclasses.replace(configured, recovery_interval_ms=0) == Settings(configured.agreement, is_founder=True)
+    assert dataclasses.replace(configured, recovery_interval_ms=0) == Settings(
+        configured.agreement, is_founder=True, has_reads=True
+    )
     assert Application.of(membership_for(config_of())) == Application.of(membership_of()) == Application()
 
 

@@ -15,14 +15,18 @@ from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.donor import Donor
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.passive import Passive
+from replica_manager.byzantine.reads import Reading
 from replica_manager.byzantine.recovery import Recovery, Transfer
 from replica_manager.byzantine.skipping import Skipping
 from replica_manager.client.voting_core import VotingCore
+from replica_manager.client.voting_reads import VotingReads
 from replica_manager.core.transfer.filling import Filling
 from tests.agreement.pbft import removed_rules
 from tests.agreement.pbft.removed_rules import Removal, edit, together
+from tests.simulation.byzantine.reads import ReadWatch
 from tests.simulation.byzantine.situations import CALM_AND_BUSY, RARE
 
+_NO_FLOOR = edit(Replica.floor_slot, "if slot.prepared is not None", "if False")
 REMOVALS: dict[str, Removal] = {
     **removed_rules.REMOVALS,
     "unchecked_update": edit(Passive._adopt, " and self._is_verified(update)", ""),
@@ -70,6 +74,14 @@ REMOVALS: dict[str, Removal] = {
     "import_mark_removed_early": edit(
         domains.ends_import, "not msgspec.msgpack.decode(one, type=Disks).is_clean", "one"
     ),
+    "read_before_decision": _NO_FLOOR,
+    "stale_read": together(_NO_FLOOR, edit(ReadWatch._check, "require(is_recent,", "require(True,")),
+    "read_before_execution": edit(Reading._is_due, "feed.confirmed >= floor and ", ""),
+    "read_without_quorum": edit(VotingReads._choose_quorum, "is_quorum", "is_weak_certificate"),
+    "tentative_read": edit(Reading._is_due, " or not feed.is_final", ""),
+    "read_before_log": edit(Reading._answer, " and batch.slot <= logged_slot", ""),
+    "read_in_ended_epoch": edit(Replica.can_vouch, "is_current and ", ""),
+    "write_taken_for_lie": edit(VotingReads._judge, "is_comparable and ", ""),
 }
 
 
@@ -89,6 +101,8 @@ _FRAGILE = {"faults": ("fragile operation",) * 2, "faults_ms": 2000}
 _TIMED = {"has_small_buffers": False, "bytes_per_ms": 0}
 _LONG = {"faults_ms": 4000, "think_ms": 50, "loss": 0}
 _DISSENT = _FOUR | {"is_best_effort": True, "adversary": "", "faults": ()}
+_READS = {"read_think_ms": 10, "faults": (), "faults_ms": 2000, "bytes_per_ms": 0, "think_ms": 50}
+_STALE = _LIAR | _READS | {"attacks": ("late commits",), "latency_ms": 3, "is_rebft": False, "loss": 0, "spike": 0}
 _STATE = "the state is the fold"
 
 CANARIES = {
@@ -152,4 +166,12 @@ CANARIES = {
     "import_mark_removed_early": Canary(
         "an imported state is never replaced", _FOUR | {"faults": ("power cut",) * 3, "faults_ms": 200, "sync_ms": 30}
     ),
+    "read_before_decision": Canary("a read follows", _FOUR | _READS),
+    "stale_read": Canary("linearizability", _STALE),
+    "read_before_execution": Canary("a read follows", _FOUR | _READS | {"faults": ("snapshot", "domain death") * 3}),
+    "read_without_quorum": Canary("linearizability", _STALE | {"attacks": ("omission",), "loss": 0.02}),
+    "tentative_read": Canary("no read sees a tentative state", _DISSENT | _READS),
+    "read_before_log": Canary("a read shows only what is in the log", _FOUR | _READS | {"sync_ms": 30}),
+    "read_in_ended_epoch": Canary("no read in an epoch", _FOUR | _READS | {"faults": ("reconfiguration",) * 3}),
+    "write_taken_for_lie": Canary("no correct server is blamed", _FOUR | _READS | {"latency_ms": 30}),
 }

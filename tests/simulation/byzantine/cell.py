@@ -17,6 +17,7 @@ from tests.simulation.byzantine.conduct import Conduct
 from tests.simulation.byzantine.fragile import Fragile
 from tests.simulation.byzantine.options import CLIENTS, Options
 from tests.simulation.byzantine.order import Order
+from tests.simulation.byzantine.reads import ReadWatch
 from tests.simulation.byzantine.server import SimulatedServer
 from tests.simulation.byzantine.settled_order import SettledOrder
 from tests.simulation.cell.network import Network, NetworkFaults
@@ -45,6 +46,7 @@ class Cell:
         """Who has begun to replace an outvoted domain, with the epoch, its wall clock and its timer."""
         self.order = (SettledOrder if options.is_best_effort else Order)(self.first)
         self.votes, self.fragile, self.bandwidth = checkers.Votes(self), Fragile(self), Bandwidth(self)
+        self.reads = ReadWatch(self)
         self.situations: Counter[str] = Counter()
         self.faulty_keys: set[bytes] = set()
         """The keys that the adversary holds."""
@@ -104,6 +106,8 @@ class Cell:
         if self.trace is not None:
             for message in messages:
                 self.log(f"{sender.address} -> {address} {situations.describe(message)}")
+        if "late commits" in self.options.attacks:
+            messages = self.reads.delay_commits(sender, address, messages)
         if messages and self.options.bytes_per_ms:
             self.bandwidth.send(sender, address, messages)
         elif messages:
@@ -127,6 +131,7 @@ class Cell:
         self.order.observe(server.address, server.context.history)
         if server.is_correct:
             server.conduct.observe(output)
+            self.reads.observe(server, output)
             if not self.options.is_best_effort:
                 self.fragile.observe(server, output)
         if self.options.is_best_effort and not server.context.peers:  # It has nobody to send its vote to.

@@ -19,6 +19,7 @@ from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.byzantine.clients import Call
 from tests.simulation.byzantine.options import CHECKPOINT_SLOTS_MAX
+from tests.simulation.byzantine.reads import as_read
 from tests.simulation.byzantine.server import SimulatedServer
 from tests.simulation.cell.registers import RegisterModel
 from tests.simulation.cell.rules import require
@@ -121,6 +122,10 @@ def check_calls(cell: "Cell", calls: list[Call]) -> None:
     effects, history = cell.order.effects, []
     for call in calls:
         effect = effects.get(call.payload)
+        if cell.reads.is_unordered(call):
+            cell.note("unordered read")
+            history.append(as_read(call))
+            continue
         if call.outcome is Outcome.REPLY_LOST:
             is_right = effect is not None and effect.outcome in (Outcome.ANSWERED, Outcome.DISPUTED)
         elif call.outcome is Outcome.UNAVAILABLE:

@@ -52,8 +52,17 @@ class SimulatedClient:
             last_chance_ms=1000,
             ms_per_mib=2 * ELECTION_MS * 2**20 // cell.options.timely_bytes,
             large_bytes=cell.options.timely_bytes // SMALL_FRACTION,
+            read_ms=400,
+            survey_ms=100,
         )
-        self.core = VotingCore(name, Epochs(cell.first, signatures), signatures, settings, self._wall_us)
+        self.core = VotingCore(
+            name,
+            Epochs(cell.first, signatures),
+            signatures,
+            settings,
+            self._wall_us,
+            lambda: cell.world.random.randbytes(16),
+        )
         self.calls: list[Call] = []
         self._timer_ms = float("inf")
         cell.network.join(name, self._receive)
@@ -88,6 +97,9 @@ class SimulatedClient:
             core.on_lost(server, now_ms)
         for server in sorted(proven - core.connected):
             core.on_connected(server, now_ms)
+        for server in near:
+            if server.offer is not None:
+                cell.send(server, self.address, [server.offer])
         self._pass()
 
     def _receive(self, address: str, messages: list[Any]) -> None:
@@ -102,12 +114,16 @@ class SimulatedClient:
         for action in self.core.take_output(world.now_ms):
             match action:
                 case Send(server, message):
+                    cell.reads.on_sent(message)
                     for address in cell.addresses_of(server):
                         cell.send(self, address, [message])
                 case Decided(token, outcome, reply):
                     self._decide(self.calls[token], outcome, reply)
                 case Noted(kind, server, detail) if kind != "silent":
-                    require(server in cell.suspects, "no correct server is blamed", f"s{server}: {detail}")
+                    is_by_chance = cell.options.is_best_effort and "a read" in detail
+                    require(
+                        server in cell.suspects or is_by_chance, "no correct server is blamed", f"s{server}: {detail}"
+                    )
                     cell.note("outvoted reply")
                 case Handover():
                     cell.on_links_changed()

@@ -54,6 +54,8 @@ class Conduct:
         for kind, data in output.events:
             if kind == "request_disputed":
                 self.outvoted.update(data["dissenters"])
+            elif kind == "read_outvoted":
+                self.outvoted.add(data["domain"])
             elif kind == "replacement_began" and data["reason"] == OUTVOTED:
                 self._on_dissenter_replaced(data["domain"])
             self._is_replaying = kind == "domain_replaced" or (self._is_replaying and kind not in _ENDS_REPLAY)

@@ -4,10 +4,21 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from exec_wrapper.protocol.wire import ApplyUpdates, Execute, FromWrapper, SetPart, SyncBefore, TakeState, ToWrapper
+from exec_wrapper.protocol.wire import (
+    ApplyUpdates,
+    Execute,
+    FromWrapper,
+    Read,
+    SetPart,
+    SyncBefore,
+    TakeState,
+    ToWrapper,
+)
 from replica_manager.byzantine.output import Boot, Output
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
+from tests.simulation.byzantine.order import LETHAL
+from tests.simulation.byzantine.reads import LANES, PREFIXES
 from tests.simulation.byzantine.situations import describe
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
@@ -93,6 +104,7 @@ class Domains:
         else:
             service = FakeDomain(name, ROWS_PER_PART, self.disks[name])
         service.is_blocking = options.is_blocking
+        service.lanes, service.read_prefixes = LANES, PREFIXES
         self.running[name] = domain = Running(service)
 
         def link() -> None:
@@ -134,6 +146,8 @@ class Domains:
             return
         answers: list[FromWrapper] = []
         while domain.frames:
+            if len(domain.frames) >= LANES and all(isinstance(domain.frames[lane], Read) for lane in range(LANES)):
+                domain.frames.insert(self._draw.randrange(LANES), domain.frames.popleft())
             if (said := self._handle(name, domain, domain.frames.popleft())) is None:
                 self.kill(name, "the service crashed")  # the answers before it are lost
                 return
@@ -151,6 +165,10 @@ class Domains:
             self._cell.log(f"{name} gets {describe(frame)}")
         if isinstance(frame, Execute) and self._cell.fragile.kills(self._server.address, frame.payload):
             return None
+        if isinstance(frame, Read) and frame.payload.startswith(LETHAL):
+            return None
+        if isinstance(frame, Read) and self._server.is_correct:
+            require(frame.sequence == domain.service.cursor, "no read sees a tentative state", f"{name}: {frame}")
         answers = domain.service.receive(frame)
         domain.has_loaded |= isinstance(frame, SetPart) and frame.is_last
         if self._server.is_correct:
@@ -174,6 +192,6 @@ class Domains:
         elif isinstance(frame, SyncBefore):
             order.check_state(name, service.disk.cursor, service.disk.rows)
             return
-        elif not (isinstance(frame, ApplyUpdates | TakeState) or (isinstance(frame, Execute) and is_strict)):
+        elif not (isinstance(frame, ApplyUpdates | TakeState | Read) or (isinstance(frame, Execute) and is_strict)):
             return
         order.check_state(name, service.cursor, service.rows)

@@ -17,7 +17,7 @@ from tests.simulation.byzantine.operator import Operator, is_live
 from tests.simulation.byzantine.options import CLIENTS, SKEW_MS
 from tests.simulation.byzantine.order import LETHAL
 from tests.simulation.byzantine.server import SimulatedServer
-from tests.simulation.cell.misbehaviour import KINDS
+from tests.simulation.cell.misbehaviour import KINDS, READ_KINDS
 from tests.simulation.cell.network import NetworkFaults
 from tests.simulation.fake_storage import FakeStableStorage
 
@@ -127,7 +127,9 @@ class Faults:
 
     def _lie(self, server: SimulatedServer) -> None:
         for domain in server.domains.running.values():
-            domain.lie = self._draw.choice(LIES)(self._draw)
+            domain.lie = self._draw.choice(LIES + READ_KINDS * 3 if self._cell.options.read_think_ms else LIES)(
+                self._draw
+            )
             if self._draw.random() < 0.5:
                 domain.service.rows[b"a"] = b"corrupt"
 

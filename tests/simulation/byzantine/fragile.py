@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from replica_manager.byzantine.client_messages import Reply
+from replica_manager.byzantine.client_messages import ReadResults, Reply
 from replica_manager.byzantine.output import Output
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.byzantine.order import LETHAL
@@ -41,6 +41,8 @@ class Fragile:
             self._skipped.add(sequence)
             order.skip(sequence)
         for _, reply in output.replies:
+            if isinstance(reply, ReadResults):
+                self._answered = max(self._answered, reply.sequence)
             if isinstance(reply, Reply) and (first := order.first_sequences.get(reply.request)):
                 for sequence, result in enumerate(reply.results, first + reply.first):
                     if result.outcome is Outcome.ANSWERED:

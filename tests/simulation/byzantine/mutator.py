@@ -35,7 +35,16 @@ from agreement.pbft.messages import (
     ViewChange,
     Vote,
 )
-from replica_manager.byzantine.client_messages import Recall, Reply, Result, Submit, Superseded
+from replica_manager.byzantine.client_messages import (
+    ReadOutvoted,
+    ReadResults,
+    Reads,
+    Recall,
+    Reply,
+    Result,
+    Submit,
+    Superseded,
+)
 from replica_manager.byzantine.messages import (
     Body,
     FetchState,
@@ -113,7 +122,7 @@ class Mutator:
         """Return whether the server gets a message. A censor ignores one client."""
         if isinstance(message, Submit | Forward) and message.request.client == CLIENTS[0]:
             return not self._does("censorship")
-        if not isinstance(message, Submit | Recall | Status):
+        if not isinstance(message, Submit | Recall | Reads | ReadOutvoted | Status):
             self._heard.append(message)
         return True
 
@@ -307,6 +316,8 @@ class Mutator:
         return [replace(message, data=self._draw.choice((WRONG_PART, WRONG_PART, WRONG_PART, None)))]
 
     def _reply(self, reply: Any) -> Any:
+        if isinstance(reply, ReadResults):
+            return replace(reply, results=tuple((index + reply.random[0] % 2, b"lie") for index, _ in reply.results))
         if not isinstance(reply, Reply):
             return reply
         lie = sha256(b"lie").digest()

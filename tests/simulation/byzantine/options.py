@@ -123,6 +123,8 @@ class Options:
     """Whether every server's turn to replace an outvoted domain comes within the run."""
     has_planned_stops: bool = False
     """Whether servers stop as planned, and the faulty ones keep announcing that they will."""
+    read_think_ms: int = 0
+    """The mean pause between two further reads; 0 if the service has no unordered reads."""
 
     @property
     def timely_bytes(self) -> int:
@@ -169,6 +171,7 @@ class Options:
             state_ms=STATE_MS,
             recovery_interval_ms=self.recovery_interval_ms,
             dissent_interval_ms=self.dissent_interval_ms,
+            has_reads=self.read_think_ms > 0,
         )
 
 
@@ -214,4 +217,7 @@ def draw_options(seed: int, **steered: Any) -> Options:
         faults = tuple(one for one in options.faults if one not in ("wipe", "reconfiguration"))
         options = replace(options, adversary="", faults=faults, faults_ms=4000 if "intruder" in faults else 2000)
     options = replace(options, has_planned_stops=random.Random(f"planned stops {seed}").random() < 0.2)
+    options = replace(options, read_think_ms=random.Random(f"reads {seed}").choice((0, 0, 20, 60)))
+    if steered.get("read_think_ms", options.read_think_ms) and seed % 2:
+        options = replace(options, attacks=(*options.attacks, "late commits"))
     return replace(options, **steered)

@@ -59,6 +59,7 @@ class Order:
         self._skipped: set[int] = set()
         self._positions = [(b"", 0)]
         """The hash chain and the last sequence number after each slot."""
+        self._result_counts = [0]
         self._numbers: dict[tuple[bytes, int], int] = {}
         self._payloads: set[bytes] = set()
 
@@ -89,6 +90,7 @@ class Order:
                 self.memberships += [] if membership.objection_to(successor) else [successor]
         self._positions.append((sha256(self._positions[-1][0] + batch.digest).digest(), len(self.operations)))
         self._settle(batch)
+        self._result_counts.append(len(self.states) - 1)
 
     def _number(self, batch: Batch, request: Request) -> None:
         self.first_sequences[request.digest] = len(self.operations) + 1
@@ -98,6 +100,10 @@ class Order:
             time_us = max(batch.time_us, self.operations[-1].time_us + 1 if self.operations else 1)
             seed = sha256(batch.digest + (len(self.operations) + 1).to_bytes(8)).digest()
             self.operations.append(Ordered(time_us, seed, payload))
+
+    def results_through(self, slot: int) -> int:
+        """Return how many operations have a result once this slot is executed."""
+        return self._result_counts[slot]
 
     def skip(self, sequence: int) -> None:
         """Take an operation's effect out of the order. `fragile` judges whether that is allowed."""

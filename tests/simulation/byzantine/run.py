@@ -52,6 +52,8 @@ class Run:
         for server in cell.servers.values():
             server.start()
         self._load()
+        if self._options.read_think_ms:
+            self._read()
         world.run_until(self._options.faults_ms * 1000, lambda: False)
         cell.log("the faults end")
         self._faults.end()
@@ -78,6 +80,14 @@ class Run:
             if (client := draw.choice(self._clients)).core.open_count < OPEN_CALLS_MAX:
                 client.submit(*[self._operation() for _ in range(draw.choice((1, 1, 1, 3)))])
             self._world.after(int(draw.expovariate(1 / options.think_ms) * 1000), self._load)
+
+    def _read(self) -> None:
+        draw, options = self._world.random, self._options
+        if self._world.now_ms < options.faults_ms:
+            if (client := draw.choice(self._clients)).core.open_count < OPEN_CALLS_MAX:
+                self._count += 1
+                client.submit(*[b"get %s %d," % (key, self._count) for key in draw.sample(KEYS, draw.choice((1, 3)))])
+            self._world.after(int(draw.expovariate(1 / options.read_think_ms) * 1000), self._read)
 
     def _operation(self) -> bytes:
         """Return a payload that is unique in this run."""
@@ -137,6 +147,7 @@ class Run:
             # While the cell waits for the operator, a client gives up requests that are not ordered yet.
             given_up = (Outcome.UNDECIDED, Outcome.UNAVAILABLE) if self.cell.situations["late operator"] else ()
             calls = [one for one in client.calls if one.payload and one.outcome not in given_up]
+            calls = [one for one in calls if not self.cell.reads.is_unordered(one)]
             if unordered := [one for one in calls if one.payload not in self.cell.order.effects]:
                 return f"the order has no result for {unordered[0]}"
         return ""

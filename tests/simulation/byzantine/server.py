@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import Handover
+from replica_manager.byzantine.client_messages import ReadOffer
 from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.output import Output
 from tests.agreement.pbft.fake_signer import FakeSigner
@@ -67,6 +68,7 @@ class SimulatedServer:
         )
         self.context = self.core.replica.context
         self.conduct = Conduct(self)
+        self.offer: ReadOffer | None = None
         self._import_mark.on_start()
         self.is_up, self._is_pass_due, self._synced_us = True, False, 0
         cell.network.join(self.address, self._receive)
@@ -142,6 +144,8 @@ class SimulatedServer:
 
     def _receive_from_client(self, name: str, messages: list[Any]) -> None:
         for message in messages if name in self.context.membership.client_keys else ():
+            if self.cell.reads.intercepts(self, name, message):
+                continue
             objection = self.core.on_client(name, message, self.world.now_ms)
             if objection and name in CLIENTS:
                 require(False, "no correct client is refused", f"{self.address}: {objection}")
@@ -169,6 +173,9 @@ class SimulatedServer:
                 check_invariants(self.address, self.core, self.storage)
         if output.membership is not None:
             self._follow(output.membership)
+        if output.offer is not None:
+            self.offer = output.offer
+            output.replies[:0] = [(client, output.offer) for client in CLIENTS]
         if self.mutator is not None:
             self.mutator.mutate(self, output)
         if output.sends or output.replies:

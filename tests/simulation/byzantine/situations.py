@@ -25,6 +25,7 @@ _OF_EVENTS = {
     "domain_rewound": "rewind",
     "request_disputed": "disputed operation",
     "memory_lost": "noticed restored log",
+    "read_outvoted": "outvoted read",
 }
 _CHANGES = ("added server", "removed server", "new key", "new weights", "new rules")
 SITUATIONS = (
@@ -43,6 +44,7 @@ SITUATIONS = (
     "crash before sync",
     "power cut of all",
     "lost reply",
+    "unordered read",
     "outvoted reply",
     "replaced dissenter",
     "flood",
@@ -59,6 +61,7 @@ _INTRUDER = {"weights": (1, 1, 1, 1), "f": 1, "adversary": "", "faults": ("intru
 RARE: dict[str, dict[str, Any]] = {
     "skipped operation": {"faults": ("lethal operation",)},
     "contradicted domain": {"adversary": "domain", "faults": ()},
+    "outvoted read": {"adversary": "domain", "faults": (), "read_think_ms": 20},
     "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 3},
     "state transfer at the limit": {"adversary": "silence", "faults": ("isolation", "wipe"), "checkpoint_slots": 2},
     "named donors": {"adversary": "", "faults": ("recovery",), "is_blocking": True},

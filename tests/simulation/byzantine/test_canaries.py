@@ -18,14 +18,15 @@ SEEDS = range(200)
 @pytest.mark.parametrize("name", CANARIES)
 def test_a_removed_rule_is_found(name: str) -> None:
     canary, others = CANARIES[name], []
+    steered = {"read_think_ms": 0} | canary.steered
     for seed in SEEDS:
         try:
             with pytest.MonkeyPatch.context() as patch:
                 REMOVALS[name](patch)
-                run_seed(seed, **canary.steered)
+                run_seed(seed, **steered)
         except RuleBroken as broken:
             if re.search(canary.rule, str(broken)):
-                run_seed(seed, **canary.steered)  # with the rule, the seed passes
+                run_seed(seed, **steered)  # with the rule, the seed passes
                 return
             others.append(str(broken))
     pytest.fail(f"no seed breaks '{canary.rule}' without the rule; other violations: {others}")

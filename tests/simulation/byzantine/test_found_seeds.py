@@ -22,5 +22,5 @@ FOUND = {
 @pytest.mark.long
 @pytest.mark.parametrize("case", FOUND)
 def test_a_seed_that_has_failed_passes(case: str) -> None:
-    """Replacements of outvoted domains and planned stops would change the schedule that leads to the case."""
-    run_seed(FOUND[case], has_short_turns=False, has_planned_stops=False)
+    """Replacements of outvoted domains, planned stops and reads would change the schedule that leads to the case."""
+    run_seed(FOUND[case], has_short_turns=False, has_planned_stops=False, read_think_ms=0)

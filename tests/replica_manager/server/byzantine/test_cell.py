@@ -122,6 +122,29 @@ def test_seven_servers_serve_without_two_leaders_in_a_row_but_not_without_three(
     require_equal_states(cell)
 
 
+def test_reads_are_not_ordered_even_without_a_server_and_a_large_request_crosses_each_link_once(
+    new_cell: NewCell,
+) -> None:
+    cell = new_cell("pbft", rest="election_ms = 30000")
+    cell.up()
+    send(cell, [encode_set(b"key", b"value")])
+    size, before = 512 * 1024, cell.counters()
+    send(cell, [encode_set(b"large", bytes(size))] * 4)
+    cell.wait("every server's execution", lambda: {cell.status(one)["stable"] for one in cell.servers} == {5})
+    copies = {name: (count - before[name]) / (4 * size) for name, count in cell.counters().items()}
+    assert (copies["client_bytes_received"], copies["peer_bytes_sent"]) == pytest.approx((1, 3), abs=0.2)
+
+    def are_reads_unordered() -> bool:
+        earlier = cell.status(0)
+        assert all(reply.endswith(b"value") for reply in send(cell, [encode_get(b"key")] * 20))
+        later = cell.status(0)
+        return later["delivered"] == earlier["delivered"] and later["reads"]["answered"] > 0
+
+    cell.wait("unordered reads", are_reads_unordered)
+    kill(cell, 1)
+    cell.wait("unordered reads without server 1", are_reads_unordered)
+
+
 @pytest.mark.long
 def test_three_of_five_servers_serve_if_they_are_the_heavy_ones(new_cell: NewCell) -> None:
     cell = new_cell("pbft", servers=5, weights=[2, 2, 1, 1, 1])

@@ -1,0 +1,250 @@
+"""A server's part in unordered reads: has the domain answer them on a state that is recent enough, and final.
+
+A batch of reads waits until the domain has executed its *floor*, the last slot that this server may have helped to
+decide when the batch arrived. Every decision has a correct voter in the reader's quorum, so a reply on which that
+quorum agrees is not stale. A server may always refuse, and the client then has the reads ordered.
+
+`replica_manager.client.voting_reads` is the client's part. Rules: `docs/byzantine-protocol.md`, F1 to F5.
+Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §6.1.
+Deviates: a server waits for its floor, so that a write still needs only `f + 1` replies instead of a quorum.
+"""
+
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from hashlib import sha256
+
+from exec_wrapper.protocol.wire import READS_TOKEN, FromWrapper, Ping, Pong, Read, Readable, ReadDone, new_tuple
+from replica_manager.byzantine.client_messages import (
+    OPEN_READS_MAX,
+    READ_REPLY_BYTES_MAX,
+    ReadOffer,
+    ReadResults,
+    Reads,
+    ReadsRefused,
+    vote_of,
+)
+from replica_manager.byzantine.context import Context
+from replica_manager.byzantine.domains import STEADY_FACTOR, Domains
+from replica_manager.byzantine.feed import Feed
+from replica_manager.core.execution.errors import FeedMisuse
+from replica_manager.core.execution.power import Power
+from replica_manager.protocol.reasons import UNREQUESTED
+
+QUEUED_READS_MAX = 4 * OPEN_READS_MAX
+"""The unanswered reads of all clients together."""
+RUNNING_READS_MAX = 128
+"""Enough to fill the lanes of a wrapper, few enough to bound the size of the replies and the wait of a later write."""
+MESSAGE_BYTES = 256 * 1024
+"""The replies in one message are at most this large, unless there is only one."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    client: str
+    reads: Reads
+    floor_slot: int
+    arrived_ms: int
+    unsent_count: int
+    """The reads whose results the client has not been sent."""
+    slot: int = 0
+    sequence: int = 0
+    time_us: int = 0
+    """The end of the journal, the domain's position and the time of the reads, once the domain has been sent them."""
+    results: list[tuple[int, bytes | None]] = field(default_factory=list)
+
+
+class Reading:
+    """The unordered reads of all clients, on the serving domain."""
+
+    def __init__(self, context: Context, domains: Domains) -> None:
+        self._context, self._domains = context, domains
+        self.offer = ReadOffer(context.agreement.epoch, ())
+        self.answered_count = self.declined_count = self.outvoted_count = 0
+        self._waiting: deque[_Batch] = deque()
+        self._running: list[_Batch] = []
+        self._tokens: dict[int, tuple[_Batch, int]] = {}
+        """The batch and the index of each read that the domain owes."""
+        self._open: Counter[str] = Counter()
+        """By client: the reads of its batches in `_waiting` and `_running`."""
+        self._boot = (domains.serving, 0)
+        """The domain that the fields below describe, and how often it had stopped."""
+        self._prefixes: tuple[bytes, ...] | None = None
+        self._is_asked = self._has_died_reading = False
+        self._token = self._resume_ms = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a batch has not been sent to the domain yet."""
+        return bool(self._waiting)
+
+    # -- from clients ----------------------------------------------------------------------------------------------
+
+    def on_reads(self, client: str, reads: Reads) -> None:
+        """Queue a batch behind everything that a client may have seen by now, or refuse it."""
+        context, count = self._context, len(reads.payloads)
+        has_room = self._open[client] + count <= OPEN_READS_MAX and self._open.total() + count <= QUEUED_READS_MAX
+        if has_room and context.replica.can_vouch(reads.epoch) and self._is_timely(reads):
+            self._open[client] += count
+            self._waiting.append(_Batch(client, reads, context.replica.floor_slot, context.now_ms, count))
+        else:
+            self.declined_count += count
+            context.output.replies.append((client, ReadsRefused(reads.random)))
+
+    def _is_timely(self, reads: Reads) -> bool:
+        agreement = self._context.agreement
+        ahead_ms, skew_ms = (reads.time_us - agreement.wall_us()) // 1000, agreement.membership.rules.max_clock_skew_ms
+        return -(skew_ms + self._context.election_ms) <= ahead_ms <= skew_ms
+
+    def on_outvoted(self, client: str) -> None:
+        """Have the domain replaced in this server's turn, which limits what a false report can do (F5)."""
+        feed = self._domains.serving
+        if feed.has_read and not feed.is_outvoted:
+            feed.is_outvoted, self.outvoted_count = True, self.outvoted_count + 1
+            self._context.report("read_outvoted", domain=feed.domain, client=client)
+
+    # -- from the domain -------------------------------------------------------------------------------------------
+
+    def on_done(self, feed: Feed, done: ReadDone) -> None:
+        """Keep the result of a read.
+
+        Raises:
+            FeedMisuse: the domain was sent no such read.
+        """
+        token, is_answered, reply = done
+        found = self._tokens.pop(token, None) if feed.reading_count else None
+        if found is None:
+            raise FeedMisuse(UNREQUESTED.format(kind="ReadDone"))
+        feed.reading_count -= 1
+        found[0].results.append((found[1], reply if is_answered and len(reply) <= READ_REPLY_BYTES_MAX else None))
+
+    def take_prefixes(self, feed: Feed, frame: FromWrapper) -> bool:
+        """Handle the wrapper's answer on whether it executes reads. Return False for any other frame."""
+        if not self._is_asked or self._prefixes is not None or self._boot != (feed, feed.stop_count):
+            return False
+        if isinstance(frame, Readable):
+            self._prefixes = frame.prefixes
+        elif isinstance(frame, Pong) and frame.token == READS_TOKEN:
+            self._prefixes = ()
+        return self._prefixes is not None
+
+    # -- the output ------------------------------------------------------------------------------------------------
+
+    def pump(self) -> None:
+        """Send the results, the reads and the offer that are due."""
+        context, feed = self._context, self._domains.serving
+        self._follow(feed)
+        prefixes = self._prefixes if self._prefixes and self._is_able(feed) else ()
+        if prefixes != self.offer.prefixes or (prefixes and self.offer.epoch != context.agreement.epoch):
+            self.offer = context.output.offer = ReadOffer(context.agreement.epoch, prefixes)
+        if self._running:
+            self._answer()
+        while self._waiting:
+            batch = self._waiting[0]
+            if not prefixes or self._is_stalled(batch):
+                self._refuse(batch)
+            elif self._is_due(batch, feed):
+                self._start(batch, feed)
+            else:
+                break
+            self._waiting.popleft()
+
+    def repeat_offer(self) -> None:
+        """Renew the offer for the clients that have given up on this server."""
+        if self.offer.prefixes:
+            self._context.output.offer = self.offer
+
+    def _follow(self, feed: Feed) -> None:
+        """Give up the reads of a domain that has stopped or was replaced, and ask the next one for its prefixes."""
+        context = self._context
+        if self._boot != (feed, feed.stop_count):
+            self._has_died_reading |= bool(self._tokens) and self._boot[0] is feed
+            self._boot, self._prefixes, self._is_asked = (feed, feed.stop_count), None, False
+            self._tokens.clear()
+            while self._running:
+                self._refuse(self._running.pop())
+        if not self._is_asked and context.settings.has_reads and feed.has_state and feed.power is Power.RUNNING:
+            if self._has_died_reading:  # If it stops again, the operation that has caused it must be known (F4).
+                self._resume_ms = context.now_ms + STEADY_FACTOR * context.election_ms
+            self._is_asked, self._has_died_reading = True, False
+            feed.send(Ping(READS_TOKEN))
+
+    def _is_able(self, feed: Feed) -> bool:
+        context, agreement = self._context, self._context.agreement
+        is_blocked = feed.is_streaming and not (feed.hello is not None and feed.hello.is_snapshot_concurrent)
+        is_healthy = feed.has_state and not feed.deaths and context.now_ms >= self._resume_ms
+        has_clock = agreement.history.ledger.start_us > 0  # The first operation sets the service's clock.
+        is_active = not agreement.is_passive and context.replica.can_vouch(agreement.epoch)
+        return is_healthy and has_clock and is_active and not is_blocked
+
+    def _is_stalled(self, batch: _Batch) -> bool:
+        """A view change may have dropped the floor's slot, which then stays empty until something is ordered."""
+        context = self._context
+        is_late = context.now_ms - batch.arrived_ms >= context.settings.agreement.stall_ms
+        return is_late and batch.floor_slot > context.journal.end.slot
+
+    def _is_due(self, batch: _Batch, feed: Feed) -> bool:
+        journal = self._context.journal
+        if batch.floor_slot > journal.end.slot or feed.power is not Power.RUNNING or not feed.is_final:
+            return False
+        floor = journal[batch.floor_slot].sequence if batch.floor_slot > journal.base.slot else journal.base.sequence
+        running_count = sum([one.unsent_count for one in self._running])
+        return feed.confirmed >= floor and running_count + batch.unsent_count <= RUNNING_READS_MAX
+
+    def _start(self, batch: _Batch, feed: Feed) -> None:
+        context, reads, end = self._context, batch.reads, self._context.journal.end
+        batch.slot, batch.sequence = end.slot, feed.sent
+        batch.time_us = time_us = max(reads.time_us, end.time_us + 1) + context.clock_offset_us
+        frames, is_well_formed = context.output.frames, context.application.is_well_formed
+        for index, payload in enumerate(reads.payloads):
+            if is_well_formed(batch.client, payload):
+                self._token += 1
+                self._tokens[self._token] = (batch, index)
+                seed = sha256(b"read%b%c" % (reads.random, index)).digest()
+                frames.append((feed.domain, new_tuple(Read, (self._token, feed.sent + 1, time_us, seed, payload))))
+            else:
+                batch.results.append((index, None))
+        feed.reading_count, feed.has_read = len(self._tokens), True
+        self._running.append(batch)
+
+    def _answer(self) -> None:
+        # A read shows the effects of operations, so their slots must be in the log, as for their own replies (B1).
+        logged_slot = self._context.agreement.history.logged_slot
+        for batch in self._running:
+            if batch.results and batch.slot <= logged_slot:
+                self._send_results(batch)
+        self._running = [batch for batch in self._running if batch.unsent_count]
+
+    def _send_results(self, batch: _Batch) -> None:
+        results, batch.results = batch.results, []
+        declined_count = [reply for _, reply in results].count(None)
+        self.declined_count += declined_count
+        self.answered_count += len(results) - declined_count
+        self._close(batch, len(results))
+        is_replier = batch.reads.replier == self._context.own
+        for part in _split(results) if is_replier else [[(index, vote_of(reply)) for index, reply in results]]:
+            message = ReadResults(batch.reads.random, batch.sequence, batch.time_us, tuple(part))
+            self._context.output.replies.append((batch.client, message))
+
+    def _refuse(self, batch: _Batch) -> None:
+        self.declined_count += batch.unsent_count
+        self._close(batch, batch.unsent_count)
+        self._context.output.replies.append((batch.client, ReadsRefused(batch.reads.random)))
+
+    def _close(self, batch: _Batch, count: int) -> None:
+        batch.unsent_count -= count
+        self._open[batch.client] -= count
+        if not self._open[batch.client]:
+            del self._open[batch.client]
+
+
+def _split(results: list[tuple[int, bytes | None]]) -> list[list[tuple[int, bytes | None]]]:
+    parts: list[list[tuple[int, bytes | None]]] = []
+    room = -1
+    for result in results:
+        size = len(result[1] or b"")
+        if size > room:
+            parts.append([])
+            room = MESSAGE_BYTES
+        parts[-1].append(result)
+        room -= size
+    return parts

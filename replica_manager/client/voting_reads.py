@@ -1,0 +1,317 @@
+"""A client's part in unordered reads: believes a reply on which a quorum agrees, and otherwise has the read ordered.
+
+Only that sentence matters for safety. The rest chooses whom to ask. A batch goes to the quorum that was fastest in the
+last *survey*, a batch that went to all servers with an offer. A server that is late loses its offer, so a dead one is
+waited for only once. Nothing is signed or repeated: the links are authenticated, and ordering is the retry.
+
+Pure. `replica_manager.byzantine.reads` is the server's part. Rules: `docs/byzantine-protocol.md`, F1 to F5.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from agreement.pbft.membership import Membership
+from replica_manager.byzantine.client_messages import (
+    BATCH_READS_MAX,
+    OPEN_READS_MAX,
+    READ_BYTES_MAX,
+    ReadOffer,
+    ReadOutvoted,
+    ReadResults,
+    Reads,
+    ReadsRefused,
+    ToServer,
+    vote_of,
+)
+
+NEVER = float("inf")
+REST_SURVEYS_MAX = 32
+"""A server that has failed is not asked for one survey interval. That doubles up to this many if it keeps failing."""
+CREDIT_MAX, WASTE_COST, WASTE_SURVEYS = 64, 4, 10
+"""An answered read earns one credit. If over a fifth write or have no majority, all are ordered for ten intervals."""
+
+
+class Owner(Protocol):
+    """What the reads need of the client."""
+
+    @property
+    def membership(self) -> Membership:
+        """The newest membership that is known."""
+        ...
+
+    def post(self, server: int, message: ToServer) -> None:
+        """Send a message."""
+        ...
+
+    def note(self, kind: str, server: int, detail: str) -> None:
+        """Report an event about a server."""
+        ...
+
+    def end_read(self, token: int, payload: bytes, submitted_ms: float, reply: bytes | None) -> None:
+        """Deliver the reply to a read, or have the read ordered if there is none."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class ReadLimits:
+    """The part of `VotingSettings` that concerns reads."""
+
+    stall_ms: int
+    read_ms: int
+    survey_ms: int
+    unverified_bytes_max: int
+
+
+@dataclass(slots=True)
+class _Read:
+    token: int
+    payload: bytes
+    submitted_ms: float
+    votes: dict[int, bytes | None]
+    reply: bytes = b""
+    is_open: bool = True
+
+
+@dataclass(slots=True)
+class _Batch:
+    reads: list[_Read]
+    replier: int
+    owed: dict[int, int]
+    """How many results each server that was asked has still to send."""
+    is_survey: bool
+    sent_ms: float
+    due_ms: float
+    finished: list[int] = field(default_factory=list)
+    """The servers that have sent all results, fastest first."""
+    positions: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The sequence number and the time at which each server says that it has read."""
+    dissenters: set[int] = field(default_factory=set)
+
+
+class VotingReads:
+    """The unordered reads of one client."""
+
+    def __init__(
+        self, owner: Owner, limits: ReadLimits, wall_us: Callable[[], int], random: Callable[[], bytes]
+    ) -> None:
+        """`random` returns 16 bytes that no server can predict."""
+        self._owner, self._limits, self._wall_us, self._random = owner, limits, wall_us, random
+        self.answered_count = self.ordered_count = 0
+        self._unsent: list[_Read] = []
+        self._batches: dict[bytes, _Batch] = {}
+        self._count = self._reply_bytes = 0
+        """The reads in `_unsent` and `_batches`, and the size of the replies that await their votes."""
+        self._offers: dict[int, tuple[bytes, ...]] = {}
+        """The prefixes of each server that may be asked, fastest first."""
+        self._prefixes: tuple[bytes, ...] = ()
+        self._quorum: list[int] = []
+        """The fastest servers that offer `_prefixes`, and no more than necessary. Both are empty if there are none."""
+        self._rests: dict[int, tuple[float, int]] = {}
+        """The end and the length of each server's last rest."""
+        self._survey_ms = self._resume_ms = 0.0
+        self._credit = CREDIT_MAX
+
+    @property
+    def next_timer_ms(self) -> float:
+        """When `on_timer` is next due."""
+        return min([batch.due_ms for batch in self._batches.values()], default=NEVER)
+
+    # -- asking ----------------------------------------------------------------------------------------------------
+
+    def maybe_open(self, token: int, payload: bytes, now_ms: float) -> bool:
+        """Try an operation as a read. Return False if it must be ordered."""
+        if len(payload) > READ_BYTES_MAX or self._count >= OPEN_READS_MAX or now_ms < self._resume_ms:
+            return False
+        payload = bytes(payload)
+        if not payload.startswith(self._prefixes):
+            return False
+        self._count += 1
+        self._unsent.append(_Read(token, payload, now_ms, {}))
+        return True
+
+    def flush(self, now_ms: float) -> None:
+        """Send the reads since the last call."""
+        while self._unsent:
+            reads, self._unsent = self._unsent[:BATCH_READS_MAX], self._unsent[BATCH_READS_MAX:]
+            if self._quorum:
+                self._launch(reads, now_ms)
+            else:
+                self._give_up(reads)
+
+    def _launch(self, reads: list[_Read], now_ms: float) -> None:
+        servers, replier, random = self._quorum, self._quorum[0], self._random()
+        if now_ms >= self._survey_ms:
+            self._survey_ms = now_ms + self._limits.survey_ms
+            servers = [server for server, prefixes in self._offers.items() if prefixes == self._prefixes]
+        owed, is_survey = dict.fromkeys(servers, len(reads)), len(servers) > len(self._quorum)
+        self._batches[random] = _Batch(reads, replier, owed, is_survey, now_ms, now_ms + self._limits.read_ms)
+        payloads = tuple([read.payload for read in reads])
+        message = Reads(random, self._owner.membership.epoch, self._wall_us(), replier, payloads)
+        for server in servers:
+            self._owner.post(server, message)
+
+    def _choose_quorum(self) -> None:
+        self._prefixes, self._quorum = (), []
+        groups: dict[tuple[bytes, ...], list[int]] = {}
+        for server, prefixes in self._offers.items():
+            groups.setdefault(prefixes, []).append(server)
+            if self._owner.membership.is_quorum(groups[prefixes]):
+                self._prefixes, self._quorum = prefixes, groups[prefixes]
+                return
+
+    # -- counting --------------------------------------------------------------------------------------------------
+
+    def receive(self, server: int, message: ReadOffer | ReadResults | ReadsRefused, now_ms: float) -> None:
+        """Handle a message of a server that has proved its key."""
+        if isinstance(message, ReadOffer):
+            self._on_offer(server, message, now_ms)
+        elif (batch := self._batches.get(message.random)) is None or not batch.owed.get(server):
+            return
+        elif isinstance(message, ReadResults):
+            self._on_results(server, batch, message, now_ms)
+        else:
+            self._rest(server, now_ms)
+            self._do_without(server, message.random)
+
+    def _on_offer(self, server: int, offer: ReadOffer, now_ms: float) -> None:
+        is_rested = now_ms >= self._rests.get(server, (now_ms, 0))[0]
+        if offer.prefixes and offer.epoch == self._owner.membership.epoch and is_rested:
+            self._offers[server] = offer.prefixes
+        else:
+            self._offers.pop(server, None)
+        self._choose_quorum()
+
+    def _on_results(self, server: int, batch: _Batch, message: ReadResults, now_ms: float) -> None:
+        reads, is_replier, asked_count = batch.reads, server == batch.replier, len(batch.owed)
+        batch.positions[server] = (message.sequence, message.time_us)
+        for index, value in message.results:
+            if index >= len(reads) or server in reads[index].votes:
+                continue
+            read = reads[index]
+            batch.owed[server] -= 1
+            read.votes[server] = vote_of(value) if is_replier else value
+            if is_replier and value and read.is_open:
+                self._keep_reply(read, value)
+            if len(read.votes) == asked_count:
+                self._conclude(batch, read, now_ms)
+            elif batch.is_survey and self._is_agreed(batch, read):
+                self._end(read, read.reply)
+        if not batch.owed[server]:
+            self._on_finished(server, message.random, now_ms)
+
+    def _keep_reply(self, read: _Read, reply: bytes) -> None:
+        read.reply = reply
+        self._reply_bytes += len(reply)
+        if self._reply_bytes > self._limits.unverified_bytes_max:
+            self._end(read, None)
+
+    def _is_agreed(self, batch: _Batch, read: _Read) -> bool:
+        vote = read.votes.get(batch.replier)
+        voters = [server for server, one in read.votes.items() if one == vote]
+        return vote is not None and self._owner.membership.is_quorum(voters)
+
+    def _conclude(self, batch: _Batch, read: _Read, now_ms: float) -> None:
+        """End a read on which all servers that were asked have voted. They are at least a quorum."""
+        votes = set(read.votes.values())
+        if len(votes) == 1 and None not in votes:
+            self._end(read, read.reply)
+            return
+        self._end(read, read.reply if self._is_agreed(batch, read) else None)
+        ((vote, count),) = Counter(read.votes.values()).most_common(1)
+        has_majority = count > max(self._owner.membership.f, len(read.votes) // 2)
+        if has_majority:
+            self._judge(batch, read, vote, now_ms)
+        if vote is None or not has_majority:
+            self._credit -= WASTE_COST
+            if self._credit < 0:
+                self._credit, self._resume_ms = CREDIT_MAX, now_ms + WASTE_SURVEYS * self._limits.survey_ms
+
+    def _judge(self, batch: _Batch, read: _Read, majority: bytes | None, now_ms: float) -> None:
+        """Prefer other servers to those that differ. A write can explain that, unless the position is the same (F5)."""
+        positions = [batch.positions[server] for server, vote in read.votes.items() if vote == majority]
+        for server, vote in read.votes.items():
+            if vote == majority:
+                continue
+            batch.dissenters.add(server)
+            is_comparable = positions.count(batch.positions[server]) > self._owner.membership.f
+            if is_comparable and vote is not None and majority is not None and server in self._offers:
+                self._owner.note("outvoted", server, "its reply to a read differs from that of f + 1 servers")
+                self._owner.post(server, ReadOutvoted())
+                self._rest(server, now_ms)
+
+    def _on_finished(self, server: int, key: bytes, now_ms: float) -> None:
+        batch = self._batches[key]
+        batch.finished.append(server)
+        if not any(batch.owed.values()):
+            self._close(key)
+        elif len(batch.finished) == self._owner.membership.weak_count:  # One of them is correct.
+            batch.due_ms = min(batch.due_ms, now_ms + max(self._limits.stall_ms, now_ms - batch.sent_ms))
+
+    # -- servers that fail -----------------------------------------------------------------------------------------
+
+    def on_timer(self, now_ms: float) -> None:
+        """Give up on the servers that are late."""
+        overdue = [batch for batch in self._batches.values() if batch.due_ms <= now_ms]
+        for server in sorted({server for batch in overdue for server, count in batch.owed.items() if count}):
+            self._rest(server, now_ms)
+            self.on_lost(server)
+
+    def on_lost(self, server: int) -> None:
+        """Expect nothing more of a server, until it makes a new offer."""
+        self._offers.pop(server, None)
+        self._choose_quorum()
+        for key in [key for key, batch in self._batches.items() if batch.owed.get(server)]:
+            self._do_without(server, key)
+
+    def on_epoch(self) -> None:
+        """Have the open reads ordered. Votes of one epoch must not be counted with the weights of another."""
+        self._offers.clear()
+        self._choose_quorum()
+        for key in list(self._batches):
+            self._close(key)
+
+    def _rest(self, server: int, now_ms: float) -> None:
+        if self._offers.pop(server, None) is not None:
+            longest_ms = REST_SURVEYS_MAX * self._limits.survey_ms
+            end_ms, rest_ms = self._rests.get(server, (now_ms, 0))
+            rest_ms = max(self._limits.survey_ms, min(2 * rest_ms, longest_ms) if now_ms < end_ms + longest_ms else 0)
+            self._rests[server] = (now_ms + rest_ms, rest_ms)
+            self._choose_quorum()
+
+    def _do_without(self, server: int, key: bytes) -> None:
+        batch = self._batches[key]
+        batch.owed[server] = 0
+        owing = [one for one, count in batch.owed.items() if count]
+        if not owing or server == batch.replier or not self._owner.membership.is_quorum([*owing, *batch.finished]):
+            self._close(key)
+
+    # -- ending ----------------------------------------------------------------------------------------------------
+
+    def _close(self, key: bytes) -> None:
+        batch = self._batches.pop(key)
+        self._give_up(batch.reads)
+        if batch.is_survey or batch.dissenters:
+            ranked = [*(batch.finished if batch.is_survey else ()), *self._offers]
+            ranked.sort(key=batch.dissenters.__contains__)
+            self._offers = {server: self._offers[server] for server in ranked if server in self._offers}
+            self._choose_quorum()
+
+    def _give_up(self, reads: list[_Read]) -> None:
+        self._count -= len(reads)
+        for read in reads:
+            if read.is_open:
+                self._end(read, None)
+
+    def _end(self, read: _Read, reply: bytes | None) -> None:
+        if not read.is_open:
+            return
+        self._reply_bytes -= len(read.reply)
+        read.is_open, read.reply = False, b""
+        if reply is None:
+            self.ordered_count += 1
+        else:
+            self.answered_count += 1
+            self._credit += self._credit < CREDIT_MAX
+        self._owner.end_read(read.token, read.payload, read.submitted_ms, reply)

@@ -1,0 +1,242 @@
+"""Unordered reads, with real cores at both ends (rules F1 to F5)."""
+
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agreement.pbft.certificates import Signatures
+from agreement.pbft.epochs import Epochs
+from agreement.pbft.membership import OPERATOR
+from agreement.pbft.messages import Checkpoint, Commit, Fetched, LastVotes, Reconfigure
+from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.wire import Read, ReadDone
+from replica_manager.byzantine.client_messages import (
+    BATCH_READS_MAX,
+    OPEN_READS_MAX,
+    READ_BYTES_MAX,
+    ReadOffer,
+    ReadResults,
+    Reads,
+    ReadsRefused,
+    ToServer,
+)
+from replica_manager.byzantine.messages import in_version_1
+from replica_manager.byzantine.reads import MESSAGE_BYTES
+from replica_manager.client.voting_core import Decided, Send, VotingCore, VotingSettings
+from replica_manager.protocol.requests import Outcome
+from tests.agreement.pbft.fake_signer import FakeSigner, key_of
+from tests.replica_manager.byzantine.lockstep import TICK_MS, Cell, Domain
+from tests.simulation.fake_domain import DomainDied
+
+_decode = msgspec.msgpack.Decoder(ToServer).decode
+
+
+class ReadingDomain(Domain):
+    read_prefixes = (b"get ", b"append ", b"die")
+    lie = b""
+
+    def _read(self, frame: Read) -> ReadDone:
+        if frame.payload == b"die":
+            raise DomainDied
+        return ReadDone(frame.token, True, self.lie) if self.lie else super()._read(frame)
+
+
+class ReadingCell(Cell):
+    """A cell in which `a` is `old`, and alice is a voting client."""
+
+    def __init__(self, *arguments: Any, **settings: Any) -> None:
+        super().__init__(*arguments, **{"domain_type": ReadingDomain, "has_reads": True, **settings})
+        signatures = Signatures(FakeSigner(key_of("alice")))
+        epochs = Epochs(self.first, signatures)
+        self.client = VotingCore("alice", epochs, signatures, VotingSettings(), self.wall_us, self.random)
+        self.asked: list[int] = []
+        for server in self.servers:
+            self.client.on_connected(server.id, 0)
+        self.call(b"set a old", client="bob")
+        self._deliver()
+
+    def _deliver(self) -> None:
+        replies, self.replies = self.replies, []
+        for server, client, message in replies:
+            if client == "alice":
+                self.client.receive(server, message, self.now_ms)
+
+    def read(self, payload: bytes = b"get a") -> tuple[bytes, bool]:
+        """Return the client's reply, and whether it came without ordering. Time passes only if it must."""
+        self._deliver()
+        answered_count, self.asked = self.client.reads.answered_count, []
+        self.client.submit(0, payload, self.now_ms)
+        while True:
+            actions = self.client.take_output(self.now_ms)
+            for server, message in [one for one in actions if isinstance(one, Send)]:
+                self.asked += [server] * isinstance(message, Reads)
+                if self[server].is_up:
+                    self[server].core.on_client("alice", _decode(msgspec.msgpack.encode(message)), self.now_ms)
+            self.settle()
+            for decided in [one for one in actions if isinstance(one, Decided)]:
+                assert decided.outcome is Outcome.ANSWERED
+                return decided.reply, self.client.reads.answered_count > answered_count
+            if not actions:
+                self.run(TICK_MS)
+                self.client.on_timer(self.now_ms)
+            self._deliver()
+
+    def ask(self, server: int, client: str = "alice", **changes: Any) -> list[Any]:
+        """Send one server a batch, and return what it says at once."""
+        self.replies.clear()
+        reads = replace(Reads(self.random(), 0, self.wall_us(), server, (b"get a",)), **changes)
+        self[server].core.on_client(client, reads, self.now_ms)
+        self.settle()
+        return self.said()
+
+    def said(self) -> list[Any]:
+        """Return the replies in each message since `ask`, or "refused"."""
+        messages = [one for _, _, one in self.replies if isinstance(one, ReadResults | ReadsRefused)]
+        return [[reply for _, reply in one.results] if isinstance(one, ReadResults) else "refused" for one in messages]
+
+    def lose(self, kinds: Any = (), at: tuple[int, ...] = (3,)) -> None:
+        self.network = lambda _, receiver, message: None if receiver in at and isinstance(message, kinds) else message
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+def test_a_read_costs_no_slot_and_only_a_quorum_executes_it(mode: str) -> None:
+    cell = ReadingCell(mode)
+    cell.sent.clear()
+    assert cell.read() == cell.read() == (b"old", True)
+    assert (len(cell.asked), cell.sent) == (3, [])
+    assert cell[3].domain.is_suspended == (mode == "rebft")
+
+
+@pytest.mark.parametrize(("silent", "is_unordered"), [((3, 4), True), ((0, 4), False)])
+def test_the_quorum_of_a_read_goes_by_weight(silent: tuple[int, ...], is_unordered: bool) -> None:
+    cell = ReadingCell("pbft", (2, 2, 1, 1, 1))
+    for server in silent:
+        cell.client.on_lost(server, 0)
+    assert cell.read() == (b"old", is_unordered)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_server_waits_for_a_slot_that_it_has_voted_to_commit(restarts: bool) -> None:
+    cell = ReadingCell()
+    cell.lose(Commit | Fetched)
+    cell.call(b"set a new", client="bob")
+    if restarts:
+        cell[3].start()
+        cell.run(4 * TICK_MS)
+    assert cell.ask(3) == []
+    cell[3].core.receive(0, cell[0].core.replica.context.history.decided(2), cell.now_ms)
+    cell.settle()
+    assert cell.said() == [[b"new"]]
+
+
+def test_reads_that_wait_for_a_slot_are_bounded_in_number_and_time() -> None:
+    cell = ReadingCell()
+    cell.lose(Commit | Fetched)
+    cell.call(b"set a new", client="bob")
+    count = OPEN_READS_MAX // BATCH_READS_MAX
+    assert not any(cell.ask(3, payloads=(b"get a",) * BATCH_READS_MAX) for _ in range(count))
+    assert (cell.ask(3), cell.ask(3, "bob")) == (["refused"], [])
+    cell.run(cell.settings.agreement.stall_ms)
+    assert cell.said() == ["refused"] * (count + 1)
+
+
+def test_a_server_that_may_have_forgotten_votes_refuses() -> None:
+    cell = ReadingCell()
+    cell.lose(LastVotes)
+    cell[3].start()
+    cell.settle()
+    cell[2].signer.bar(key_of(2))
+    assert [cell.ask(server) for server in (1, 2, 3)] == [[[b"old"]], ["refused"], ["refused"]]
+
+
+def test_a_server_refuses_from_the_last_slot_of_the_readers_epoch_on() -> None:
+    cell = ReadingCell()
+    cell.lose(Checkpoint, at=(0, 1, 2, 3))
+    cell.call(client=OPERATOR, command=Reconfigure(cell.first.successor()))
+    assert (cell[3].core.status().epoch, cell.ask(3)) == (0, ["refused"])
+    cell.lose()
+    cell.run_until(lambda: cell[3].core.status().epoch == 1)
+    assert (cell.ask(3), cell.ask(3, epoch=1)) == (["refused"], [[b"old"]])
+
+
+def test_a_read_shows_a_write_only_once_its_slot_is_in_the_log() -> None:
+    cell = ReadingCell()
+    cell[3].is_disk_slow = True
+    cell.call(b"set a new", client="bob")
+    assert (cell[3].domain.rows[b"a"], cell.ask(3)) == (b"new", [])
+    cell[3].is_disk_slow = False
+    cell.settle()
+    assert cell.said() == [[b"new"]]
+
+
+def test_a_client_can_neither_choose_any_time_nor_speak_for_the_operator() -> None:
+    cell = ReadingCell()
+    assert cell.ask(0, time_us=0) == cell.ask(0, time_us=2 * cell.wall_us()) == ["refused"]
+    cell[0].domain.lie = b"reached"
+    assert cell.ask(0, payloads=(PREFIX + b" a", b"get a")) == [[None, b"reached"]]
+
+
+def test_large_replies_are_split_and_larger_ones_and_large_requests_are_ordered() -> None:
+    cell = ReadingCell()
+    assert cell.read(b"get a ".ljust(min(READ_BYTES_MAX, cell.first.rules.request_bytes_max))) == (b"old", True)
+    assert not cell.client.reads.maybe_open(0, b"get a ".ljust(READ_BYTES_MAX + 1), cell.now_ms)
+    for server in cell.servers:
+        server.domain.rows |= {b"a": bytes(MESSAGE_BYTES), b"b": bytes(5 * MESSAGE_BYTES)}
+    assert list(map(len, cell.ask(0, payloads=(b"get a",) * 2))) == [1, 1]
+    assert (cell.read()[1], cell.read(b"get b")[1]) == (True, False)
+
+
+def test_a_read_that_writes_is_ordered_once_and_many_of_them_end_the_attempts() -> None:
+    cell = ReadingCell()
+    assert not any(cell.read(b"append a +")[1] for _ in range(20))
+    assert (cell.asked, cell[0].domain.rows[b"a"]) == ([], b"old" + b"+" * 20)
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+def test_a_silent_server_delays_one_read_and_is_asked_again_when_it_is_back(mode: str) -> None:
+    cell = ReadingCell(mode)
+    cell.read()
+    cell.read()
+    silent = cell[cell.asked[1]]
+    silent.is_up = False
+    assert cell.read() == (b"old", False)
+    for _ in range(3):
+        cell.run(1000)
+        began_ms = cell.now_ms
+        assert (cell.read(), cell.now_ms, silent.id in cell.asked) == ((b"old", True), began_ms, False)
+    silent.is_up = True
+    cell.run(1000)
+    assert (cell.read(), silent.id in cell.asked) == ((b"old", True), True)
+
+
+@pytest.mark.parametrize(("mode", "liar"), [("pbft", 0), ("pbft", 3), ("rebft", 1)])
+def test_a_domain_that_lies_only_on_reads_is_outvoted_and_replaced(mode: str, liar: int) -> None:
+    cell = ReadingCell(mode, dissent_interval_ms=1000)
+    cell[liar].domain.lie = b"lie"
+    assert cell.read()[0] == b"old"
+    assert [server.id for server in cell.servers if server.seen("read_outvoted")] == [liar]
+    cell.run_until(lambda: cell[liar].seen("domain_replaced"))
+
+
+def test_a_write_is_not_blamed_for_a_read_that_stops_the_domain() -> None:
+    cell = ReadingCell()
+    cell[3].domain.is_hanging = True
+    assert cell.ask(3) == []
+    cell.call(b"set a new", client="bob")
+    cell[3].kill_domain(cell[3].domain.name)
+    assert "does not stop" in cell[3].core.resolve(2, skip=False)
+    cell.run(2 * TICK_MS)
+    assert cell.said() == cell.ask(3) == ["refused"]
+    cell.run_until(lambda: cell.ask(3) == [[b"new"]])
+
+
+@pytest.mark.parametrize("settings", [{"has_reads": False}, {"domain_type": Domain}])
+def test_without_offers_every_read_is_ordered(settings: dict[str, Any]) -> None:
+    cell = ReadingCell(**settings)
+    assert (cell.read(), cell.asked) == ((b"old", False), [])
+
+
+def test_a_client_of_release_0_2_0_gets_no_offer() -> None:
+    assert in_version_1(ReadOffer(0, (b"GET ",))) is None
