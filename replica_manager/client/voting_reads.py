@@ -27,6 +27,8 @@ from replica_manager.byzantine.client_messages import (
 )
 
 NEVER = float("inf")
+PROMPT_READS, GATHER_MS = 4, 3
+"""With up to this many reads under way, another is sent at once. Otherwise it may wait this long for a batch."""
 REST_SURVEYS_MAX = 32
 """A server that has failed is not asked for one survey interval. That doubles up to this many if it keeps failing."""
 CREDIT_MAX, WASTE_COST, WASTE_SURVEYS = 64, 4, 10
@@ -116,7 +118,8 @@ class VotingReads:
     @property
     def next_timer_ms(self) -> float:
         """When `on_timer` is next due."""
-        return min([batch.due_ms for batch in self._batches.values()], default=NEVER)
+        send_ms = self._unsent[0].submitted_ms + GATHER_MS if self._unsent else NEVER
+        return min([send_ms, *(batch.due_ms for batch in self._batches.values())])
 
     # -- asking ----------------------------------------------------------------------------------------------------
 
@@ -132,13 +135,18 @@ class VotingReads:
         return True
 
     def flush(self, now_ms: float) -> None:
-        """Send the reads since the last call."""
-        while self._unsent:
+        """Send the reads that are due."""
+        while self._unsent and self._is_batch_due(now_ms):
             reads, self._unsent = self._unsent[:BATCH_READS_MAX], self._unsent[BATCH_READS_MAX:]
             if self._quorum:
                 self._launch(reads, now_ms)
             else:
                 self._give_up(reads)
+
+    def _is_batch_due(self, now_ms: float) -> bool:
+        """Most of the cost is paid per batch, so one should be about as large as all those under way together."""
+        wanted = min(self._count - len(self._unsent) - PROMPT_READS + 1, BATCH_READS_MAX)
+        return len(self._unsent) >= wanted or now_ms >= self._unsent[0].submitted_ms + GATHER_MS
 
     def _launch(self, reads: list[_Read], now_ms: float) -> None:
         servers, replier, random = self._quorum, self._quorum[0], self._random()

@@ -25,6 +25,7 @@ from replica_manager.byzantine.client_messages import (
 from replica_manager.byzantine.messages import in_version_1
 from replica_manager.byzantine.reads import MESSAGE_BYTES
 from replica_manager.client.voting_core import Decided, Send, VotingCore, VotingSettings
+from replica_manager.client.voting_reads import GATHER_MS
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
 from tests.replica_manager.byzantine.lockstep import TICK_MS, Cell, Domain
@@ -115,6 +116,16 @@ def test_the_quorum_of_a_read_goes_by_weight(silent: tuple[int, ...], is_unorder
     for server in silent:
         cell.client.on_lost(server, 0)
     assert cell.read() == (b"old", is_unordered)
+
+
+def test_a_busy_client_gathers_reads_but_only_briefly() -> None:
+    client, sizes = ReadingCell().client, {}
+    for token in range(21):
+        now_ms = GATHER_MS if token == 20 else 0
+        client.submit(token, b"get a", now_ms)
+        sizes |= {reads.random: len(reads.payloads) for _, reads in client.take_output(now_ms)}
+        assert token != 19 or client.next_timer_ms == GATHER_MS
+    assert list(sizes.values()) == [1, 1, 1, 1, 1, 2, 4, 8, 2]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
