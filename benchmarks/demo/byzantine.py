@@ -15,6 +15,8 @@ from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
 from benchmarks.harness.report import Report
+from benchmarks.sites.client import send_to
+from replica_manager.byzantine.client_messages import READ_BYTES_MAX
 from replica_manager.lab.cell import LocalCell, NotInTime, config_text
 from replica_manager.system.host_load import slowdown
 from replica_manager.system.processes import wait_for
@@ -27,6 +29,9 @@ CALM_SLOTS = 10
 SLOTS_WITHOUT = OPEN_SLOTS_MAX + 1
 """The server stays frozen until the others have delivered this many slots. It cannot have voted on the last one."""
 FROZEN_S_MIN = 5.0
+_PADDING = b"X-Padding: %b\r\n" % (b"x" * (READ_BYTES_MAX // 2))
+ORDERED_REQUEST = b"GET /robots.txt HTTP/1.1\r\nHost: localhost\r\n" + 2 * _PADDING + b"\r\n"
+"""Harmless, and too large for an unordered read. The users mostly read, which causes no slots."""
 UNPLANNED = (
     "results_contradicted",
     "results_diverged",
@@ -67,7 +72,7 @@ def show_freeze(cell: LocalCell, milestones: Milestones, report: Report) -> dict
     try:
         slot = cell.status(leader)["slot"] + SLOTS_WITHOUT
         with waiting_for(f"the other servers to reach slot {slot}", partial(_slot_text, cell, leader), report):
-            _await(lambda: cell.status(leader)["slot"] >= slot, "the other servers go on")
+            _await(cell, lambda: cell.status(leader)["slot"] >= slot, "the other servers go on")
         time.sleep(max(0.0, began_s + FROZEN_S_MIN - time.monotonic()))
         sequence = cell.status(leader)["delivered"]
     finally:
@@ -75,7 +80,7 @@ def show_freeze(cell: LocalCell, milestones: Milestones, report: Report) -> dict
     frozen_s = time.monotonic() - began_s
     report(f"they did; server {victim} continues after {frozen_s:.0f} s, and catches up")
     with waiting_for(f"server {victim} to catch up, and the normal case", partial(cell_progress, cell), report):
-        _await(lambda: cell.status(victim)["stable"] >= sequence, f"server {victim} catches up")
+        _await(cell, lambda: cell.status(victim)["stable"] >= sequence, f"server {victim} catches up")
         await_normal_case(cell)
     milestones.note("restored")
     return {"freeze": {"server": victim, "frozen_s": round(frozen_s, 1)}}
@@ -86,7 +91,7 @@ def _slot_text(cell: LocalCell, leader: int) -> str:
 
 
 def await_normal_case(cell: LocalCell) -> None:
-    """Wait until all servers serve and, with `rebft`, one domain is suspended. That needs requests.
+    """Wait until all servers serve and, with `rebft`, one domain is suspended.
 
     Raises:
         NotInTime: it took too long.
@@ -96,11 +101,19 @@ def await_normal_case(cell: LocalCell) -> None:
         suspended = [row for row in cell.rows().values() if (row["role"], row["power"]) == ("passive", "suspended")]
         return cell.is_whole() and len(suspended) == int(cell.config.cell.mode == "rebft")
 
-    _await(is_normal, "the cell is in the normal case")
+    _await(cell, is_normal, "the cell is in the normal case")
 
 
-def _await(condition: Callable[[], object], what: str) -> None:
-    if not wait_for(condition, limit_s := REQUEST_WAIT_S * slowdown(), POLL_S):
+def _await(cell: LocalCell, condition: Callable[[], object], what: str) -> None:
+    """Have requests ordered until the condition holds."""
+
+    def holds() -> bool:
+        if condition():
+            return True
+        send_to(cell.client_addresses[0])(ORDERED_REQUEST)
+        return False
+
+    if not wait_for(holds, limit_s := REQUEST_WAIT_S * slowdown(), POLL_S):
         raise NotInTime(f"not within {limit_s:.0f} s: {what}")
 
 
