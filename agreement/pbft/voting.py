@@ -299,8 +299,10 @@ class Voting:
     def on_timer(self) -> None:
         """Switch: involve the passive servers in the slots that have been open for too long."""
         context = self._context
+        # A large batch is often only slow, and a switch would put further copies of it on the same links.
+        stall_ms = context.settings.stall_ms + self._pending.extra_ms // 2
         for slot in self._voted_above(context.delivered_slot):
-            if slot.decided is None and context.now_ms - slot.opened_ms >= context.settings.stall_ms:
+            if slot.decided is None and context.now_ms - slot.opened_ms >= stall_ms:
                 passive, slot.involves_all = self._passive_of(slot), True
                 late = [one for one in context.peers if one not in passive and one not in slot.commits]
                 silent = [one for one in late if one not in slot.prepares]

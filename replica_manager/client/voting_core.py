@@ -300,10 +300,10 @@ class VotingCore:
         self._repeat(flight, {leader} if leader in self.connected else self.connected)
 
     def _transfer_ms(self, request: Request | None) -> int:
-        """Return the extra time for a large request. The other undelivered ones share the links, and count half."""
-        if request is None or request.size < self._settings.large_bytes:
-            return 0
+        """Return the extra time for a large request, or for one behind large ones. These count half."""
         others = [one.request.size for one in self._flights.values() if one.request and one.request is not request]
+        if request is None or max([request.size, *others]) < self._settings.large_bytes:
+            return 0
         return (request.size + sum(others) // 2) * self._settings.ms_per_mib // MIB
 
     def _send(self, servers: Iterable[int], message: ToServer) -> None:

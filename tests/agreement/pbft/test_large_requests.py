@@ -7,6 +7,7 @@ import pytest
 from agreement.pbft.messages import Commit, Fetch, Forward, Prepare, PrePrepare
 from tests.agreement.pbft.faulty_server import FaultyServer
 from tests.agreement.pbft.lockstep import SETTINGS, TICK_MS, Cell
+from tests.agreement.pbft.test_passive_servers import REBFT
 
 LARGE = bytes(4000)
 SLOW_LINKS = replace(SETTINGS, timely_bytes=1000)
@@ -34,6 +35,16 @@ def test_a_large_request_is_not_sent_again_while_it_may_be_in_transit() -> None:
     assert (len(cell.messages(PrePrepare)), cell.messages(Forward)) == (3, [])
     cell.lose()
     assert cell.delivers(LARGE, within_ms=SETTINGS.election_ms)
+
+
+def test_a_large_batch_goes_to_a_passive_server_only_after_its_time_in_transit() -> None:
+    cell = Cell(REBFT, settings=SLOW_LINKS)
+    cell.fill(1, to=[0])
+    cell.isolated = {1}
+    cell.submit(LARGE, to=[0])
+    cell.run(EXTRA_MS // 2)
+    assert cell.messages(PrePrepare, receiver=3) == []
+    assert cell.run(SETTINGS.stall_ms + TICK_MS, until=lambda: cell[0].context.delivered_slot == 2)
 
 
 def test_a_batch_is_not_sent_again_to_a_server_that_has_voted_for_it() -> None:

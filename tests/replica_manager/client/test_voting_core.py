@@ -204,6 +204,16 @@ def test_a_large_request_waits_for_those_ahead_of_it_before_it_is_repeated() -> 
     assert client.take(Send) == [Send(server, Recall(second.summary, ())) for server in range(4)]
 
 
+def test_a_small_request_waits_for_a_large_one_ahead_of_it_before_it_is_repeated() -> None:
+    client = Driver(large_bytes=1024, ms_per_mib=1024 * 100)
+    client.submit(bytes(4096))
+    client.submit(b"a")
+    client.wait(250 + 199)
+    assert submits(client) == []
+    client.wait(1)
+    assert submits(client) == [0, 1, 2, 3]
+
+
 def test_a_large_request_goes_to_the_backups_at_once_if_the_leader_is_lost() -> None:
     client = Driver(large_bytes=1024)
     client.submit(bytes(4096))
