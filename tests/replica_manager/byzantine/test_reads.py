@@ -24,10 +24,13 @@ from replica_manager.byzantine.client_messages import (
 )
 from replica_manager.byzantine.messages import in_version_1
 from replica_manager.byzantine.reads import MESSAGE_BYTES
+from replica_manager.byzantine.settings import Application
+from replica_manager.byzantine.settlement import ResultVote
 from replica_manager.client.voting_core import Decided, Send, VotingCore, VotingSettings
 from replica_manager.client.voting_reads import GATHER_MS
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
+from tests.replica_manager.byzantine import test_best_effort
 from tests.replica_manager.byzantine.lockstep import TICK_MS, Cell, Domain
 from tests.simulation.fake_domain import DomainDied
 
@@ -179,6 +182,21 @@ def test_a_read_shows_a_write_only_once_its_slot_is_in_the_log() -> None:
     assert (cell[3].domain.rows[b"a"], cell.ask(3)) == (b"new", [])
     cell[3].is_disk_slow = False
     cell.settle()
+    assert cell.said() == [[b"new"]]
+
+
+def test_a_read_waits_for_tentative_writes_and_precedes_later_ones() -> None:
+    class Rewinding(test_best_effort.Domain):
+        read_prefixes = (b"get ",)
+
+    cell = ReadingCell(application=Application(is_best_effort=True), domain_type=Rewinding)
+    cell.lose(ResultVote, at=(0, 1, 2, 3))
+    cell.submit(b"set a new", client="bob")
+    assert cell.ask(3) == []
+    cell.submit(b"set a newer", client="bob")
+    assert [rows[b"a"] for rows in cell.states(2, 3)] == [b"newer", b"new"]
+    cell.lose()
+    cell.run_until(cell.said)
     assert cell.said() == [[b"new"]]
 
 
