@@ -107,6 +107,7 @@ nav:
           - reference/archive.md
           - reference/control-socket.md
           - reference/isolation.md
+          - reference/saved-machines.md
           - reference/baselines.md
 
       - Services and programs:

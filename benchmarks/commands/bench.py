@@ -320,7 +320,7 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
 @choices_option(
     "--part",
     "parts",
-    ["load", "large-state", "data-set", "growth"],
+    ["load", "large-state", "data-set", "growth", "fresh-machine"],
     "Run only this part; repeatable.  [default: load, large-state]",
 )
 @number_option("--recoveries", click.IntRange(2, 1000), default=10, help="Recoveries at half load.")
@@ -338,12 +338,14 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
     help="CPU share of domains that boot, or load or send a snapshot.",
 )
 @number_option("--state-mib", click.IntRange(1, 8192), default=256, help="Smaller state of the part growth.")
+@click.option("--recipe", default="rubis-mariadb", show_default=True, help="Image of the part fresh-machine.")
+@rounds_option(summary="Rounds of the part fresh-machine.")
 @fresh_option
 def recovery_command(
     directory: Path,
     images: Path,
     driver: Literal["libvirt", "lxc", "subprocess"],
-    parts: tuple[Literal["load", "large-state", "data-set", "growth"], ...],
+    parts: tuple[Literal["load", "large-state", "data-set", "growth", "fresh-machine"], ...],
     recoveries: int,
     interval_s: float,
     users: int,
@@ -354,6 +356,8 @@ def recovery_command(
     fresh: bool,
     output: str,
     state_mib: int = 256,
+    recipe: str = "rubis-mariadb",
+    rounds: int = 7,
 ) -> int:
     """Measure the duration of proactive recoveries and their effect on clients.
 
@@ -362,7 +366,10 @@ def recovery_command(
     data set of the thesis, and `growth` recovers a state and one ten times as large under writes, which needs 17 GiB of
     memory; both always use child processes. Virtual machines and containers need root and take one to two hours. The
     same command resumes an interrupted run. The exit code is 1 if a target is missed.
+
+    `fresh-machine` compares the time to restore a virtual machine with the time to boot it, whatever the driver.
     """
+    from benchmarks.recovery.fresh_machine import FreshMachineSettings
     from benchmarks.recovery.large_state import GrowthSettings, StateSettings
     from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
     from benchmarks.recovery.session import DataSetSettings, SessionSettings
@@ -377,6 +384,7 @@ def recovery_command(
         DataSetSettings(data_set, interval_s=interval_s),
         cpu_weight_background,
         GrowthSettings(state_mib, min(saturation_s, GrowthSettings.saturation_s)),
+        FreshMachineSettings(recipe, rounds),
     )
     document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
     return _conclude(document, summary_lines(document), directory, output)

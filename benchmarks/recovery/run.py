@@ -33,6 +33,7 @@ from benchmarks.harness.native_rubis import native_rubis
 from benchmarks.harness.report import Report, can_plot, plain_settings, write_report
 from benchmarks.harness.run_directory import databases_of, remove_cell
 from benchmarks.recovery import generated_store
+from benchmarks.recovery.fresh_machine import FreshMachineSettings, measure_fresh_machine
 from benchmarks.recovery.large_state import (
     GrowthSettings,
     StateSettings,
@@ -46,7 +47,7 @@ from benchmarks.recovery.targets import MIB, headline, targets
 from replica_manager.lab.cell import config_text, write_config
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-Part = Literal["load", "large-state", "data-set", "growth"]
+Part = Literal["load", "large-state", "data-set", "growth", "fresh-machine"]
 PARTS: tuple[Part, ...] = ("load", "large-state")
 """The default parts. `data-set` takes minutes to create its data, and `growth` needs much memory."""
 RUBIS_IMAGE = "rubis-mariadb"
@@ -77,6 +78,7 @@ class RecoverySettings:
     cpu_weight_background: float | None = None
     """None for a cell's defaults. A lower weight makes recoveries longer, and replies during them faster."""
     growth: GrowthSettings = field(default_factory=GrowthSettings)
+    fresh_machine: FreshMachineSettings = field(default_factory=FreshMachineSettings)
 
 
 class RecoveryBenchmark:
@@ -102,6 +104,7 @@ class RecoveryBenchmark:
             ("large-state", "large_state", self._measure_large_state),
             ("data-set", "data_set", self._measure_data_set),
             ("growth", "growth", self._measure_growth),
+            ("fresh-machine", "fresh_machine", self._measure_fresh_machine),
         )
         # The result of a part does not depend on which other parts are selected.
         settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
@@ -147,6 +150,11 @@ class RecoveryBenchmark:
             MeasuredPlan(settings.directory, service=service, name=NAME, stall_start_ms=TIMEOUT_MS)
         ) as cell:
             self.document["growth"] = measure_growth(cell, settings.growth, self._report)
+
+    def _measure_fresh_machine(self) -> None:
+        settings = self._settings
+        found = measure_fresh_machine(settings.fresh_machine, settings.directory, settings.images, self._report)
+        self.document["fresh_machine"] = found
 
     def _rubis_cell(self) -> AbstractContextManager[MeasuredCell]:
         settings = self._settings

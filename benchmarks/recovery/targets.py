@@ -12,6 +12,8 @@ TARGET_LARGE_S = 600
 TARGET_MANAGER_MIB = 250
 TARGET_GROWTH = 11
 """A recovery of ten times the state may take this many times as long."""
+TARGET_FRESH_MACHINE = 0.15
+"""A fresh virtual machine may take this share of the time of a boot."""
 MIB = 1 << 20
 DATA_SET_KINDS = ("lightweight", "resilient")
 """The recoveries of the part `data-set`, in the order in which they run."""
@@ -31,6 +33,8 @@ def targets(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
         found += _of_large_state(state, is_timed=is_timed)
     if "data_set" in document:
         found += _of_data_set(document["data_set"])
+    if "fresh_machine" in document:
+        found.append(_of_fresh_machine(document["fresh_machine"]))
     if "growth" in document:
         found += _of_growth(document["growth"])
     return found
@@ -125,6 +129,15 @@ def _of_growth(growth: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     yield _target("growth_time_ratio", round(ratio, 2), TARGET_GROWTH, ratio <= TARGET_GROWTH, words)
     yield _of_memory("growth_manager_peak_mib", growth)
     yield _of_states("growth_states", growth["checkpoint"]["digests"], growth["domain_count"])
+
+
+def _of_fresh_machine(found: Mapping[str, Any]) -> dict[str, Any]:
+    ratio, low, high = (found["ratio"][name] for name in ("value", "low", "high"))
+    words = (
+        f"a fresh machine of {found['image']} was ready in {found['restored_s']:.2f} s, and a booted one in "
+        f"{found['booted_s']:.2f} s: {ratio:.3f}, from {low:.3f} to {high:.3f} (target: at most {TARGET_FRESH_MACHINE})"
+    )
+    return _target("fresh_machine_ratio", ratio, TARGET_FRESH_MACHINE, ratio <= TARGET_FRESH_MACHINE, words)
 
 
 def _of_states(name: str, digests: Mapping[str, str], domain_count: int, when: str = "afterwards") -> dict[str, Any]:

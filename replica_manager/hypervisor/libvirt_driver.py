@@ -168,6 +168,8 @@ class LibvirtConnection:
         A container's init process inherits the descriptors `files`, numbered from 3. `name` is for error messages.
         """
         with _as_hypervisor_error(f"Domain {name} cannot be started"):
+            if self.embedded_root is not None:
+                self._undefine_leftover(name)
             if files:
                 self._require().createXMLWithFiles(xml, list(files), 0)
             else:
@@ -185,8 +187,7 @@ class LibvirtConnection:
         libvirt accepts descriptors only for a defined domain, so the domain is persistent while it starts.
         """
         with _as_hypervisor_error(f"Domain {name} cannot be started"):
-            with suppress(libvirt.libvirtError):
-                self._lookup(name).undefine()  # left by a process that was killed during this call
+            self._undefine_leftover(name)
             domain = self._require().defineXML(xml)
             try:
                 for group in groups:
@@ -278,6 +279,11 @@ class LibvirtConnection:
         except libvirt.libvirtError:
             return None
         return normal
+
+    def _undefine_leftover(self, name: str) -> None:
+        """Remove the definition that remains if a process is killed during `create_with_descriptors`."""
+        with suppress(libvirt.libvirtError):
+            self._lookup(name).undefine()
 
     def _require(self) -> "libvirt.virConnect":
         if self._connection is None:

@@ -12,7 +12,6 @@ import hashlib
 import os
 import shutil
 import struct
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -58,7 +57,7 @@ class SavedFiles:
 
     def exists(self) -> bool:
         """Return whether the machine was saved completely."""
-        return self.digests.exists() and self.memory.exists()
+        return os.path.exists(self.digests) and os.path.exists(self.memory)
 
     @contextmanager
     def locked(self, on_wait: Callable[[], None]) -> Iterator[None]:
@@ -97,8 +96,7 @@ class SavedFiles:
         """
         unfinished = target.with_name(target.name + ".new")
         try:
-            unfinished.touch(PRIVATE)
-            with self.disk.open("rb") as source, unfinished.open("wb") as copy:
+            with self.disk.open("rb") as source, _create(unfinished) as copy:
                 self._copy_rest(self.disk, source, copy)
                 os.fsync(copy.fileno())  # The guest believes that these blocks are durable.
             unfinished.rename(target)
@@ -109,12 +107,20 @@ class SavedFiles:
     def memory_for(self, xml: str) -> Iterator[Path]:
         """Provide a verified copy of the save file that describes the domain `xml`.
 
-        libvirt's own ways to replace the XML refuse a new name or UUID. The copy is unlinked from the start.
+        libvirt's own ways to replace the XML refuse a new name or UUID. The caller must hold the lock.
 
         Raises:
             SavedMachineDamaged: the digest differs, or the format is unknown.
         """
-        with self.memory.open("rb") as source, tempfile.TemporaryFile(dir=self.directory) as copy:
+        target = self.directory / "restoring"
+        try:
+            self._copy_memory(target, xml)
+            yield target
+        finally:
+            target.unlink(missing_ok=True)
+
+    def _copy_memory(self, target: Path, xml: str) -> None:
+        with self.memory.open("rb") as source, _create(target) as copy:
             header = source.read(_HEADER.size)
             magic, version, length, _, compression, _ = _HEADER.unpack(header.ljust(_HEADER.size))
             if (magic, version) != _FORMAT or length > _BLOCK_BYTES:
@@ -122,7 +128,6 @@ class SavedFiles:
             text = xml.encode() + b"\0"
             copy.write(_HEADER.pack(magic, version, len(text), True, compression, 0) + text)
             self._copy_rest(self.memory, source, copy, skipped=header + source.read(length))
-            yield Path(f"/proc/{os.getpid()}/fd/{copy.fileno()}")
 
     def _copy_rest(self, path: Path, source: IO[bytes], copy: IO[bytes], skipped: bytes = b"") -> None:
         digest = hashlib.sha256(skipped)
@@ -137,6 +142,11 @@ class SavedFiles:
         expected = dict(zip((self.memory, self.disk), self.digests.read_bytes().split(), strict=False))
         if digest.hexdigest().encode() != expected.get(path):
             raise SavedMachineDamaged(f"{path} does not match its digest in {self.digests}.")
+
+
+def _create(path: Path) -> IO[bytes]:
+    path.unlink(missing_ok=True)  # left by a process that was killed
+    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, PRIVATE))
 
 
 def prune(root: Path) -> None:

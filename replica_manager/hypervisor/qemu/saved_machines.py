@@ -7,6 +7,7 @@ If the server is killed meanwhile, its next process destroys the machine like an
 Source: docs/reference/saved-machines.md. `exec_wrapper.restoring` is the guest's side.
 """
 
+import errno
 import hashlib
 import os
 import shutil
@@ -67,21 +68,27 @@ class SavedMachines:
         if RESTORABLE not in start.spec.cmdline.split() or not start.connection.takes_descriptors():
             return None
         files = self._files(start)
-        if time.monotonic() < self._retry_at_s.get(files, 0.0):
+        if self._has_failed(files):
             return None
         with suppress(_Abandoned):
             try:
                 with files.locked(lambda: _require_wanted(start)):
+                    if self._has_failed(files):  # while this domain waited
+                        return None
                     return self._restore_existing(start, files) or self._save_and_restore(start, files)
             except (HypervisorError, OSError) as error:
-                self._undo(start)
+                _require_wanted(start)
                 self._retry_at_s[files] = time.monotonic() + RETRY_S
+                self._undo(start)
                 start.record(
                     "machine_not_saved", domain=start.spec.domain_id, image=start.spec.image, reason=str(error)
                 )
                 return None
         start.connection.destroy(start.name)
         return None
+
+    def _has_failed(self, files: SavedFiles) -> bool:
+        return time.monotonic() < self._retry_at_s.get(files, 0.0) and not files.exists()
 
     def _files(self, start: FreshStart) -> SavedFiles:
         """Name the saved machine after everything that must be equal for a restore."""
@@ -97,6 +104,9 @@ class SavedMachines:
         try:
             return self._restore(start, files)
         except (HypervisorError, OSError) as error:
+            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
+                raise  # There is no room for the copies, which is not the saved machine's fault.
+            _require_wanted(start)
             self._undo(start)
             start.record(
                 "saved_machine_refused", domain=start.spec.domain_id, image=start.spec.image, reason=str(error)
@@ -150,7 +160,6 @@ class SavedMachines:
 
     def _undo(self, start: FreshStart) -> None:
         """Leave the domain as `define` made it. It is fresh, so its disk holds no state."""
-        _require_wanted(start)
         start.connection.destroy(start.name)
         self._machines.make_disk(start.spec)
 

@@ -91,7 +91,9 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
             "A saved machine is damaged or does not run. A new one is booted.",
             "domain image reason",
         ),
-        Entry("machine_not_saved", "Saving failed, so fresh domains boot for the next hour.", "domain image reason"),
+        Entry(
+            "machine_not_saved", "A machine could not be saved or copied, so the domain boots.", "domain image reason"
+        ),
         Entry("domain_booted domain_ready domain_gone", "A domain booted, responded, or stopped.", "domain"),
         Entry("update_not_applied", "A domain could not apply an agreed update or load a snapshot.", "domain reason"),
         Entry("stray_change", "The service changed data outside a request; that was undone.", "domain reason"),

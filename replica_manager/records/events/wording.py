@@ -86,7 +86,7 @@ SENTENCES: Mapping[str, str] = {
     # Domains and votes
     "machine_saved": "a booted machine of {image} was saved for fresh domains",
     "machine_restored": "{domain} was restored from the saved machine of {image}",
-    "machine_not_saved": "{domain} boots, because no machine of {image} can be saved: {reason}",
+    "machine_not_saved": "{domain} boots, because no machine of {image} can be saved or copied: {reason}",
     "saved_machine_refused": "the saved machine of {image} was refused and is replaced: {reason}",
     "domain_booted": "{domain} booted in {boot_ms} ms",
     "domain_ready": "{domain} is ready[, on image {image}]",

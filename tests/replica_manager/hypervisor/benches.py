@@ -202,7 +202,7 @@ async def embedded_qemu() -> AsyncIterator[Bench]:
 @asynccontextmanager
 async def libvirtd_qemu() -> AsyncIterator[Bench]:
     """QEMU by a libvirtd of our own, over its socket."""
-    async with _machines(LibvirtOptions(uri=_libvirtd_uri(), name_prefix=NAME_PREFIX), translated) as bench:
+    async with _machines(daemon_options(), translated) as bench:
         yield bench
 
 
@@ -245,6 +245,11 @@ def embedded_options() -> LibvirtOptions:
     return LibvirtOptions(
         embedded_root=directory / "e", capabilities_cache=directory / "capabilities", name_prefix=NAME_PREFIX
     )
+
+
+def daemon_options() -> LibvirtOptions:
+    """Return the libvirtd of this process."""
+    return LibvirtOptions(uri=_libvirtd_uri(), name_prefix=NAME_PREFIX)
 
 
 @asynccontextmanager
