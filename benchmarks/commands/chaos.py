@@ -44,7 +44,7 @@ def chaos(
     are equal, and every fault was noticed. Writes report.json and events.jsonl. Needs root.
 
     `spare chaos byzantine --mode pbft|rebft` instead makes whole servers misbehave, one fault at a time, in under three
-    minutes: wrong-replies, wrong-reads, wrong-updates, wrong-state-parts, flood, killed-server, equivocating-leader,
+    minutes: wrong-replies, wrong-updates, wrong-state-parts, wrong-reads, flood, killed-server, equivocating-leader,
     censoring-leader, frozen-leader, wiped-server and power-cut. Only the power cut needs root.
     """
     if file == "byzantine" and (mode or not Path(file).is_file()):

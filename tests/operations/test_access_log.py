@@ -65,6 +65,7 @@ def test_explain_follows_the_access_log_and_health_follows_the_cell(cell: LiveCe
         else:
             assert found["client"] == "logger"
         assert 'spare_proxy_requests_total{code="2xx",outcome="answered"} 3.0' in fetch(status, "/metrics")[1]
+        assert ('spare_proxy_reads_total{outcome="answered"} 0.0' in fetch(status, "/metrics")[1]) != is_spare
 
         # One server stays connected, but cannot answer alone.
         cell.kill(*(f"server {one.id}" for one in cell.config.server[1:]), *["witness 0"] * is_spare)

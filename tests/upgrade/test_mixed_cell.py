@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
+from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.client.voting_client import VotingClient
 from replica_manager.config.paths import MemberKind
 from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network.cell_network import network_of
@@ -193,3 +195,29 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     assert f"has protocol version {NEWEST_VERSION}, but this process supports only up to version 1" in err
     assert "Traceback" not in err
     assert cell.events("program_too_old")
+
+
+@pytest.mark.long
+def test_pbft_orders_reads_until_their_client_and_a_quorum_are_upgraded(
+    make_cell: Callable[..., LiveCell], tmp_path: Path
+) -> None:
+    cell = make_cell(cell=CELL, mode="pbft", byzantine={"clients": ["proxy", "new"]})
+    cell.program = unpack_program(3, tmp_path)
+    cell.ok("cell", "up")
+
+    async def unordered_count(value: bytes) -> int:
+        async with VotingClient.of(cell.config, "new") as client:
+            for _ in range(20):
+                assert (await client.request(encode_get(b"key")))[1].endswith(value)
+            return client.core.reads.answered_count
+
+    for server in (3, 2, 1):
+        assert cell.put_and_get(b"key", value := b"%d" % server).endswith(value)
+        assert asyncio.run(unordered_count(value)) == 0
+        stop(cell, "server", server)
+        start(cell, "server", server, REPOSITORY)
+        cell.wait("a whole cell", cell.is_whole)
+    assert cell.put_and_get(b"key", b"last").endswith(b"last")
+    cell.wait("unordered reads", lambda: asyncio.run(unordered_count(b"last")) > 0)
+    assert cell.events("link_shut_out") == []
+    assert "misbehaved" not in cell.record("proxy 0").log_path.read_text()

@@ -165,9 +165,9 @@ class Fault(NamedTuple):
 POWER_CUT = "power-cut"
 FAULTS: Mapping[str, Fault] = {
     "wrong-replies": Fault(_wrong_replies, is_on_leader=True, is_lie=True),
-    "wrong-reads": Fault(_wrong_reads, is_lie=True),
     "wrong-updates": Fault(_wrong_updates, is_lie=True),
     "wrong-state-parts": Fault(_wrong_state_parts, is_lie=True),
+    "wrong-reads": Fault(_wrong_reads, is_lie=True),
     "flood": Fault(_flood, is_lie=True),
     "killed-server": Fault(_kill),
     "equivocating-leader": Fault(_equivocate, is_on_leader=True, is_lie=True),
