@@ -108,8 +108,7 @@ class GenericAdapter:
         self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse)
         self._service.exits = self._exits
         try:
-            self._state.start_databases(self._service.start_databases)
-            self._state.open()
+            self._state.start(self._service)
             self._start_application()
             self._warm_up()
         except BaseException:
@@ -615,9 +614,12 @@ def _version(path: str) -> Optional[Tuple[int, int, int]]:
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def make_state(description: Description) -> ServiceState:
+def make_state(description: Description, is_resumable: bool = False) -> ServiceState:
     """Return the state for an operation outside a cell, not yet opened. The caller keeps the application stopped."""
-    return ServiceState(Path(description.state_directory), _make_stores(description), nullcontext)
+    live = live_directories(description) if is_resumable else None
+    return ServiceState(
+        Path(description.state_directory), _make_stores(description), nullcontext, live_directories=live
+    )
 
 
 def _make_stores(description: Description) -> List[Store]:

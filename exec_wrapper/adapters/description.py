@@ -16,6 +16,8 @@ from exec_wrapper.errors import UsageError
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
+KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"
+"""Set for the `prepare_command` of a database that starts from its former data directory."""
 OUTSIDE_STORE = "(outside)"
 """The store with the outbox and the parked requests. Every service has it, so no description lists it.
 

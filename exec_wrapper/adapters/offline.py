@@ -10,7 +10,7 @@ import shutil
 import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Iterator, Sequence, Tuple
+from typing import Iterator, Mapping, Sequence, Tuple
 
 from exec_wrapper.adapters.adapter import make_state
 from exec_wrapper.adapters.description import OUTSIDE_STORE, Description, live_directories
@@ -23,10 +23,11 @@ from exec_wrapper.adapters.outside.terminator import Terminator
 from exec_wrapper.adapters.processes import spawn
 from exec_wrapper.adapters.service import Service
 from exec_wrapper.adapters.stores.fields import pack_fields
+from exec_wrapper.adapters.stores.live_copies import LATEST_MARK_FILE
 from exec_wrapper.adapters.stores.service_encoding import state_fields
 from exec_wrapper.adapters.stores.service_state import JOURNAL, ServiceState
 from exec_wrapper.adapters.stores.sql_servers import replace_template
-from exec_wrapper.adapters.stores.store import DatabaseStore
+from exec_wrapper.adapters.stores.store import DatabaseStore, ResumableStore
 from exec_wrapper.errors import UsageError
 
 STORES = "stores"
@@ -53,6 +54,11 @@ def set_up(description: Description) -> None:
             service.run_step(step)
         service.stop_application()
         state.open()
+        has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())
+    if has_database:
+        # Domains resume from these files. Rebuilding them drops whatever the steps have left that is not in the state.
+        with closing(Service(description)) as service, closing(make_state(description, is_resumable=True)) as state:
+            state.start(service)
 
 
 def set_state(description: Description, file: Path, point: int) -> None:
@@ -95,6 +101,7 @@ def rescue(description: Description, found: Path, directory: Path) -> None:
                 else:
                     state.stores[name].load(found / STORES / name)
             service.start_databases()
+            _redo_undone(state, live_directories(description))
         for name, store in state.stores.items():
             store.dump(directory / name)
         digest = hashlib.sha256()
@@ -109,6 +116,16 @@ def rescue(description: Description, found: Path, directory: Path) -> None:
         else:
             sys.stdout.write(digest.hexdigest() + "\n")
             _complete_dump(state, directory)
+
+
+def _redo_undone(state: ServiceState, directories: Mapping[str, Path]) -> None:
+    """Bring back the changes that a start has undone, if the domain stopped before it had received them again."""
+    for name, store in state.stores.items():
+        if isinstance(store, ResumableStore) and (file := directories[name] / LATEST_MARK_FILE).exists():
+            try:
+                store.resume(file.read_text(), None)
+            except Exception:  # noqa: BLE001 - the rest of the data must not be lost to a defect of a store
+                _notes.exception("the dump of %s may lack the last writes before the domain's latest start", name)
 
 
 def _complete_dump(state: ServiceState, directory: Path) -> None:

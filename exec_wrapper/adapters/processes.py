@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Dict, List, Optional, Sequence
 
-from exec_wrapper.adapters.description import Directory, Process
+from exec_wrapper.adapters.description import KEEPS_DATA_VARIABLE, Directory, Process
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http_exchange import accepts_connections
 from exec_wrapper.adapters.process_table import descendants, inspect, kill_all, set_tag
@@ -47,8 +47,8 @@ class ServiceProcess:
         """Return whether the process has been started and has not exited."""
         return self._child is not None and self._child.poll() is None
 
-    def start(self) -> None:
-        """Start the process and wait until it is ready.
+    def start(self, keeps_data: bool = False) -> None:
+        """Start the process and wait until it is ready. For `keeps_data`, see `KEEPS_DATA_VARIABLE`.
 
         Raises:
             StartFailed: it exited, or was not ready in time.
@@ -56,7 +56,8 @@ class ServiceProcess:
         spec = self.spec
         for directory in spec.directories:
             _make_directory(directory)
-        if spec.prepare_command and self._run(spec.prepare_command) != 0:
+        variables = {KEEPS_DATA_VARIABLE: "1" if keeps_data else ""}
+        if spec.prepare_command and self._run(spec.prepare_command, **variables) != 0:
             raise StartFailed("the command that prepares process %r failed; see its output above" % spec.name)
         _remove_stale_socket(spec.ready_address)
         self._child = spawn(
@@ -122,8 +123,9 @@ class ServiceProcess:
             return False
         return not self.spec.ready_command or self._run(self.spec.ready_command) == 0
 
-    def _run(self, command: Sequence[str]) -> int:
-        return spawn(command, self.spec.user, self._plain_environment, self.spec.working_directory).wait()
+    def _run(self, command: Sequence[str], **variables: str) -> int:
+        environment = {**self._plain_environment, **variables}
+        return spawn(command, self.spec.user, environment, self.spec.working_directory).wait()
 
 
 def spawn(

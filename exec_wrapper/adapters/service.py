@@ -9,7 +9,7 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, Dict, Iterator, List, Optional, Protocol, Sequence
+from typing import IO, Any, Collection, Dict, Iterator, List, Optional, Protocol, Sequence
 
 from exec_wrapper.adapters import process_table
 from exec_wrapper.adapters.description import Command, Description, Process, Request, Step
@@ -99,9 +99,11 @@ class Service:
 
     # ── processes ──
 
-    def start_databases(self) -> None:
-        """Start the databases that are not running. They start empty."""
-        _start_missing(self._databases)
+    def start_databases(self, resumed: Collection[str] = ()) -> None:
+        """Start the databases that are not running. They start empty, except those named in `resumed`."""
+        for process in self._databases:
+            if not process.is_running():
+                process.start(keeps_data=process.spec.name in resumed)
 
     def start_application(self) -> bool:
         """Start the other processes that are not running, and wait until the worker answers; return whether any was."""

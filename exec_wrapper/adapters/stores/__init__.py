@@ -6,10 +6,12 @@ Owns:   the interface of one store (`store`), its implementations, and `service_
         service at the same sequence number and makes them durable.
 
 An unmodified service commits in several stores, so no cursor is atomic with its state. The durable state is therefore
-one journal, a snapshot followed by updates, from which every start rebuilds the stores. Durable undo data would need
-a hook in every write and a sync per request. A clean stop does not skip the rebuild, because a second way to start
-would gain little and be tested less. When the updates outgrow the snapshot and 8 MiB, a new snapshot replaces both.
-Starting and compacting take time in proportion to the state, and the replica executes nothing meanwhile. The disk
+one journal, a snapshot followed by updates, from which any store can be rebuilt. When the updates outgrow the snapshot
+and 8 MiB, a new snapshot replaces both. A start rebuilds directories and Redis. MariaDB and PostgreSQL instead recover
+from their own files, and undo what has happened since the last sync (`resume_point`); if they cannot, they are rebuilt
+too. There is no clean stop, so every start takes the path of a start after a power cut.
+
+Rebuilding and compacting take time in proportion to the state, and the replica executes nothing meanwhile. The disk
 needs up to five times the state: the live stores, the shadow copy against which files are compared, the snapshot, the
 updates and the next snapshot. A changed file is compared in full, so each write to a large SQLite database costs one
 read of it. A write through a memory mapping is captured only when the file is closed.
@@ -20,6 +22,5 @@ decoding omits schema changes. A schema change travels as content, since a repla
 Small tables are rewritten in key order, because PostgreSQL's physical order differs between replicas.
 
 A defect in applying updates or loading snapshots would make every journal useless at once. The live stores are
-therefore flushed after each write, and kept through a rebuild (`live_copies`). No replica starts from them, because a
-crash can leave them in the middle of a request, but `spare service dump` can read them.
+therefore flushed after each write, and kept through a rebuild (`live_copies`). `spare service dump` can read them.
 """

@@ -14,7 +14,7 @@ import struct
 import zlib
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterable, Iterator, NamedTuple, Optional, Tuple
+from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.stores.store import StoreError
 from exec_wrapper.service_adapter import SequencedUpdate
@@ -32,14 +32,21 @@ class JournalError(StoreError):
     """Raised when the journal cannot be read or written. What was reported durable before is not affected."""
 
 
-class _Position(NamedTuple):
+class Position(NamedTuple):
     """The file offset and the running checksum at the end of a frame."""
 
     offset: int
     checksum: int
 
 
-_START = _Position(0, 0)
+START = Position(0, 0)
+
+
+class Span(NamedTuple):
+    """Consecutive frames."""
+
+    start: Position
+    end: Position
 
 
 class Journal:
@@ -49,7 +56,7 @@ class Journal:
         self._path = path
         with _reporting("open", path):
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
-        self._snapshot_end = self._end = _START
+        self.snapshot_end = self._end = START
         self.cursor = 0
         """The cursor of the last COMMIT."""
 
@@ -60,7 +67,7 @@ class Journal:
         try:
             journal._end = journal._write([(_HEAD, _MAGIC + _NUMBER.pack(cursor))])
             journal._end = journal._write((_FIELD, field) for field in fields)
-            journal._snapshot_end = journal._end = journal._write([(_COMMIT, _NUMBER.pack(cursor))])
+            journal.snapshot_end = journal._end = journal._write([(_COMMIT, _NUMBER.pack(cursor))])
         except BaseException:
             journal.delete()
             raise
@@ -68,33 +75,46 @@ class Journal:
         return journal
 
     @classmethod
-    def recover(cls, path: Path) -> "Journal":
+    def recover(cls, path: Path, snapshot_end: Position = START, commit_end: Position = START) -> "Journal":
         """Open an installed file and find its last COMMIT.
 
+        Given the end of the snapshot and of a COMMIT, this reads only what follows that COMMIT.
+
         Raises:
-            JournalError: the snapshot is damaged. The file is left as it is.
+            JournalError: the snapshot is damaged, or the file has no such COMMIT. The file is left as it is.
         """
         journal = cls(path, 0)
         try:
+            if commit_end != START:
+                journal._skip_to(snapshot_end, commit_end)
             journal._find_end()
         except BaseException:
             journal.close()
             raise
         return journal
 
+    def _skip_to(self, snapshot_end: Position, commit_end: Position) -> None:
+        head = _PREFIX.pack(_COMMIT, _NUMBER.size) + _CHECKSUM.pack(commit_end.checksum)
+        size = len(head) + _NUMBER.size
+        with _reporting("read", self._path):
+            frame = os.pread(self._descriptor, size, commit_end.offset - size)
+        if len(frame) != size or not frame.startswith(head):
+            raise JournalError("%s lacks the expected commit before byte %d" % (self._path, commit_end.offset))
+        self.cursor, self.snapshot_end, self._end = _NUMBER.unpack_from(frame, len(head))[0], snapshot_end, commit_end
+
     def _find_end(self) -> None:
         with _reporting("read", self._path):
             size = os.fstat(self._descriptor).st_size
-        position = _START
+        position = self._end
         while frame := self._read_frame(position, size):  # Stop at the first invalid frame.
             kind, payload, position = frame
             if kind == _HEAD and not payload.startswith(_MAGIC):
                 raise JournalError("%s was written by a later release of SPARE" % self._path)
             if kind == _COMMIT:
                 self.cursor, self._end = _NUMBER.unpack(payload)[0], position
-                if self._snapshot_end == _START:
-                    self._snapshot_end = position
-        if self._end == _START:
+                if self.snapshot_end == START:
+                    self.snapshot_end = position
+        if self._end == START:
             raise JournalError("the snapshot in %s is damaged; the replica must be replaced" % self._path)
         # If only the process crashed, the last COMMIT or the rename may exist only in the page cache.
         with _reporting("sync", self._path):
@@ -104,12 +124,12 @@ class Journal:
     @property
     def snapshot_bytes(self) -> int:
         """Size of the snapshot."""
-        return self._snapshot_end.offset
+        return self.snapshot_end.offset
 
     @property
     def update_bytes(self) -> int:
         """Size of everything after the snapshot."""
-        return self._end.offset - self._snapshot_end.offset
+        return self._end.offset - self.snapshot_end.offset
 
     def append(self, updates: Iterable[SequencedUpdate], cursor: int) -> None:
         """Add the updates up to `cursor` and sync. After a failure the call may be repeated."""
@@ -134,15 +154,38 @@ class Journal:
             self._path = path
             sync_directory(path.parent)
 
-    def snapshot(self) -> Iterator[bytes]:
-        """Yield the fields of the snapshot."""
-        return (payload for kind, payload in self._read_exactly(_START, self._snapshot_end) if kind == _FIELD)
+    def span_from(self, start: Position) -> Span:
+        """Return the span from `start` to the last COMMIT."""
+        return Span(start, self._end)
 
-    def updates(self) -> Iterator[SequencedUpdate]:
-        """Yield the committed updates in order."""
-        for kind, payload in self._read_exactly(self._snapshot_end, self._end):
-            if kind == _UPDATE:
-                yield SequencedUpdate(_NUMBER.unpack_from(payload)[0], payload[_NUMBER.size :])
+    def snapshot(self, spans: Sequence[Span] = ()) -> Iterator[bytes]:
+        """Yield the fields of the snapshot: all, or those in `spans`."""
+        for start, end in spans or [self.span_from(START)]:
+            yield from (item for _, item in self.scan(start, min(end, self.snapshot_end)) if isinstance(item, bytes))
+
+    def updates(self, spans: Sequence[Span] = ()) -> Iterator[SequencedUpdate]:
+        """Yield the committed updates in order: all, or those in `spans`."""
+        for start, end in spans or [self.span_from(START)]:
+            items = self.scan(max(start, self.snapshot_end), end)
+            yield from (item for _, item in items if isinstance(item, SequencedUpdate))
+
+    def scan(
+        self, start: Position, end: Optional[Position] = None
+    ) -> Iterator[Tuple[Span, Union[bytes, SequencedUpdate, int]]]:
+        """Yield each field, each update and the cursor of each COMMIT, with the span of its frame."""
+        end = end or self._end
+        while start.offset < end.offset:
+            frame = self._read_frame(start, end.offset)
+            if frame is None or (frame[2].offset == end.offset and frame[2] != end):
+                raise JournalError("%s is damaged at byte %d" % (self._path, start.offset))
+            kind, payload, following = frame
+            span, start = Span(start, following), following
+            if kind == _FIELD:
+                yield span, payload
+            elif kind == _UPDATE:
+                yield span, SequencedUpdate(_NUMBER.unpack_from(payload)[0], payload[_NUMBER.size :])
+            elif kind == _COMMIT:
+                yield span, _NUMBER.unpack(payload)[0]
 
     def close(self) -> None:
         """Release the file."""
@@ -154,7 +197,7 @@ class Journal:
         with suppress(OSError):
             self._path.unlink()
 
-    def _write(self, frames: Iterable[Tuple[bytes, bytes]]) -> _Position:
+    def _write(self, frames: Iterable[Tuple[bytes, bytes]]) -> Position:
         offset, checksum = self._end
         buffer = bytearray()
         for kind, payload in frames:
@@ -165,14 +208,14 @@ class Journal:
             if len(buffer) >= _BUFFER_BYTES:
                 offset = self._flush(buffer, offset)
                 buffer = bytearray()
-        return _Position(self._flush(buffer, offset), checksum)
+        return Position(self._flush(buffer, offset), checksum)
 
     def _flush(self, buffer: bytearray, offset: int) -> int:
         with _reporting("write", self._path):
             write_all(self._descriptor, memoryview(buffer), offset)
         return offset + len(buffer)
 
-    def _read_frame(self, start: _Position, size: int) -> Optional[Tuple[bytes, bytes, _Position]]:
+    def _read_frame(self, start: Position, size: int) -> Optional[Tuple[bytes, bytes, Position]]:
         offset = start.offset + _FRAME_HEAD_BYTES
         if offset > size:
             return None
@@ -185,16 +228,7 @@ class Journal:
         checksum = zlib.crc32(payload, zlib.crc32(head[: _PREFIX.size], start.checksum))
         if checksum != _CHECKSUM.unpack_from(head, _PREFIX.size)[0]:
             return None
-        return kind, payload, _Position(offset + length, checksum)
-
-    def _read_exactly(self, start: _Position, end: _Position) -> Iterator[Tuple[bytes, bytes]]:
-        position = start
-        while position != end:
-            frame = self._read_frame(position, end.offset)
-            if frame is None:
-                raise JournalError("%s is damaged at byte %d" % (self._path, position.offset))
-            kind, payload, position = frame
-            yield kind, payload
+        return kind, payload, Position(offset + length, checksum)
 
 
 def write_all(descriptor: int, data: memoryview, offset: int) -> None:
@@ -202,6 +236,25 @@ def write_all(descriptor: int, data: memoryview, offset: int) -> None:
     while data:
         written = os.pwrite(descriptor, data, offset)
         data, offset = data[written:], offset + written
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Write a small file atomically and durably."""
+    unfinished = path.with_name(path.name + ".next")
+    with _reporting("write", path):
+        with unfinished.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        unfinished.replace(path)
+        sync_directory(path.parent)
+
+
+def remove_file(path: Path) -> None:
+    """Delete a file durably, if it exists."""
+    with _reporting("delete", path), suppress(FileNotFoundError):
+        path.unlink()
+        sync_directory(path.parent)
 
 
 def sync_directory(directory: Path) -> None:

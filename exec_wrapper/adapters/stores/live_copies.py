@@ -9,6 +9,9 @@ store's directory is therefore *kept* before a rebuild, until the rebuilt store 
 
 A kept directory consists of hard links, so keeping it copies no content. That is safe because a rebuild replaces every
 file instead of overwriting it. `spare service dump` reads these files from the disk of a domain.
+
+A database that resumes is not kept, because it changes its files in place. If it undoes changes below `live-cursor`,
+the file `LATEST_MARK_FILE` in its directory names the mark that leads back to them, again until it has caught up.
 """
 
 import errno
@@ -19,13 +22,14 @@ import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, Mapping
+from typing import Iterator, Mapping, Set
 from urllib.parse import quote
 
 from exec_wrapper.adapters.stores.file_tree import closing_descriptor
-from exec_wrapper.adapters.stores.journal import JournalError, sync_directory, write_all
+from exec_wrapper.adapters.stores.journal import JournalError, remove_file, replace_file, sync_directory, write_all
 
 CURSOR_FILE = "live-cursor"
+LATEST_MARK_FILE = "spare-latest-mark"
 _KEPT, _UNFINISHED = "kept", "kept.unfinished"
 _CURSOR = struct.Struct(">Q")
 _SYNC_THREADS = 16
@@ -55,11 +59,12 @@ class LiveCopies:
             if directories and (state_directory / CURSOR_FILE).exists():
                 self.cursor = decode_cursor((state_directory / CURSOR_FILE).read_bytes())
             self._kept = {name for name in directories if kept_directory(state_directory, name).exists()}
+        self._marked: Set[str] = set()
 
     @property
     def has_kept(self) -> bool:
         """Whether a store has been kept and not yet released."""
-        return bool(self._kept)
+        return bool(self._kept or self._marked)
 
     def is_exposed(self, name: str) -> bool:
         """Whether emptying the store now could destroy the last copy of a change."""
@@ -81,6 +86,24 @@ class LiveCopies:
             sync_directory(self._state_directory)
         self._kept.add(name)
 
+    def prepare_resume(self, name: str) -> None:
+        """Prepare the directory of a stopped database that will resume.
+
+        A rescue sees only those files of a container that the domain has opened for writing, and not the image's.
+        """
+        top = self.directories[name]
+        with self._reporting(), ThreadPoolExecutor(_SYNC_THREADS) as threads:
+            if (top / LATEST_MARK_FILE).exists():
+                self._marked.add(name)
+            if not self.cursor:
+                list(threads.map(_claim, top.rglob("*")))
+
+    def keep_mark(self, name: str, mark: str) -> None:
+        """Keep the mark of a database's latest content, unless an earlier copy or mark is still kept."""
+        if self.is_exposed(name) and name not in self._marked:
+            replace_file(self.directories[name] / LATEST_MARK_FILE, mark.encode())
+            self._marked.add(name)
+
     def sync(self, name: str) -> None:
         """Sync a new data directory. A database server syncs only the files that it has written itself."""
         top = self.directories[name]
@@ -90,7 +113,7 @@ class LiveCopies:
 
     def is_superseded_at(self, cursor: int) -> bool:
         """Whether live stores at `cursor` have every change of the kept ones."""
-        return not self._kept or cursor >= self.cursor
+        return not self.has_kept or cursor >= self.cursor
 
     def record(self, cursor: int) -> None:
         """Record that the live stores are on disk at `cursor`, and delete the kept ones."""
@@ -98,6 +121,9 @@ class LiveCopies:
         if not self.directories:
             return
         with self._reporting():
+            for name in sorted(self._marked):
+                remove_file(self.directories[name] / LATEST_MARK_FILE)
+                self._marked.remove(name)
             if self._kept:
                 # Delete only after a durable rename, so that a partly deleted directory is never taken for a copy.
                 unfinished = self._state_directory / _UNFINISHED
@@ -149,6 +175,14 @@ def _link_or_copy(old: Path, new: Path) -> None:
             raise
         shutil.copy2(old, new)
         _sync_file(new)
+
+
+def _claim(path: Path) -> None:
+    """Make an overlay file system copy a file or a directory to its upper layer."""
+    if path.is_dir():
+        os.utime(path)
+    elif path.is_file():
+        os.close(os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW))
 
 
 def _sync_file(path: Path) -> None:

@@ -17,11 +17,12 @@ It takes one of three forms:
 Counters move without an event (a rolled-back insert, INSERT IGNORE), so they are compared after every request.
 """
 
+import hashlib
 import re
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
 
 import pymysql
 
@@ -30,7 +31,7 @@ from exec_wrapper.adapters.dumps.mariadb_script import portable
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.file_tree import Exclusions, FileTree
 from exec_wrapper.adapters.stores.labels import decode_mariadb_rows, describe_mariadb
-from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, Event, Rows
+from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, LOG_FILE_SPAN, UPDATE, WRITE, Event, Rows
 from exec_wrapper.adapters.stores.mariadb_catalog import (
     INNODB,
     MERGE,
@@ -44,11 +45,14 @@ from exec_wrapper.adapters.stores.mariadb_connection import Connection, is_rejec
 from exec_wrapper.adapters.stores.mariadb_content import Content
 from exec_wrapper.adapters.stores.mariadb_events import Applier, may_cascade, net_changes
 from exec_wrapper.adapters.stores.mariadb_generated import completed, recomputed_columns
+from exec_wrapper.adapters.stores.mariadb_history import History, row_versions
 from exec_wrapper.adapters.stores.mariadb_watch import TableWatch
 from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, text
-from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 
+_MARKED_LOG_FILES_MAX = 16
+"""Marks that need more files of the binary log are dropped. That bounds the log, and the memory for reading it."""
 _MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
 """The first word of a statement that may move rows to new storage, but never changes them."""
 _MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
@@ -73,16 +77,31 @@ class MariaDbStore:
         self._socket = socket
         self._database = database
         self._user = user
-        self._opened: Optional[Tuple[Connection, TableWatch]] = None
+        self._opened: Optional[Tuple[Connection, TableWatch, History]] = None
         self._tracked: Optional[_Tracker] = None
 
     def open(self) -> None:
         """See `Store`."""
-        self.close()
         with self._errors():
-            connection = Connection(self._socket, self._database)
-            self._opened = connection, TableWatch(connection)
-            self._tracked = _Tracker(*self._opened)
+            connection, watch, history = self._connect()
+            history.clear()
+            self._tracked = _Tracker(connection, watch, history)
+
+    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+        """See `ResumableStore`."""
+        with self._errors():
+            self._tracked = _Tracker(*self._connect())
+            self._tracked.return_to(mark, keep)
+
+    def mark(self) -> Optional[str]:
+        """See `ResumableStore`. Only InnoDB recovers from a crash, and only a synced log shows what it has kept."""
+        with self._errors():
+            return self._tracker.mark()
+
+    def release_before(self, mark: str) -> None:
+        """See `ResumableStore`."""
+        with self._errors():
+            self._tracker.release_before(mark)
 
     def close(self) -> None:
         """See `Store`."""
@@ -169,6 +188,12 @@ class MariaDbStore:
         with self._replacing():
             load_dump(path, self._socket, self._database, self._user)
 
+    def _connect(self) -> Tuple[Connection, TableWatch, History]:
+        self.close()
+        connection = Connection(self._socket, self._database)
+        self._opened = connection, TableWatch(connection), History(connection)
+        return self._opened
+
     @property
     def _connection(self) -> Connection:
         if self._opened is None:
@@ -185,9 +210,11 @@ class MariaDbStore:
     def _replacing(self) -> Iterator[None]:
         """Empty the database before the block, and capture changes relative to the content after it."""
         with self._errors():
+            self._connection.reset_settings()
+            assert self._opened is not None
+            self._opened[2].clear()
             self._connection.clear(self._connection.database)
             yield
-            assert self._opened is not None
             self._tracked = _Tracker(*self._opened)
 
     @contextmanager
@@ -206,12 +233,14 @@ class _Tracker:
     _status: Status
     _is_schema_unsynced: bool
 
-    def __init__(self, connection: Connection, watch: TableWatch) -> None:
+    def __init__(self, connection: Connection, watch: TableWatch, history: History) -> None:
         self._connection = connection
         self._watch = watch
+        self._history = history
         self._catalog = Catalog(connection)
         self._content = Content(connection, self._catalog)
         self._log = connection.follow_log(connection.database)
+        self._oldest_log_file = b""
         self._purge_logs()
         self._statement_count = -1
         self._unordered: Set[bytes] = set()
@@ -243,6 +272,7 @@ class _Tracker:
         records = [unpack_fields(record) for record in unpack_fields(update)]
         events = [decode_mariadb_rows(fields) for kind, *fields in records if kind == b"events"]
         if events:
+            self._history.add_update(self._log.position, update)
             self._applier.apply(events)
             self._note_events(events)
         if any(record[0] == b"schema" for record in records):
@@ -257,6 +287,7 @@ class _Tracker:
         self._unsynced |= self._unordered
         self._unordered.clear()
         self._set_counters({})
+        self._history.add_fingerprint(self._log.position, self._fingerprint())
         self.flush()  # Sorting has moved the rows to new files.
 
     def flush(self) -> None:
@@ -275,6 +306,44 @@ class _Tracker:
         self._connection.sync_redo_log()
         self._unsynced.clear()
         self._is_schema_unsynced = False
+
+    # ── marks ──
+
+    def mark(self) -> Optional[str]:
+        is_log_synced = self._connection.query(b"SELECT @@sync_binlog")[0][0] == b"1"
+        if not is_log_synced or any(table.engine != INNODB for table in self._schema.tables.values()):
+            self._history.clear()
+            return None
+        self.flush()
+        return self._history.mark(self._log.position, self._status.counters, self._fingerprint())
+
+    def release_before(self, mark: str) -> None:
+        self._history.release_before(mark)
+        self._purge_logs()
+
+    def return_to(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+        past = self._history.since(mark)
+        if past.fingerprint != self._fingerprint():
+            raise CannotResume("a table of MariaDB was altered or truncated after the last sync")
+        tables = list(row_versions(past.events, self._schema, self._keys))
+        if keep is not None:  # Writing the latest rows proves that the way back works, before they are undone.
+            self._applier.overwrite((one.table, one.layout, one.touched, one.last) for one in tables)
+            keep(self._history.mark(self._log.position, self._catalog.status().counters, past.fingerprint))
+        for table, layout, _, first, last in tables:
+            undo = [Rows(table, layout, kind, False, rows) for kind, rows in ((DELETE, last), (WRITE, first)) if rows]
+            self._history.add_update(self._log.position, pack_fields(map(_encode_rows, undo)))
+        self._applier.overwrite((one.table, one.layout, one.touched, one.first) for one in tables)
+        self._set_counters(past.counters)
+
+    def _fingerprint(self) -> bytes:
+        definitions = [table.definition for table in self._schema.tables.values()]
+        fields = [
+            *self._schema.options,
+            *definitions,
+            *self._schema.objects,
+            *map(pack_fields, sorted(self._watch.ids)),
+        ]
+        return hashlib.sha256(pack_fields(fields)).digest()
 
     # ── capturing ──
 
@@ -426,10 +495,17 @@ class _Tracker:
         return Applier(self._connection, self._catalog, self._content, self._schema, self._keys)
 
     def _purge_logs(self) -> None:
-        """Delete the older files of the log. Crash recovery fails if the current file still refers to one."""
+        """Delete the log's files that no mark needs. Crash recovery fails if the current file still refers to one."""
+        position = self._log.position
+        if position - (self._history.oldest_position or position) > _MARKED_LOG_FILES_MAX * LOG_FILE_SPAN:
+            self._history.clear()
+        oldest = self._log.file_at(self._history.oldest_position or position)
+        if oldest.name.encode() == self._oldest_log_file or not oldest.exists():  # A crash can undo a release.
+            return
+        self._oldest_log_file = oldest.name.encode()
         directory, name = FileTree(self._log.path.parent, Exclusions(())), self._log.path.name.encode()
         directory.sync([name])
-        self._connection.query(b"PURGE BINARY LOGS TO '%s'" % name)
+        self._connection.query(b"PURGE BINARY LOGS TO '%s'" % self._oldest_log_file)
         directory.sync([name])
 
     def _read_catalog(self) -> None:
@@ -452,6 +528,7 @@ class _Tracker:
                 self._unordered.add(name)
 
     def _replace_tables(self, records: List[List[bytes]]) -> None:
+        self._history.clear()
         expected = dict(self._status.counters)
         for kind, *fields in records:
             if kind == b"drop":

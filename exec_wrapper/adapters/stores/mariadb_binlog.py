@@ -10,16 +10,18 @@ import re
 import struct
 import time
 from pathlib import Path
-from typing import Callable, Dict, FrozenSet, Iterator, List, NamedTuple, Optional, Sequence, Tuple, Union
+from typing import Callable, Dict, FrozenSet, Iterable, Iterator, List, NamedTuple, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.stores.sql_records import text
-from exec_wrapper.adapters.stores.store import UnsupportedChange
+from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 
 WRITE, UPDATE, DELETE = 23, 24, 25
 _QUERY, _ROTATE, _XID, _TABLE_MAP, _INCIDENT, _XA_PREPARE = 2, 4, 16, 19, 26, 38
 _HEADER = struct.Struct("<IBIIIH")
 """Time, type, server id, length, next position, flags."""
 _FIRST_EVENT_OFFSET = 4
+LOG_FILE_SPAN = 1 << 36
+"""A position in the log is its file's number times this, plus the offset in that file."""
 _TABLE_ID = (1).to_bytes(6, "little")
 _STATEMENT_END, _NO_FOREIGN_KEY_CHECKS, _NO_CHECK_CONSTRAINTS = 1, 2, 128
 
@@ -80,15 +82,41 @@ class BinlogReader:
         self._savepoint_key = savepoint_key
         self.format_description = _read_format_description(path)
 
+    @property
+    def position(self) -> int:
+        """Where the next `read` starts."""
+        return int(self.path.suffix[1:]) * LOG_FILE_SPAN + self._offset
+
+    def file_at(self, position: int) -> Path:
+        """Return the file that contains a position."""
+        return self.path.with_suffix(".%06d" % (position // LOG_FILE_SPAN))
+
+    def read_between(self, start: int, end: int) -> List[Event]:
+        """Return what was logged between two positions. The server may have crashed and started a new file there."""
+        events: List[Event] = []
+        while start < end:
+            offset = start % LOG_FILE_SPAN
+            with self.file_at(start).open("rb") as file:
+                size = os.fstat(file.fileno()).st_size
+                if size < offset:
+                    raise StoreError("%s is truncated" % file.name)
+                file.seek(offset)
+                events += self._parse(_split_events(file.read(min(size, end - start))))
+            start += LOG_FILE_SPAN - offset + _FIRST_EVENT_OFFSET
+        return events
+
     def read(self) -> List[Event]:
         """Return what was committed since the last call."""
         if os.stat(self.path).st_size == self._offset:
             return []
+        return self._parse(list(self._events()))
+
+    def _parse(self, events: Iterable[Tuple[int, bytes]]) -> List[Event]:
         committed: List[Event] = []
         pending: List[Event] = []
         savepoints: Dict[bytes, int] = {}
         tables: Dict[bytes, Tuple[bytes, bytes, bytes]] = {}
-        for kind, body in list(self._events()):
+        for kind, body in events:
             if kind == _TABLE_MAP:
                 tables[body[:6]] = _parse_table_map(body)
             elif kind in (WRITE, UPDATE, DELETE):
@@ -106,18 +134,12 @@ class BinlogReader:
         with self.path.open("rb") as file:
             file.seek(self._offset)
             data = file.read()
-        start = 0
-        while start + _HEADER.size <= len(data):
-            _, kind, _, length, _, _ = _HEADER.unpack_from(data, start)
-            if start + length > len(data):
-                return
-            body = data[start + _HEADER.size : start + length]
+        for kind, body in _split_events(data):
             if kind == _ROTATE:
                 self.path, self._offset = self.path.with_name(os.path.basename(text(body[8:]))), _FIRST_EVENT_OFFSET
                 yield from self._events()
                 return
-            start += length
-            self._offset += length
+            self._offset += _HEADER.size + len(body)
             yield kind, body
 
     def _follow(self, statement: bytes, committed: List[Event], pending: List[Event], marks: Dict[bytes, int]) -> None:
@@ -139,6 +161,19 @@ class BinlogReader:
             marks.clear()
         elif statement != b"BEGIN":
             committed.append(statement)
+
+
+def _split_events(data: bytes) -> Iterator[Tuple[int, bytes]]:
+    """Yield the type and the body of each complete event."""
+    start = 0
+    while start + _HEADER.size <= len(data):
+        _, kind, _, length, _, _ = _HEADER.unpack_from(data, start)
+        if length < _HEADER.size:
+            raise StoreError("the binary log of MariaDB is damaged")
+        if start + length > len(data):
+            return
+        yield kind, data[start + _HEADER.size : start + length]
+        start += length
 
 
 def _read_format_description(path: Path) -> bytes:

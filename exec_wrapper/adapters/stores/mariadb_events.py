@@ -83,6 +83,18 @@ class Applier:
             self._apply_net_effect(linked + others)
             self._connection.query(b"COMMIT")
 
+    def overwrite(self, changes: Iterable[Tuple[bytes, bytes, List[bytes], List[bytes]]]) -> None:
+        """Apply changes as `net_changes` yields them, in one transaction. A key to delete may hold any row, or none."""
+        with self._cleanup:
+            self._connection.query(b"BEGIN")
+            self._cleanup.callback(self._connection.reset_settings)
+            for name, layout, gone, new in changes:
+                table = self._schema.tables[name]
+                for image in gone:
+                    self._try_to_delete(table, layout, image)
+                self._run(table, layout, WRITE, new)
+            self._connection.query(b"COMMIT")
+
     def would_recompute_differently(self, table: Table, columns: Sequence[Column], events: Sequence[Rows]) -> bool:
         """Whether the store's session computes other values for generated columns than the new rows have."""
         for _, layout, _, new in net_changes(rows for rows in events if rows.table == table.name and not rows.omitted):
@@ -122,16 +134,22 @@ class Applier:
         for batch in batches(images):
             self._connection.apply_event(self._connection.database, Rows(table.name, layout, kind, False, batch))
 
-    def _delete_without_key(self, table: Table, layout: bytes, images: List[bytes]) -> None:
-        """The server's own search also compares virtual columns, so it misses a row if one has changed its value."""
-        deleted_count = 0
+    def _try_to_delete(self, table: Table, layout: bytes, image: bytes) -> bool:
         try:
-            for image in images if len(images) <= _SEARCHED_ROWS_MAX else ():
-                self._run(table, layout, DELETE, [image])
-                deleted_count += 1
+            self._run(table, layout, DELETE, [image])
         except pymysql.MySQLError as error:
             if error.args[0] != ER.KEY_NOT_FOUND:
                 raise
+            return False
+        return True
+
+    def _delete_without_key(self, table: Table, layout: bytes, images: List[bytes]) -> None:
+        """The server's own search also compares virtual columns, so it misses a row if one has changed its value."""
+        deleted_count = 0
+        for image in images if len(images) <= _SEARCHED_ROWS_MAX else ():
+            if not self._try_to_delete(table, layout, image):
+                break
+            deleted_count += 1
         if deleted_count < len(images):
             self._delete_by_digests(table, layout, images[deleted_count:])
 

@@ -39,6 +39,11 @@ class TableWatch:
         self._files.clear()
         self._ids = self._read_ids()
 
+    @property
+    def ids(self) -> Set[Row]:
+        """The name and the id of each InnoDB table, as of `reset`."""
+        return self._ids
+
     def has_noticed(self) -> bool:
         """Whether a file was created, renamed or deleted since `reset`."""
         while True:

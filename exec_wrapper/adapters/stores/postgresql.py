@@ -19,13 +19,14 @@ table is therefore rewritten in key order before the next request, unless it is 
 from contextlib import closing, contextmanager
 from itertools import chain, groupby
 from pathlib import Path
-from typing import Any, Dict, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any, Callable, Dict, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
 
 import psycopg2
 
 from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.labels import describe_postgresql
+from exec_wrapper.adapters.stores.postgresql_history import History
 from exec_wrapper.adapters.stores.postgresql_schema import (
     print_dump,
     print_schema,
@@ -40,8 +41,13 @@ from exec_wrapper.adapters.stores.sql_records import (
     spooled,
 )
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
-from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UnsupportedChange
 
+_SURVIVES_CRASH = """
+    SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean
+    AND NOT EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
+                    AND relnamespace <> 'spare_capture'::regnamespace)
+"""
 _RELOADS_MAX = 4
 """How often a new schema is printed and loaded again until its text stays the same. Usually once is enough."""
 
@@ -59,7 +65,7 @@ class PostgreSqlStore:
         self._socket_directory = socket_directory
         self._database = database
         self._user = user
-        self._connected: Optional[Session] = None
+        self._connected: Optional[Tuple[Session, History]] = None
         self._sequences: Dict[str, str] = {}
         self._position = ""
         self._fingerprint = ""
@@ -69,23 +75,50 @@ class PostgreSqlStore:
 
     def open(self) -> None:
         """See `Store`."""
-        self.close()
         with self._errors():
-            pin_settings(self._socket_directory)
-            self._connected = Session(self._socket_directory, self._database)
-            self._restored_schema = None
-            self._session.install()
-            reveal_own_objects(self._session)
-            self._session.read_catalog()
+            self._connect()
+            self._history.clear()
             if self._session.tables and self._session.schema_changes()[0]:
                 self._normalize()
             else:
                 self._start_capture()
 
+    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+        """See `ResumableStore`. All sequences are set, because a crash advances them."""
+        with self._errors():
+            self._connect()
+            past = self._history.since(mark)
+            if self._session.schema_changes() != ([], past.fingerprint):
+                raise CannotResume("the schema of PostgreSQL has changed since the last sync")
+            self._start_capture()
+            changed = {name: table.oid for name, table in self._session.tables.items() if table.oid in past.rows}
+            redo, undo = self._row_changes((name, *net_effect(*past.rows[oid])) for name, oid in changed.items())
+            if keep is not None:
+                latest = self._history.mark(self._sequences, self._fingerprint)
+                self.apply(pack_fields(undo + redo))  # Proves that the way back works, and changes nothing.
+                self.flush()
+                keep(latest)
+            self.apply(pack_fields(undo + _sequence_records(past.sequences)))
+
+    def mark(self) -> Optional[str]:
+        """See `ResumableStore`."""
+        with self._errors():
+            if not self._session.query(_SURVIVES_CRASH)[0][0]:
+                self._history.clear()
+                return None
+            mark = self._history.mark(self._sequences, self._fingerprint)
+        self.flush()
+        return mark
+
+    def release_before(self, mark: str) -> None:
+        """See `ResumableStore`."""
+        with self._errors():
+            self._history.release_before(mark)
+
     def close(self) -> None:
         """See `Store`."""
         if self._connected is not None:
-            self._connected.close()
+            self._session.close()
         self._connected = None
 
     def begin_request(self, seed: bytes) -> None:
@@ -129,6 +162,9 @@ class PostgreSqlStore:
         tables = [subject.decode() for kind, subject, *_ in fields if kind in (b"rows", b"delete")]
         with self._errors(), self._session.transaction(), self._session.suspended(tables):
             self._write(fields)
+            for kind, subject, *rows in fields:
+                if kind != b"sequence":
+                    self._history.add(self._session.tables[subject.decode()].oid, kind == b"rows", rows)
 
     def flush(self) -> None:
         """Make everything that is committed survive a power cut, except the rows of unlogged tables."""
@@ -152,6 +188,8 @@ class PostgreSqlStore:
         if len(first) != 2 or first[0] != b"schema":
             raise StoreError("the state of PostgreSQL database %s does not start with its schema" % self._database)
         self._restored_schema = None
+        with self._errors():
+            self._history.clear()
         with self._errors(), self._session.transaction():
             self._session.clear()
             self._session.create_schema(first[1].decode(), self._user)
@@ -180,12 +218,29 @@ class PostgreSqlStore:
         """See `Store`. The dump may have any format of `pg_dump`. It runs as the service."""
         with self._errors():
             self._restored_schema = None
+            self._history.clear()
             self._session.clear()
             load_dump(path, self._socket_directory, self._database, self._user)
             self._normalize()
 
+    def _connect(self) -> None:
+        self.close()
+        pin_settings(self._socket_directory)
+        session = Session(self._socket_directory, self._database)
+        session.install()
+        self._connected, self._restored_schema = (session, History(session)), None
+        reveal_own_objects(session)
+        session.read_catalog()
+
     @property
     def _session(self) -> Session:
+        return self._require_open()[0]
+
+    @property
+    def _history(self) -> History:
+        return self._require_open()[1]
+
+    def _require_open(self) -> Tuple[Session, History]:
         if self._connected is None:
             raise StoreError("the store %s is not open" % self.name)
         return self._connected
@@ -242,10 +297,11 @@ class PostgreSqlStore:
         self._fingerprint = self._session.schema_changes()[1]
         self._unordered = set(self._session.tables)
 
-    def _read_change(self) -> Change:
+    def _row_changes(self, effects: Iterable[Tuple[str, List[bytes], List[bytes]]]) -> Tuple[List[bytes], List[bytes]]:
+        """Return the records of the net effects on tables, and those that undo them."""
         forward: List[bytes] = []
         backward: List[bytes] = []
-        for name, gone, new in self._read_net_effects():
+        for name, gone, new in effects:
             self._unordered.add(name)
             if not self._session.reads_back(name, gone + new):
                 raise UnsupportedChange(
@@ -253,6 +309,10 @@ class PostgreSqlStore:
                 )
             forward += [*_row_records(b"delete", name, gone), *_row_records(b"rows", name, new)]
             backward += [*_row_records(b"delete", name, new), *_row_records(b"rows", name, gone)]
+        return forward, backward
+
+    def _read_change(self) -> Change:
+        forward, backward = self._row_changes(self._read_net_effects())
         before, self._sequences = self._sequences, self._session.sequences()
         moved = [name for name in before if self._sequences[name] != before[name]]
         self._session.discard_cached_values(moved)
@@ -262,7 +322,7 @@ class PostgreSqlStore:
 
     def _read_net_effects(self) -> Iterator[Tuple[str, List[bytes], List[bytes]]]:
         """Empty the log, and yield each table in it with the rows that are gone and those that are new."""
-        log = self._session.query("DELETE FROM spare_capture.changed_rows RETURNING *")
+        log = self._history.take_log()
         truncated = {oid for oid, _, image, _ in log if image is None}
         changes: Dict[int, Tuple[List[bytes], List[bytes]]] = {oid: ([], []) for oid in truncated}
         for oid, is_new, image, precedes_truncation in log:

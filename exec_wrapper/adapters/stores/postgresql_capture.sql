@@ -1,8 +1,8 @@
 -- The objects that the PostgreSQL store adds to a database. None of them is part of a snapshot or a dump.
 -- The store's own session has session_replication_role = replica, in which these triggers do not fire.
 CREATE SCHEMA spare_capture;
-CREATE UNLOGGED TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text, precedes_truncation boolean);
-CREATE UNLOGGED TABLE spare_capture.schema_changes (command text);
+CREATE TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text, precedes_truncation boolean);
+CREATE TABLE spare_capture.schema_changes (command text);
 -- Existing content was not restored by the store, so record a schema change; the store then normalizes it.
 INSERT INTO spare_capture.schema_changes VALUES ('installation');
 

@@ -51,6 +51,16 @@ def state_fields(stores: Mapping[str, Store]) -> Iterator[bytes]:
     yield _END
 
 
+def store_named_by(field: bytes) -> str:
+    """Return the store whose records follow this field of a state; empty if the field names none."""
+    return field[1:].decode() if field.startswith(_STORE) else ""
+
+
+def is_record(field: bytes) -> bool:
+    """Return whether a field of a state is a store's record."""
+    return field.startswith(_RECORD)
+
+
 def split_state(
     fields: Iterable[bytes], names: Sequence[str], optional: Container[str] = ()
 ) -> Iterator[Tuple[str, Iterator[bytes]]]:

@@ -1,9 +1,10 @@
 """Keeps all stores of a service at the same sequence number, and makes them durable.
 
-Every start rebuilds the live stores from the journal file, which holds a snapshot and the settled updates since.
-Changes between the journal's cursor and `cursor()` are pending: they are kept with their undo data, and the next start
-omits them. In case a rebuild fails, each change is also flushed to the live stores' own files before it is reported,
-and a rebuild keeps those files until it has caught up with them (`live_copies`).
+The durable state is the journal file, which holds a snapshot and the settled updates since. Changes between the
+journal's cursor and `cursor()` are pending: they are kept with their undo data, and the next start omits them. A start
+returns the SQL databases to the `resume_point`, and rebuilds the other stores, and any database that cannot resume. In
+case a rebuild fails, each change is also flushed to the live stores' own files before it is reported, and a rebuild
+keeps those files until it has caught up with them (`live_copies`).
 
 Invariant: every store that is not in `_unknown` holds the snapshot, the journal's updates and the pending updates. A
 store is in `_unknown` while it is being changed, and stays there if the change fails. Until it is rebuilt, nothing is
@@ -14,12 +15,15 @@ The package's docstring gives the reasons.
 
 import errno
 import importlib
+import logging
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import (
     Any,
     Callable,
+    Collection,
     ContextManager,
     Dict,
     Iterable,
@@ -27,15 +31,17 @@ from typing import (
     List,
     Mapping,
     Optional,
+    Protocol,
     Sequence,
     Set,
     Tuple,
 )
 
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
-from exec_wrapper.adapters.stores.journal import Journal, JournalError, sync_directory
+from exec_wrapper.adapters.stores.journal import Journal, JournalError, Span, remove_file, sync_directory
 from exec_wrapper.adapters.stores.live_copies import LiveCopies
 from exec_wrapper.adapters.stores.pending import PendingChanges
+from exec_wrapper.adapters.stores.resume_point import RESUME_FILE, Marks, ResumePoint, locate, read_point, write_point
 from exec_wrapper.adapters.stores.service_encoding import (
     STATE_FORMAT,
     checked_fields,
@@ -48,6 +54,7 @@ from exec_wrapper.adapters.stores.service_encoding import (
 from exec_wrapper.adapters.stores.store import (
     Change,
     DatabaseStore,
+    ResumableStore,
     Store,
     StoreError,
     StrayChange,
@@ -59,6 +66,8 @@ from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.state_parts import cut_into_parts
 
 __all__ = ["STATE_FORMAT", "STORE_KINDS", "RestartNeeded", "ServiceState", "changed_places", "make_store"]
+
+_logger = logging.getLogger(__name__)
 
 STORE_KINDS = ("files", "mariadb", "postgresql", "redis")
 COMPACTION_BYTES_MIN = 8 << 20
@@ -76,6 +85,18 @@ class RestartNeeded(StoreError):
 
 class ReplayFailed(StoreError, UpdateNotApplied):
     """Raised when a store rejects an agreed update or snapshot, although the disk works."""
+
+
+class DatabaseServers(Protocol):
+    """The servers of the stores. Each has the name of its store."""
+
+    def start_databases(self, resumed: Collection[str] = ()) -> None:
+        """Start those in `resumed` from their former files, and the others empty."""
+        ...
+
+    def kill_databases(self) -> None:
+        """Kill all that are running."""
+        ...
 
 
 def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) -> Store:
@@ -138,20 +159,73 @@ class ServiceState:
         """Changes that were read from their stores but belong to no request; `discard` undoes them."""
         self._included: Dict[str, Change] = {}
         self._copies = LiveCopies(directory, live_directories or {})
+        self._resumable = {
+            name: store
+            for name, store in self.stores.items()
+            if isinstance(store, ResumableStore) and name in self._copies.directories
+        }
+        self._point: Optional[ResumePoint] = None
+        self._next_marks: Optional[Marks] = None
+        """Marks that include pending changes. They become the resume point once those are settled."""
         self._unflushed: Set[str] = set()
         self._cursor = 0
         self._without_writers = without_writers
 
     # ── start and stop ──
 
-    def start_databases(self, start: Callable[[], None]) -> None:
-        """Keep the files of the stopped databases, and call `start`, which gives each server an empty directory."""
+    def start(self, servers: DatabaseServers) -> None:
+        """Start the databases and open the state at the journal's cursor. Resume if possible, and otherwise rebuild."""
+        point = read_point(self._directory)
+        if point is None or not self._try_to_resume(point, servers):
+            self.start_databases(servers.start_databases)
+            self.open()
+        self._advance_resume_point()
+
+    def _try_to_resume(self, point: ResumePoint, servers: DatabaseServers) -> bool:
+        try:
+            self._resume(point, servers)
+        except Exception as error:  # noqa: BLE001 - whatever the cause, the rebuild replaces the content
+            _logger.warning("rebuilding the database, because it cannot resume: %s", _describe(error))
+            self.close()
+            servers.kill_databases()
+            return False
+        _logger.info("resumed at request %d without a rebuild: %s", self._cursor, ", ".join(point.marks.by_store))
+        return True
+
+    def _resume(self, point: ResumePoint, servers: DatabaseServers) -> None:
+        cursor, marks = point.marks
+        self._read_journal(point)
+        tail = self._open_journal.span_from(point.tail)
+        if self._cursor < cursor:
+            raise JournalError("the journal ends before request %d" % cursor)
+        for name in marks:
+            self._copies.prepare_resume(name)
+        self.start_databases(partial(servers.start_databases, marks), marks)
+        for name, store in self.stores.items():
+            if name in marks:
+                keep = partial(self._copies.keep_mark, name) if cursor < self._copies.cursor else None
+                self._resumable[name].resume(marks[name], keep)
+            else:
+                store.open()
+        self._unflushed.update(marks)
+        self._replay((one for one in self._open_journal.updates([tail]) if one.sequence >= cursor), marks)
+        self._unknown.difference_update(marks)
+        self._rebuild([*point.spans, tail])
+        self._maybe_release()
+        self._point = point
+
+    def start_databases(self, start: Callable[[], None], resumed: Collection[str] = ()) -> None:
+        """Keep the files of the stopped databases, and call `start`, which empties those that are not `resumed`."""
+        if not resumed:
+            self._drop_resume_point()  # A kept directory shares its files with the live one until that is emptied.
         databases = [name for name in self._copies.directories if isinstance(self.stores[name], DatabaseStore)]
         for name in databases:
-            self._copies.keep(name)
+            if name not in resumed:
+                self._copies.keep(name)
         start()
         for name in databases:
-            self._copies.sync(name)
+            if name not in resumed or not self._copies.cursor:
+                self._copies.sync(name)
 
     def open(self) -> None:
         """Open the stores and rebuild them from the journal. Without a journal, adopt their content at cursor 1."""
@@ -181,13 +255,14 @@ class ServiceState:
         self._journal = self._pending = None
         self._close_stores()
 
-    def _read_journal(self) -> None:
+    def _read_journal(self, point: Optional[ResumePoint] = None) -> None:
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             sync_directory(self._directory.parent)
             (self._directory / _NEXT_JOURNAL).unlink(missing_ok=True)
             if (self._directory / JOURNAL).exists():
-                self._journal = Journal.recover(self._directory / JOURNAL)
+                known = (point.snapshot_end, point.tail) if point else ()
+                self._journal = Journal.recover(self._directory / JOURNAL, *known)
                 self._cursor = self._journal.cursor
             self._pending = PendingChanges(self._directory)
         except OSError as error:
@@ -335,6 +410,7 @@ class ServiceState:
             raise StoreError("cannot sync before %d: the cursor is %d" % (cursor, self._cursor))
         self._maybe_release()
         if cursor <= journal.cursor:
+            self._advance_resume_point()
             return journal.cursor
         try:
             journal.append(self._open_pending.updates(journal.cursor, cursor), cursor)
@@ -343,7 +419,39 @@ class ServiceState:
             raise
         self._maybe_compact(cursor)
         self._open_pending.release_before(cursor)
+        self._advance_resume_point()
         return cursor
+
+    def _advance_resume_point(self) -> None:
+        """Mark the databases at `cursor()`. The first sync that reaches the marks makes them the resume point."""
+        if not self._resumable or self._unknown or self._rejected:
+            return
+        try:
+            if self._open_journal.cursor < self._cursor:
+                self._maybe_install_marks()
+            if self._next_marks is None or self._open_journal.cursor == self._cursor:
+                marks = {name: mark for name, store in self._resumable.items() if (mark := store.mark())}
+                self._next_marks = Marks(self._cursor, marks)
+                self._maybe_install_marks()
+        except StoreError as error:  # The journal is complete without a new resume point.
+            _logger.warning("the next start may have to rebuild the database: %s", error)
+
+    def _maybe_install_marks(self) -> None:
+        marks = self._next_marks
+        if marks is None or marks.cursor > self._open_journal.cursor:
+            return
+        if not marks.by_store:
+            self._drop_resume_point()
+            return
+        self._point, self._next_marks = locate(marks, self._open_journal, self._names, self._point), None
+        write_point(self._directory, self._point)
+        if not self._copies.has_kept:  # Otherwise a rescue may need an earlier mark.
+            for name, mark in marks.by_store.items():
+                self._resumable[name].release_before(mark)
+
+    def _drop_resume_point(self) -> None:
+        self._point = self._next_marks = None
+        remove_file(self._directory / RESUME_FILE)
 
     def _flush(self, cursor: int) -> None:
         """Make the live stores the copy of last resort, unless the kept ones have later changes."""
@@ -402,6 +510,7 @@ class ServiceState:
             raise
         self._restart_from_next_journal()
         self._flush(point)
+        self._advance_resume_point()
 
     def adopt(self, point: int) -> None:
         """Make the live content the durable state at `point`, for example after `Store.load`."""
@@ -494,6 +603,8 @@ class ServiceState:
         self._cursor = cursor
         if self._next_journal is not None and self._next_journal.cursor > cursor:
             self._drop_next_journal()
+        if self._next_marks is not None and self._next_marks.cursor > cursor:
+            self._next_marks = None
 
     def _undo(self, name: str, undo: Optional[bytes]) -> None:
         """Apply undo data, or leave the store to `_rebuild`."""
@@ -507,8 +618,8 @@ class ServiceState:
                 return
             self._unknown.remove(name)
 
-    def _rebuild(self) -> None:
-        """Bring the stores with unknown content to `cursor()`."""
+    def _rebuild(self, spans: Sequence[Span] = ()) -> None:
+        """Bring the stores with unknown content to `cursor()`. `spans` limits what is read of the journal."""
         if not self._unknown:
             return
         journal = self._open_journal
@@ -516,15 +627,19 @@ class ServiceState:
             if isinstance(self.stores[name], DatabaseStore) and self._copies.is_exposed(name):
                 raise RestartNeeded("the database of the store %s must be rebuilt" % name)
             self._copies.keep(name)
-        for name, records in split_state(journal.snapshot(), self._names, self._optional):
+        for name, records in split_state(journal.snapshot(spans), self._names, self._optional):
             if name in self._unknown:
                 self._load(name, records)
-        for sequence, update in chain(journal.updates(), self._open_pending.updates(journal.cursor, self._cursor)):
-            for name, store_update in split_update(update, self._names).items():
-                if name in self._unknown:
-                    self._apply(name, sequence, store_update)
+        pending = self._open_pending.updates(journal.cursor, self._cursor)
+        self._replay(chain(journal.updates(spans), pending), self._unknown)
         self._unknown.clear()
         self._maybe_release()
+
+    def _replay(self, updates: Iterable[SequencedUpdate], names: Collection[str]) -> None:
+        for sequence, update in updates:
+            for name, store_update in split_update(update, self._names).items():
+                if name in names:
+                    self._apply(name, sequence, store_update)
 
     def _load(self, name: str, records: Iterator[bytes]) -> None:
         self._unflushed.add(name)
@@ -553,6 +668,7 @@ class ServiceState:
         again.
         """
         assert self._next_journal is not None
+        self._drop_resume_point()
         previous, installed = self._journal, self._next_journal
         self._journal = self._next_journal = None
         if previous is not None:

@@ -1,8 +1,8 @@
 """How the MariaDB and PostgreSQL servers of a service are initialized and started.
 
-A server starts from an empty database every time: its data directory is copied from a template, which the first start
-creates. The content then comes from the service's snapshot and journal. The former data directory is a copy of last
-resort (`live_copies`), so a server writes its files such that it can recover from a power cut.
+A server that resumes starts from its former data directory, so it writes its files such that it can recover from a
+power cut. Otherwise it starts from an empty database: its data directory is copied from a template, which the first
+start creates. The content then comes from the service's snapshot and journal.
 
 The servers listen only on a Unix socket and have no passwords. `root` administers them; `user` owns the database.
 """
@@ -14,7 +14,7 @@ import shutil
 from pathlib import Path
 from typing import Dict, List, Mapping, Optional, Tuple
 
-from exec_wrapper.adapters.description import Directory, Process, StoreSpec
+from exec_wrapper.adapters.description import KEEPS_DATA_VARIABLE, Directory, Process, StoreSpec
 from exec_wrapper.errors import UsageError
 
 _DEBIAN_VERSION = Path("/etc/debian_version")
@@ -49,6 +49,8 @@ MARIADB_DEFAULTS = {
     "innodb-flush-method": "fsync",
     "innodb-fast-shutdown": "2",
     "innodb-stats-persistent": "off",
+    # With another value, commits do not wait for the disk, and every start rebuilds; see `mariadb_history`.
+    "sync-binlog": "1",
 }
 _RAND_SEED = "CAST(CONV(HEX(RANDOM_BYTES(4)), 16, 10) AS UNSIGNED) % 1073741823"
 MARIADB_REQUIRED = {
@@ -123,8 +125,10 @@ if [ ! -d template ]; then
   {initialize}
   mv new template
 fi
-rm -rf data
-cp -a template data
+if [ -z "${keeps_data}" ]; then
+  rm -rf data
+  cp -a template data
+fi
 """
 
 
@@ -215,14 +219,15 @@ def postgresql_server(
             _piped(["local /^(.*)$ \\1", 'local root "%s"' % user], ["cat"]) + " >new/pg_ident.conf",
         ]
     )
+    locks = [socket_directory + "/.s.PGSQL.5432.lock", directory + "/data/postmaster.pid"]
     process = Process(
         name="postgresql",
         command=[postgres, "-D", directory + "/data", *options],
         user="postgres",
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
-        prepare_command=reset_command(directory, initialize) + [socket_directory + "/.s.PGSQL.5432.lock"],
+        prepare_command=reset_command(directory, initialize) + locks,
         ready_command=[programs + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
-        # Immediate shutdown: only a rescue uses the data directory again, and it runs the crash recovery.
+        # Immediate shutdown: the next start runs the crash recovery, as it does after a domain is destroyed.
         stop_signal="SIGQUIT",
         is_database=True,
     )
@@ -251,13 +256,13 @@ def replace_template(data_directory: Path, recovered: Path) -> None:
 
 
 def reset_command(directory: str, initialize: str) -> List[str]:
-    """Return the command that resets the data directory.
+    """Return the command that resets the data directory, unless `KEEPS_DATA_VARIABLE` is set.
 
     It also deletes any files appended as arguments. These are stale lock files: after a restart, the process id in one
     may belong to another process.
     """
-    script = _PREPARE.format(directory=shlex.quote(directory), initialize=initialize) + 'rm -f "$@"\n'
-    return ["/bin/sh", "-ec", script, "prepare"]
+    script = _PREPARE.format(directory=shlex.quote(directory), initialize=initialize, keeps_data=KEEPS_DATA_VARIABLE)
+    return ["/bin/sh", "-ec", script + 'rm -f "$@"\n', "prepare"]
 
 
 def _piped(lines: List[str], command: List[str]) -> str:

@@ -1,11 +1,11 @@
 """The interface of one store.
 
-A store is the live copy that the service reads and writes. At every start, `service_state` rebuilds it from a snapshot
-and a journal of settled updates. What the store has flushed to its own files is a copy of last resort (`live_copies`).
+A store is the live copy that the service reads and writes. `service_state` can rebuild it from a snapshot and a
+journal of settled updates. What the store has flushed to its own files is a copy of last resort (`live_copies`).
 """
 
 from pathlib import Path
-from typing import Iterator, List, NamedTuple, Optional, Protocol, Tuple, runtime_checkable
+from typing import Callable, Iterator, List, NamedTuple, Optional, Protocol, Tuple, runtime_checkable
 
 from exec_wrapper.errors import WrapperError
 
@@ -29,6 +29,10 @@ class StrayChange(StoreError):
     def places(self) -> str:
         """The part of the message that names them."""
         return str(self).rpartition("between requests: ")[2]
+
+
+class CannotResume(StoreError):
+    """Raised when a store cannot return to a mark. That is no defect, and the caller rebuilds the store."""
 
 
 class Change(NamedTuple):
@@ -100,6 +104,33 @@ class Store(Protocol):
 
     def load(self, path: Path) -> None:
         """Replace the content with an SQL dump or a directory. The next `capture` does not report this as a change."""
+        ...
+
+
+@runtime_checkable
+class ResumableStore(Protocol):
+    """A `Store` that can return to a *mark*, an earlier content, even after a power cut.
+
+    `open`, `take_state` and `load` invalidate all marks.
+    """
+
+    def mark(self) -> Optional[str]:
+        """Durably mark the content as of the last `capture` or `apply`. Return None if a crash could damage it."""
+        ...
+
+    def release_before(self, mark: str) -> None:
+        """Free what only earlier marks need."""
+        ...
+
+    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+        """Like `open`, but undo everything since `mark`, whether it was captured or not.
+
+        Args:
+            keep: called before anything is undone, with a new mark that leads back to the latest content.
+
+        Raises:
+            CannotResume: the mark is invalid, or a change cannot be undone.
+        """
         ...
 
 

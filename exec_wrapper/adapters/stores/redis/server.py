@@ -1,4 +1,4 @@
-"""How the server and the relay are started. As with `sql_servers`, the server starts empty every time."""
+"""How the server and the relay are started. The server starts empty every time."""
 
 import struct
 from typing import List, Tuple

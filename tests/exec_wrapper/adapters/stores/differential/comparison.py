@@ -19,7 +19,7 @@ from psycopg2.errorcodes import EXCLUSION_VIOLATION, UNIQUE_VIOLATION
 from pymysql.constants import ER
 
 from exec_wrapper.adapters.stores.service_state import ServiceState
-from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, StoreError, UnsupportedChange
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS, SqlSubject
 from tests.exec_wrapper.database_servers import database_server
@@ -168,6 +168,7 @@ class Comparison:
         sequence = state.cursor()
         subject.store.begin_request(bytes(32))
         state.check_unchanged()
+        mark = subject.store.mark() if is_undone and sequence % 2 else None
         outcomes = [_outcome(subject, statement) for statement in request.statements]
         self.counts.update(requests=1, statements=len(outcomes))
         try:
@@ -184,6 +185,8 @@ class Comparison:
         updates = [SequencedUpdate(sequence, update)] if update else []
         if updates:
             subject.store.flush()  # A domain does so before it votes. MariaDB closes tables for it.
+        if mark and updates:
+            self._resume(subject, mark)
         if is_undone:
             state.rewind(sequence)
             self._compare("after an undo", subject)
@@ -198,6 +201,18 @@ class Comparison:
         if updates:
             self._passive.subject.store.flush()
         self.counts["updates"] += len(updates)
+
+    def _resume(self, subject: SqlSubject, mark: str) -> None:
+        """Return to the mark as a start does, and from there to the latest content as a rescue does."""
+        latest: list[str] = []
+        try:
+            subject.store.resume(mark, latest.append)
+        except CannotResume:
+            subject.store.open()
+            return
+        self._compare("after a return to a mark", subject)
+        subject.store.resume(latest[0], None)
+        self.counts["returns to a mark"] += 1
 
     def _exchange_roles(self) -> None:
         self._active, self._passive = self._passive, self._active
