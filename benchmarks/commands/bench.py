@@ -320,7 +320,7 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
 @choices_option(
     "--part",
     "parts",
-    ["load", "large-state", "data-set", "growth", "fresh-machine"],
+    ["load", "large-state", "data-set", "growth", "fresh-machine", "restarts"],
     "Run only this part; repeatable.  [default: load, large-state]",
 )
 @number_option("--recoveries", click.IntRange(2, 1000), default=10, help="Recoveries at half load.")
@@ -340,12 +340,22 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
 @number_option("--state-mib", click.IntRange(1, 8192), default=256, help="Smaller state of the part growth.")
 @click.option("--recipe", default="rubis-mariadb", show_default=True, help="Image of the part fresh-machine.")
 @rounds_option(summary="Rounds of the part fresh-machine.")
+@click.option(
+    "--database-mib",
+    type=click.IntRange(1, 65_536),
+    nargs=2,
+    default=(200, 2048),
+    show_default=True,
+    help="The two states of the part restarts.",
+)
+@number_option("--missed-writes", click.IntRange(0, 1_000_000), default=1000, help="Writes while a server is away.")
+@number_option("--restarts", click.IntRange(1, 100), default=3, help="Restarts and returns with each state.")
 @fresh_option
 def recovery_command(
     directory: Path,
     images: Path,
     driver: Literal["libvirt", "lxc", "subprocess"],
-    parts: tuple[Literal["load", "large-state", "data-set", "growth", "fresh-machine"], ...],
+    parts: tuple[Literal["load", "large-state", "data-set", "growth", "fresh-machine", "restarts"], ...],
     recoveries: int,
     interval_s: float,
     users: int,
@@ -358,19 +368,24 @@ def recovery_command(
     state_mib: int = 256,
     recipe: str = "rubis-mariadb",
     rounds: int = 7,
+    database_mib: tuple[int, int] = (200, 2048),
+    missed_writes: int = 1000,
+    restarts: int = 3,
 ) -> int:
     """Measure the duration of proactive recoveries and their effect on clients.
 
     The part `load` runs lightweight recoveries under the RUBiS bidding mix at half load, and one at saturation.
     `large-state` recovers a large key-value store. `data-set` runs one lightweight and one resilient recovery with a
     data set of the thesis, and `growth` recovers a state and one ten times as large under writes, which needs 17 GiB of
-    memory; both always use child processes. Virtual machines and containers need root and take one to two hours. The
+    memory. `restarts` times a cell restart and a server's return with two sizes of a MariaDB database, and needs root.
+    These three always use child processes. Virtual machines and containers need root and take one to two hours. The
     same command resumes an interrupted run. The exit code is 1 if a target is missed.
 
     `fresh-machine` compares the time to restore a virtual machine with the time to boot it, whatever the driver.
     """
     from benchmarks.recovery.fresh_machine import FreshMachineSettings
     from benchmarks.recovery.large_state import GrowthSettings, StateSettings
+    from benchmarks.recovery.restarts import RestartSettings
     from benchmarks.recovery.run import PARTS, RecoveryBenchmark, RecoverySettings, summary_lines
     from benchmarks.recovery.session import DataSetSettings, SessionSettings
 
@@ -385,6 +400,7 @@ def recovery_command(
         cpu_weight_background,
         GrowthSettings(state_mib, min(saturation_s, GrowthSettings.saturation_s)),
         FreshMachineSettings(recipe, rounds),
+        RestartSettings(database_mib, missed_writes, restarts),
     )
     document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
     return _conclude(document, summary_lines(document), directory, output)

@@ -1,9 +1,9 @@
 """`spare bench recovery`: measures how long proactive recoveries take, and how they affect clients.
 
 Each part uses its own cell: consecutive recoveries under the bidding mix, one recovery of a large state and,
-optionally, one of each kind with a data set of the thesis, or two with states of different sizes under writes. Finished
-parts are kept in a journal. An interrupted part restarts from the beginning, because it must show that one cell
-survives all of it.
+optionally, one of each kind with a data set of the thesis, or two with states of different sizes under writes. The part
+`restarts` times restarts instead. Finished parts are kept in a journal. An interrupted part restarts from the
+beginning, because it must show that one cell survives all of it.
 
 Source: SPARE §4.5.
 """
@@ -42,14 +42,15 @@ from benchmarks.recovery.large_state import (
     require_room,
 )
 from benchmarks.recovery.plots import plot_report
+from benchmarks.recovery.restarts import Restarts, RestartSettings, generated_service, require_machine
 from benchmarks.recovery.session import DataSetSettings, RecoverySession, SessionSettings, measure_data_set
 from benchmarks.recovery.targets import MIB, headline, targets
 from replica_manager.lab.cell import config_text, write_config
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-Part = Literal["load", "large-state", "data-set", "growth", "fresh-machine"]
+Part = Literal["load", "large-state", "data-set", "growth", "fresh-machine", "restarts"]
 PARTS: tuple[Part, ...] = ("load", "large-state")
-"""The default parts. `data-set` takes minutes to create its data, and `growth` needs much memory."""
+"""The default parts. `data-set` and `restarts` take minutes to create their data, and `growth` needs much memory."""
 RUBIS_IMAGE = "rubis-mariadb"
 LARGE_IMAGE = "key-value+large"
 LARGE_UPDATES_MAX = 100
@@ -79,6 +80,7 @@ class RecoverySettings:
     """None for a cell's defaults. A lower weight makes recoveries longer, and replies during them faster."""
     growth: GrowthSettings = field(default_factory=GrowthSettings)
     fresh_machine: FreshMachineSettings = field(default_factory=FreshMachineSettings)
+    restarts: RestartSettings = field(default_factory=RestartSettings)
 
 
 class RecoveryBenchmark:
@@ -105,6 +107,7 @@ class RecoveryBenchmark:
             ("data-set", "data_set", self._measure_data_set),
             ("growth", "growth", self._measure_growth),
             ("fresh-machine", "fresh_machine", self._measure_fresh_machine),
+            ("restarts", "restarts", self._measure_restarts),
         )
         # The result of a part does not depend on which other parts are selected.
         settings = {name: value for name, value in self.document["settings"].items() if name != "parts"}
@@ -155,6 +158,17 @@ class RecoveryBenchmark:
         settings = self._settings
         found = measure_fresh_machine(settings.fresh_machine, settings.directory, settings.images, self._report)
         self.document["fresh_machine"] = found
+
+    def _measure_restarts(self) -> None:
+        directory, settings, rows = self._settings.directory, self._settings.restarts, []
+        require_machine(settings, directory)
+        for size_mib in sorted(settings.sizes_mib):
+            with (
+                generated_service(directory, size_mib, self._report) as service,
+                self._cell(MeasuredPlan(directory, service=service, name=NAME, stall_start_ms=TIMEOUT_MS)) as cell,
+            ):
+                rows.append(Restarts(cell, size_mib).measure(settings, self._report))
+        self.document["restarts"] = {"sizes": rows}
 
     def _rubis_cell(self) -> AbstractContextManager[MeasuredCell]:
         settings = self._settings
@@ -249,6 +263,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         lines.append(f"  snapshot transfer, in seconds after it was ordered: {', '.join(spans)}")
     lines += _data_set_lines(document.get("data_set"))
     lines += map(_growth_line, document.get("growth", {}).get("recoveries", ()))
+    lines += map(_restart_line, document.get("restarts", {}).get("sizes", ()))
     words = {True: "reached", False: "MISSED"}
     return [*lines, *(f"{words[target['is_met']]}: {target['sentence']}" for target in document["bars"])]
 
@@ -272,6 +287,13 @@ def _growth_line(row: dict[str, Any]) -> str:
         f"{row['state_bytes'] >> 20} MiB at {row['load_rps']:.0f} writes/s: {_phases_text(row)}; "
         f"{row['throughput_rps']:.0f} writes/s during it, slowest reply {row['slowest_reply_ms']:.0f} ms; "
         f"{len(row['spooling_servers'])} servers spooled updates; managers up to {_peak_mib(row)} MiB"
+    )
+
+
+def _restart_line(row: dict[str, Any]) -> str:
+    return (
+        f"MariaDB with {row['state_bytes'] >> 20} MiB: cell restart {row['restart_s']:.1f} s, return of a server "
+        f"{row['return_s']:.1f} s; {row['snapshots_loaded']} snapshots loaded; managers up to {_peak_mib(row)} MiB"
     )
 
 

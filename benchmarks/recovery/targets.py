@@ -14,6 +14,8 @@ TARGET_GROWTH = 11
 """A recovery of ten times the state may take this many times as long."""
 TARGET_FRESH_MACHINE = 0.15
 """A fresh virtual machine may take this share of the time of a boot."""
+TARGET_RESTART_GROWTH = 2
+"""A restart or a return with the larger database may take this many times as long."""
 MIB = 1 << 20
 DATA_SET_KINDS = ("lightweight", "resilient")
 """The recoveries of the part `data-set`, in the order in which they run."""
@@ -37,6 +39,8 @@ def targets(document: Mapping[str, Any], driver: str) -> list[dict[str, Any]]:
         found.append(_of_fresh_machine(document["fresh_machine"]))
     if "growth" in document:
         found += _of_growth(document["growth"])
+    if "restarts" in document:
+        found += _of_restarts(*document["restarts"]["sizes"])
     return found
 
 
@@ -138,6 +142,19 @@ def _of_fresh_machine(found: Mapping[str, Any]) -> dict[str, Any]:
         f"{found['booted_s']:.2f} s: {ratio:.3f}, from {low:.3f} to {high:.3f} (target: at most {TARGET_FRESH_MACHINE})"
     )
     return _target("fresh_machine_ratio", ratio, TARGET_FRESH_MACHINE, ratio <= TARGET_FRESH_MACHINE, words)
+
+
+def _of_restarts(small: Mapping[str, Any], large: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    for name, what in (("restart", "a cell restart"), ("return", "the return of a server")):
+        ratio = large[f"{name}_s"] / small[f"{name}_s"]
+        words = (
+            f"{what} took {ratio:.2f} times as long with {large['state_bytes'] // MIB} MiB as with "
+            f"{small['state_bytes'] // MIB} MiB (target: at most {TARGET_RESTART_GROWTH})"
+        )
+        yield _target(
+            f"{name}_time_ratio", round(ratio, 2), TARGET_RESTART_GROWTH, ratio <= TARGET_RESTART_GROWTH, words
+        )
+    yield max((_of_memory("restarts_manager_peak_mib", row) for row in (small, large)), key=lambda one: one["value"])
 
 
 def _of_states(name: str, digests: Mapping[str, str], domain_count: int, when: str = "afterwards") -> dict[str, Any]:
