@@ -85,6 +85,9 @@ READS_SINCE = 3
 FRESH_TURNS_SINCE = 4
 """The first protocol version in which fresh domains also take turns at refreshing."""
 
+LOCAL_SOURCES_SINCE = 4
+"""The first protocol version in which a joining server loads its second domain with parts from its first."""
+
 CLOCKS_SINCE = 4
 """The first protocol version in which members compare their clocks, and that has the entry `ClockAccepted`."""
 

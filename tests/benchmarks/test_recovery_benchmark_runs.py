@@ -87,6 +87,18 @@ def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.db
+@pytest.mark.long
+def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_write(tmp_path: Path) -> None:
+    words = [*WORDS, "--directory", str(tmp_path), "--part", "restarts", "--database-mib", "1", "2", "--restarts", "1"]
+    report = json.loads(CliRunner().invoke(spare, [*words, "--missed-writes", "5", "-o", "json"]).stdout)
+    small, large = report["restarts"]["sizes"]
+    values = {target["name"]: target["value"] for target in report["bars"]}
+    assert values["return_time_ratio"] == round(large["return_s"] / small["return_s"], 2)
+    assert 10 < values["restarts_manager_peak_mib"] < 250
+    assert not (tmp_path / "generated-state").exists()
+
+
+@pytest.mark.db
 def test_a_data_set_is_recovered_both_ways_while_users_continue(tmp_path: Path) -> None:
     """The tiny one here: how long it takes is not looked at."""
     found = bench(tmp_path, "--part", "data-set", "--data-set", "tiny", "--interval-s", "1")["data_set"]

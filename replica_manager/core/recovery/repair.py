@@ -74,7 +74,7 @@ from replica_manager.core.voting.vote_count import Diverged, Exceeded
 from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.peer_messages import Part, StateDigests
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import FRESH_TURNS_SINCE
+from replica_manager.protocol.version import FRESH_TURNS_SINCE, LOCAL_SOURCES_SINCE
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 """Bounds of the backoff after a fresh domain failed to boot or to load its snapshot."""
@@ -408,13 +408,25 @@ class Repair:
             # No local domain needs earlier updates: the snapshot contains their effects.
             self._buffer.restart_at(point.point - 1)
         fresh.vote, fresh.pace, fresh.filling = (
-            StateVote(point),
+            StateVote(point, self._ask_local_sources(point)),
             TransferDeadline(now_ms, self._settings.timeout_ms, FILL_FACTOR),
             None,
         )
         fresh.is_abort_ordered = False
         self._feeds[fresh.name].await_state(point.point)
         self._retries.restart_timeout(now_ms)
+
+    def _ask_local_sources(self, point: StatePoint) -> list[DomainId]:
+        """A joining server has no donor. Ask a domain that it has loaded for the snapshot, and return that domain.
+
+        It has no vote, and nothing waits for it. Its parts are used where they have the agreed digest (M12).
+        """
+        if not self._need.is_joining or self._cell.version < LOCAL_SOURCES_SINCE:
+            return []
+        sources = [domain for domain in self._need.filled() if self._feeds[domain].cursor <= point.point][:1]
+        for domain in sources:
+            self._feeds[domain].request_state(point.point, point.state_format)
+        return sources
 
     def on_point_ended(self, point: int, output: CoreOutput) -> None:
         """Handle the end of a recovery's snapshot transfer. A domain that is only partly loaded is retired."""
@@ -489,7 +501,12 @@ class Repair:
     def _new_filling(self, domain: DomainId, vote: StateVote) -> Filling:
         point = vote.point
         return Filling(
-            domain, point.point, point.state_format, vote.agreed, lambda index: vote.copies(index, self._server)
+            domain,
+            point.point,
+            point.state_format,
+            vote.agreed,
+            lambda index: vote.copies(index, self._server),
+            self._server,
         )
 
     def _advance(self, fresh: FreshDomain, output: CoreOutput) -> None:

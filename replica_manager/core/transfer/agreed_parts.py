@@ -89,5 +89,5 @@ def take_part(filling: Filling, part: Part, output: CoreOutput) -> bool:
     # The donor's part had the agreed digest when it was spooled, so the copy was damaged or truncated on disk.
     data = {"point": part.point, "domain": part.domain, "part": part.index}
     output.events.append(NamedEvent("state_part_damaged", data))
-    filling.change_sender()
+    filling.on_damaged(part.index)
     return False

@@ -7,10 +7,12 @@ confirms that the service has consumed it. Neither this server nor the channel t
 See docs/reference/wrapper-protocol.md.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from exec_wrapper.protocol.wire import Ping, SetPart, SetState, ToWrapper
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.state_digest import part_digest
 
 PARTS_IN_FLIGHT = 4
@@ -19,6 +21,12 @@ STATE_CREDIT = 4
 """Snapshot parts that a domain may have in flight: enough to hide a round trip, few enough to bound memory."""
 CHANGES_MAX = 2
 """How many times each copy of a part is tried."""
+
+
+class _Retries(NamedTuple):
+    failures: int
+    changes: int
+    """`Filling.changes` at the first failure. It selects the peer that is asked first."""
 
 
 class Filling:
@@ -31,11 +39,13 @@ class Filling:
         state_format: int,
         part_digests: Sequence[bytes],
         copies: Callable[[int], Sequence[DomainId]],
+        server: int | None = None,
     ) -> None:
         """Prepare to load a snapshot.
 
         The caller may append to `part_digests`, the agreed digests, later. `copies` returns the donors that have a
-        part, in order of preference; local ones should come first.
+        part, in order of preference; local ones should come first. With `server`, a part is requested from a peer only
+        if that server has no intact copy of it, whatever has happened to other parts.
         """
         self.domain = domain
         self.point = point
@@ -43,6 +53,9 @@ class Filling:
         """Whether no more digests will be added."""
         self._digests = part_digests
         self._copies = copies
+        self._server = server
+        self._retries: dict[int, _Retries] = {}
+        """For each missing part that has a local copy and has been requested in vain."""
         self._format = state_format
         self._asked = 0
         self._sources: dict[int, DomainId] = {}
@@ -62,15 +75,42 @@ class Filling:
 
     def sender_of(self, index: int) -> DomainId:
         """Return the donor whose copy of a part is requested next."""
-        holders = self._copies(index)
-        return holders[self.changes % len(holders)]
+        local = self._local_copies(index)
+        others = deque(domain for domain in self._copies(index) if domain not in local)
+        retries = self._retries_of(index)
+        others.rotate(-retries.changes)
+        return [*local, *others][retries.failures % (len(local) + len(others))]
+
+    def _local_copies(self, index: int) -> list[DomainId]:
+        return [domain for domain in self._copies(index) if server_of(domain) == self._server]
+
+    def _retries_of(self, index: int) -> _Retries:
+        return self._retries.get(index, _Retries(0, self.changes))
+
+    def _retry_alone(self, index: int) -> None:
+        retries = self._retries_of(index)
+        self._retries[index] = retries._replace(failures=retries.failures + 1)
+        self._sources.pop(index, None)
+
+    def _has_tried_local(self, index: int) -> bool:
+        return index in self._retries or self._sources.get(index) in self._local_copies(index)
+
+    def on_damaged(self, index: int) -> None:
+        """Request another copy of a part. If the part has a local copy, that affects no other part."""
+        if self._has_tried_local(index):
+            self._retry_alone(index)
+        else:
+            self._change_peer()
 
     @property
     def has_tried_all(self) -> bool:
-        """Whether every copy of the first missing part has been tried `CHANGES_MAX` times."""
+        """Whether every copy of a missing part has been tried `CHANGES_MAX` times."""
+        failures = {index: retries.failures for index, retries in self._retries.items()}
         indexes = range(self._handed, len(self._digests))
         missing = next((index for index in indexes if index not in self._arrived), None)
-        return missing is not None and self.changes > CHANGES_MAX * len(self._copies(missing))
+        if missing is not None and not self._local_copies(missing):
+            failures[missing] = self.changes
+        return any(count > CHANGES_MAX * len(self._copies(index)) for index, count in failures.items())
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -78,7 +118,12 @@ class Filling:
         return self._consumed, len(self._digests)
 
     def change_sender(self) -> None:
-        """Switch to the next copy for all parts that have not arrived, after a timeout or a damaged part."""
+        """Switch to the next copy for all parts that have not arrived, after a timeout."""
+        for index in list(filter(self._has_tried_local, self._sources)):
+            self._retry_alone(index)
+        self._change_peer()
+
+    def _change_peer(self) -> None:
         self.changes += 1
         self._asked = min([self._handed + len(self._arrived), *self._missing()])
         self._sources.clear()
@@ -102,9 +147,9 @@ class Filling:
         return [index for index in range(self._handed, self._asked) if index not in self._arrived]
 
     def wanted(self) -> list[tuple[int, DomainId]]:
-        """Return index and donor of each part to request now. A part is returned again only after `change_sender`."""
+        """Return index and donor of each part to request now. A part is returned again only if its request failed."""
         last = min(len(self._digests), self._consumed + PARTS_IN_FLIGHT)
-        indexes = [index for index in range(self._asked, last) if index not in self._arrived]
+        indexes = [one for one in range(self._handed, last) if one not in self._arrived and one not in self._sources]
         self._asked = max(self._asked, last)
         asked = {index: self.sender_of(index) for index in indexes}
         self._sources.update(asked)
@@ -127,6 +172,7 @@ class Filling:
             if part_digest(self.point, index, is_last, data) == self._digests[index]:
                 self._arrived[index] = (is_last, data)
                 self._sources.pop(index, None)
+                self._retries.pop(index, None)
                 self.moved += 1
                 return True
         return False

@@ -51,10 +51,11 @@ class _Reported:
 class StateVote:
     """The vote on the snapshots of one position."""
 
-    def __init__(self, point: StatePoint) -> None:
-        """Expect a snapshot from each donor of `point`."""
+    def __init__(self, point: StatePoint, sources: Sequence[DomainId] = ()) -> None:
+        """Expect a snapshot from each donor of `point`. `sources` may supply parts too, but have no vote."""
         self.point = point
         self._reported = {domain: _Reported() for domain in point.donors}
+        self._holders = {domain: _Reported() for domain in sources} | self._reported
         self.agreed: list[bytes] = []
         """Digests of the parts that are agreed so far."""
         self._agreed_chain: list[bytes] = []
@@ -69,7 +70,7 @@ class StateVote:
         The digests are those of consecutive parts from index `first` on. A report after a gap is dropped; it is sent
         again later. `is_complete`: whether the report ends with the last part of the snapshot.
         """
-        reported = self._reported.get(domain)
+        reported = self._holders.get(domain)
         if reported is None or reported.is_complete or first > len(reported.parts):
             return False
         news = part_digests[len(reported.parts) - first :]
@@ -182,14 +183,14 @@ class StateVote:
         return sorted(wrong)
 
     def copies(self, index: int, near: int) -> list[DomainId]:
-        """Return the donors that have the agreed part with this index, those on server `near` first.
+        """Return the domains that have the agreed part with this index, those on server `near` first.
 
         This includes donors that differ in another part, because each part is checked against its own digest.
         """
         digest = self.agreed[index]
         holders = [
             domain
-            for domain, reported in self._reported.items()
+            for domain, reported in self._holders.items()
             if index < len(reported.parts) and reported.parts[index] == digest
         ]
         return sorted(holders, key=lambda domain: (int(server_of(domain)) != near, domain))

@@ -266,6 +266,14 @@ class AcceptsAnyPart(Repair):
         return filling
 
 
+class FetchesEverything(Repair):
+    """Prefers the copies of other servers."""
+
+    def _new_filling(self, domain: DomainId, vote: StateVote) -> Filling:
+        point, own = vote.point, self._server
+        return Filling(domain, point.point, point.state_format, vote.agreed, lambda at: vote.copies(at, own)[::-1])
+
+
 class SaysNothingInRounds(FaultHandling):
     """Neither votes again nor what is stable."""
 
@@ -411,6 +419,9 @@ FAULT_CANARIES = {
     ),
     "never-closes-exports": Canary(
         in_part("export", NeverCloses), "rest|liveness", lambda options: not options.is_faulty and options.exports > 0
+    ),
+    "fetches-everything": Canary(
+        in_part("repair", FetchesEverything), "^M12", lambda options: options.domain_kills > 0
     ),
     "accepts-any-part": Canary(in_part("repair", AcceptsAnyPart), "state", lambda options: options.full_disks > 0),
     "keeps-for-whoever-stands-still": Canary(

@@ -47,6 +47,7 @@ from tests.simulation.cell.history import History
 from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.images import first_images
 from tests.simulation.cell.invariants import Before, check_core, check_entry
+from tests.simulation.cell.local_parts import LocalParts
 from tests.simulation.cell.maintenance import SimulatedMaintenance
 from tests.simulation.cell.member import SimulatedMember
 from tests.simulation.cell.misbehaviour import Misbehaviour
@@ -122,6 +123,7 @@ class SimulatedServer(SimulatedMember):
             self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
         settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
         self.spool = MemorySpool()
+        self._local_parts = LocalParts(self.spool)
         hooks = CoreHooks(
             is_from_the_future=lambda now_us: now_us > self.wall_us + SKEW_US,
             frontier=partial(frontier, self),
@@ -539,6 +541,7 @@ class SimulatedServer(SimulatedMember):
         self.later(max(1, due_ms * 1000 - self.world.now_us), due)
 
     def _repair(self, output: CoreOutput) -> None:
+        self._local_parts.check(output, self.core.parts.repair.filling)
         for domain, part in output.parts:
             try:
                 self.spool.keep(part.point, domain, part.index, part.data)

@@ -324,7 +324,7 @@ def test_a_part_that_is_not_the_agreed_one_is_read_from_another_copy() -> None:
     bench.told()
     assert bench.part(A0, 0, b"damaged") == []
     assert bench.told() == ["state_part_damaged"]
-    assert bench.asked() == [(P1, 0), (P1, 1)]
+    assert bench.asked() == [(P1, 0)]
     bench.part(A0, 0, GOOD[0])
     assert bench.output.frames[1:] == [], "what an earlier copy still gives is not looked at"
     bench.part(P1, 0, GOOD[0])
