@@ -130,6 +130,8 @@ class VmCell(OperatedCell):
         """
         file = directory / "cell.toml"
         common = CELL.format(name=name, images=images, driver=driver, stall_start_ms=STALL_START_MS)
+        if driver == "subprocess":
+            common = common.replace("[hypervisor]\n", '[hypervisor]\nisolation = "none"\n')
         file.write_text(head + common + sections)
         super().__init__(file)
 

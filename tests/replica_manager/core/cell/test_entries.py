@@ -23,6 +23,7 @@ from replica_manager.core.cell.entries import (
     RecoveryPoint,
     RepairPoint,
     Request,
+    Resuming,
     SkipConsent,
     Stopped,
     VersionRaised,
@@ -89,6 +90,7 @@ def test_commands_have_names_for_operators() -> None:
         (Void(1, "timeout"), 3),
         (FRAGMENT, 3),
         (ClockAccepted(1), 4),
+        (Resuming("s1.g3", "s1.g1", 1), 4),
     ],
 )
 def test_an_entry_is_known_from_the_version_that_introduced_it(entry: CellEntry, since: int) -> None:
