@@ -131,6 +131,7 @@ class HostedDomains:
         """Boot from a former domain's disk. A fault of that domain comes back with it."""
         server, history = self._server, self._server.history
         self._take_name(domain, self.images.get(former, ""))
+        self._forget_fault(domain)
         history.formers[domain] = former
         if former in history.faulty and former not in history.ended:
             history.faulty[domain] = history.faulty[former]
@@ -141,9 +142,17 @@ class HostedDomains:
             disk.restore(server.world.random.choice(disk.backups))
         self._start(domain, disk, BOOT_US)
 
+    def _forget_fault(self, domain: DomainId) -> None:
+        """The cell never heard of the domain that had this name, and its fault does not pass to the next one."""
+        history = self._server.history
+        self.misbehaviours.pop(domain, None)
+        if history.faulty.pop(domain, None):
+            history.lied_until[domain] = len(history.core_events)
+
     def _take_name(self, domain: DomainId, image: str) -> None:
         server = self._server
-        server.history.formers.pop(domain, None)
+        if server.history.formers.pop(domain, None):
+            self._forget_fault(domain)
         self.images[domain] = image
         require(domain not in server.core.cell.domains, "names of domains are never used again", domain)
         if domain in server.history.names_known:

@@ -64,7 +64,6 @@ NAMED_EVENTS = (
     "filling_began",
     "updates_spooled",
     "domain_resumed",
-    "resume_failed",
     "repair_state_agreed",
     "part fetched",
     "state_handed_over",

@@ -16,7 +16,7 @@ from tests.simulation.cell import checkers
 from tests.simulation.cell.domain_checkers import check_kept_without_proof
 from tests.simulation.cell.history import Operation
 from tests.simulation.cell.images import check_alone
-from tests.simulation.cell.options import draw_pinned_options, draw_without_reads, quiet
+from tests.simulation.cell.options import Options, draw_pinned_options, draw_without_reads, quiet
 from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.rest import unrest
 from tests.simulation.cell.rules import RuleBroken
@@ -132,14 +132,14 @@ def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_positi
 @pytest.mark.slow
 def test_the_end_of_a_fresh_domain_does_not_overtake_its_refused_announcement() -> None:
     """Otherwise the domain stays `starting` for ever, and the roll-out of this seed waits for it."""
-    run = Run(290005251, replace(draw_options(290005251), planned_stops=0))
+    run = Run(290005251, replace(draw_options(290005251), planned_stops=0, backlog=Options.backlog))
     run.go()
     assert any(kind == "roll_out_complete" for _, kind, _ in run.history.core_events)
 
 
 @pytest.mark.slow
 def test_a_standstill_does_not_shorten_the_interval_between_replacements() -> None:
-    run = Run(290007126, replace(draw_options(290007126), planned_stops=0))
+    run = Run(290007126, replace(draw_options(290007126), planned_stops=0, backlog=Options.backlog))
     run.go()
     assert len(run.history.dissenters) >= 4
 
@@ -147,7 +147,7 @@ def test_a_standstill_does_not_shorten_the_interval_between_replacements() -> No
 @pytest.mark.slow
 def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> None:
     """In this seed server 2 asks to evict server 1 while there is no leader, and server 0 then leaves first."""
-    run = Run(280000596, replace(draw_options(280000596), planned_stops=0))
+    run = Run(280000596, replace(draw_options(280000596), planned_stops=0, backlog=Options.backlog))
     run.go()
     assert {data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"} >= {0, 1}
 
