@@ -348,8 +348,11 @@ def faults_command(directory: Path, images: Path, quick: bool, output: str, **op
     show_default=True,
     help="The two states of the part restarts.",
 )
-@number_option("--missed-writes", click.IntRange(0, 1_000_000), default=1000, help="Writes while a server is away.")
+@number_option("--missed-writes", click.IntRange(1, 1_000_000), default=1000, help="Writes while a server is away.")
 @number_option("--restarts", click.IntRange(1, 100), default=3, help="Restarts and returns with each state.")
+@choice_option(
+    "--repair", ["immediate", "next-recovery"], default="immediate", help="[cell] repair in the part restarts."
+)
 @fresh_option
 def recovery_command(
     directory: Path,
@@ -371,6 +374,7 @@ def recovery_command(
     database_mib: tuple[int, int] = (200, 2048),
     missed_writes: int = 1000,
     restarts: int = 3,
+    repair: str = "immediate",
 ) -> int:
     """Measure the duration of proactive recoveries and their effect on clients.
 
@@ -400,7 +404,7 @@ def recovery_command(
         cpu_weight_background,
         GrowthSettings(state_mib, min(saturation_s, GrowthSettings.saturation_s)),
         FreshMachineSettings(recipe, rounds),
-        RestartSettings(database_mib, missed_writes, restarts),
+        RestartSettings(database_mib, missed_writes, restarts, repair),
     )
     document = RecoveryBenchmark(settings, progress()).run(is_fresh=fresh)
     return _conclude(document, summary_lines(document), directory, output)

@@ -2,6 +2,9 @@
 
 Both are timed from the start of the processes until the cell has full redundancy and every active replica has executed
 a further write. A stop kills the domains, so each start includes MariaDB's crash recovery. The page cache stays warm.
+
+While a server is away, the other one activates its passive replica, and by default loads a new one from a snapshot.
+That repair does grow with the state. It is timed separately, and the server returns after it.
 """
 
 import os
@@ -25,8 +28,8 @@ from benchmarks.recovery.targets import MIB
 from benchmarks.sites.client import send_to
 from replica_manager.lab.cell import wait_until
 
-DISK_FACTOR = 12
-"""Needed per byte of state: a database and a journal for each of four domains, and for the generated original."""
+DISK_FACTORS = {"next-recovery": 12, "immediate": 16}
+"""Needed per byte of state: a database and a journal for each domain and for the original; spooled snapshots."""
 WRITES_BEFORE_STOP = 50
 """Most of them are not synced yet, so the start has to undo them and apply them again."""
 TIMEOUT_S = 900.0
@@ -39,13 +42,16 @@ class RestartSettings:
     sizes_mib: tuple[int, int] = (200, 2048)
     missed_writes: int = 1000
     rounds: int = 3
+    repair: str = "immediate"
+    """The value of `[cell] repair`."""
 
 
 def require_machine(settings: RestartSettings, directory: Path) -> None:
     """Raise `LoadFailed` unless this machine can run the part in `directory`."""
     if os.geteuid() != 0 or not shutil.which("mariadb-install-db") or not shutil.which("gcc"):
         raise LoadFailed("the part restarts runs MariaDB on this machine; install mariadb-server and gcc, and use root")
-    needed_mib, free_mib = DISK_FACTOR * max(settings.sizes_mib), shutil.disk_usage(directory).free // MIB
+    needed_mib = DISK_FACTORS[settings.repair] * max(settings.sizes_mib)
+    free_mib = shutil.disk_usage(directory).free // MIB
     if free_mib < needed_mib:
         raise LoadFailed(
             f"the part restarts needs {needed_mib} MiB in {directory}, but only {free_mib} MiB are available; "
@@ -87,7 +93,9 @@ class Restarts:
         self._cell.wait_until_whole(TIMEOUT_S)
         rounds = []
         for _ in range(settings.rounds):
-            rounds.append({"restart_s": self._restart(), "return_s": self._leave_and_return(settings.missed_writes)})
+            restart_s, away_s = self._restart(), self._leave(settings)
+            return_s = self._time(lambda: self._cell.start_member("server", 1))
+            rounds.append({"restart_s": restart_s, "away_s": away_s, "return_s": return_s})
             report("{} MiB: restart {restart_s:.1f} s, return {return_s:.1f} s".format(self._size_mib, **rounds[-1]))
         self._note_peaks()
         return {
@@ -104,14 +112,21 @@ class Restarts:
         self._cell.down()
         return self._time(self._cell.up)
 
-    def _leave_and_return(self, missed_writes: int) -> float:
+    def _leave(self, settings: RestartSettings) -> float:
+        """Stop a server. Return how long the other one takes for the writes and its repair."""
         cell = self._cell
         self._write(WRITES_BEFORE_STOP)
         self._note_peaks()
         cell.kill("server 1", number=signal.SIGTERM)
         wait_until(lambda: not cell.record("server 1").is_alive, "server 1 has stopped")
-        self._write(missed_writes)
-        return self._time(lambda: cell.start_member("server", 1))
+        began_s = time.monotonic()
+        self._write(settings.missed_writes)
+        if settings.repair == "immediate":
+            wait_until(self._has_passive_replica, "server 0 has a new passive replica", TIMEOUT_S)
+        return round(time.monotonic() - began_s, 2)
+
+    def _has_passive_replica(self) -> bool:
+        return any(row["role"] == "passive" for row in self._cell.status(0)["domains"])
 
     def _time(self, start: Callable[[], None]) -> float:
         began_s = time.monotonic()

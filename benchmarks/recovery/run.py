@@ -163,11 +163,10 @@ class RecoveryBenchmark:
         directory, settings, rows = self._settings.directory, self._settings.restarts, []
         require_machine(settings, directory)
         for size_mib in sorted(settings.sizes_mib):
-            with (
-                generated_service(directory, size_mib, self._report) as service,
-                self._cell(MeasuredPlan(directory, service=service, name=NAME, stall_start_ms=TIMEOUT_MS)) as cell,
-            ):
-                rows.append(Restarts(cell, size_mib).measure(settings, self._report))
+            with generated_service(directory, size_mib, self._report) as service:
+                plan = MeasuredPlan(directory, service=service, name=NAME, stall_start_ms=TIMEOUT_MS)
+                with self._cell(plan, settings.repair) as cell:
+                    rows.append(Restarts(cell, size_mib).measure(settings, self._report))
         self.document["restarts"] = {"sizes": rows}
 
     def _rubis_cell(self) -> AbstractContextManager[MeasuredCell]:
@@ -219,8 +218,9 @@ class RecoveryBenchmark:
         )
         return self._cell(plan)
 
-    def _cell(self, plan: MeasuredPlan) -> AbstractContextManager[MeasuredCell]:
+    def _cell(self, plan: MeasuredPlan, repair: str | None = None) -> AbstractContextManager[MeasuredCell]:
         document = tomllib.loads(cell_text(plan))
+        document["cell"]["repair"] = repair
         document["hypervisor"]["cpu_weight_background"] = self._settings.cpu_weight_background
         config = write_config(plan.directory / "cell.toml", HEADER + config_text(document))
         return MeasuredCell(config).running(self._report)
@@ -293,7 +293,8 @@ def _growth_line(row: dict[str, Any]) -> str:
 def _restart_line(row: dict[str, Any]) -> str:
     return (
         f"MariaDB with {row['state_bytes'] >> 20} MiB: cell restart {row['restart_s']:.1f} s, return of a server "
-        f"{row['return_s']:.1f} s; {row['snapshots_loaded']} snapshots loaded; managers up to {_peak_mib(row)} MiB"
+        f"{row['return_s']:.1f} s; its peer took {row['away_s']:.1f} s for the missed writes and any repair; "
+        f"{row['snapshots_loaded']} snapshots loaded; managers up to {_peak_mib(row)} MiB"
     )
 
 

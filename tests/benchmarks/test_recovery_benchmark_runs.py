@@ -92,6 +92,7 @@ def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_writ
     words = [*WORDS, "--directory", str(tmp_path), "--part", "restarts", "--database-mib", "1", "2", "--restarts", "1"]
     report = json.loads(CliRunner().invoke(spare, [*words, "--missed-writes", "5", "-o", "json"]).stdout)
     small, large = report["restarts"]["sizes"]
+    assert large["snapshots_loaded"] == 1, "only the server that stays loads one"
     values = {target["name"]: target["value"] for target in report["bars"]}
     assert values["return_time_ratio"] == round(large["return_s"] / small["return_s"], 2)
     assert 10 < values["restarts_manager_peak_mib"] < 250
