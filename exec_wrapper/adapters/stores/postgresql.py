@@ -45,7 +45,7 @@ from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError,
 
 _SURVIVES_CRASH = """
     SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean
-    AND NOT EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
+    AND NOT EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
                     AND relnamespace <> 'spare_capture'::regnamespace)
 """
 _RELOADS_MAX = 4
@@ -84,7 +84,7 @@ class PostgreSqlStore:
                 self._start_capture()
 
     def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
-        """See `ResumableStore`. All sequences are set, because a crash advances them."""
+        """See `ResumableStore`. All sequences are set, because a crash advances or resets them."""
         with self._errors():
             self._connect()
             past = self._history.since(mark)

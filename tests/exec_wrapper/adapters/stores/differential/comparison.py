@@ -168,7 +168,7 @@ class Comparison:
         sequence = state.cursor()
         subject.store.begin_request(bytes(32))
         state.check_unchanged()
-        mark = subject.store.mark() if is_undone and sequence % 2 else None
+        mark = subject.store.mark() if is_undone else None
         outcomes = [_outcome(subject, statement) for statement in request.statements]
         self.counts.update(requests=1, statements=len(outcomes))
         try:
