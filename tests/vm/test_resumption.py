@@ -1,4 +1,4 @@
-"""A server that was killed with its domains resumes with their disks, under every driver (docs/protocol.md, L15)."""
+"""A server that was killed resumes with its own disks, under every driver (docs/protocol.md, L15)."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -9,6 +9,8 @@ from benchmarks.sites.client import Client, send_to
 from benchmarks.sites.flows import Article, visit
 from images.catalog import Catalog, Image
 from replica_manager.admin.services.site import open_site
+from replica_manager.lab.cell import kill_and_wait
+from replica_manager.lab.cleanup import find_domains
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.site_cell import address_of, site_cell
@@ -20,7 +22,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.ti
 
 def miss_and_resume(cell: OperatedCell, write: Callable[[], None]) -> None:
     write()
-    cell.kill_server(1)
+    kill_and_wait([cell.manager_process(1), *find_domains(cell.paths, 1).values()])  # child processes are not listed
     write()
     until(lambda: not cell.is_live(1, observer=0), "the cell goes on without server 1")
     cell.spare("server", "join", "1")

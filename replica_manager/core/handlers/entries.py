@@ -208,8 +208,9 @@ class EntryHandler:
         core.output.departures.clear()  # these evictions were planned for the previous membership
         if effect.left_server is not None:
             core.resolver.on_server_left()
-        else:
+        elif core.backlog.is_enabled:
             self._flush_disks()
+            core.repair.on_server_joined()
         core.admission.on_membership_changed()
         core.membership.on_membership_changed(core.output)
         core.membership.maybe_leave(core.output)

@@ -49,6 +49,8 @@ class FreshDomain:
     """Why it is being retired, while `Stopped` is not delivered yet; empty if it is not."""
     former: str = ""
     """The domain with whose disk it resumes (`resumption`); empty if it loads a snapshot."""
+    has_seen_join: bool = False
+    """Whether another server has joined since it began to boot."""
 
 
 class FreshNeed:

@@ -79,6 +79,8 @@ from replica_manager.protocol.version import FRESH_TURNS_SINCE, LOCAL_SOURCES_SI
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 """Bounds of the backoff after a fresh domain failed to boot or to load its snapshot."""
 
+NOT_NEEDED = "no longer needed"
+
 ATTEMPTS_MAX = 3
 """Snapshot positions that are tried for one fresh domain before another domain is booted."""
 
@@ -218,7 +220,26 @@ class Booting:
         is_outdated = 0 < self._feeds[fresh.name].state_format < self._cell.roll_outs.state_format
         return is_outdated or not self._cell.table.may_begin([fresh.name])
 
-    def _discard(self, fresh: FreshDomain, now_ms: int, output: CoreOutput, reason: str = "no longer needed") -> None:
+    def cancel_if_relieved(self, now_ms: int, output: CoreOutput) -> None:
+        """Cancel a repair if a server has returned, and the replica that stood in for it is passive again (L15).
+
+        A repair that has had to retry goes on, because it may be about to expose a faulty donor.
+        """
+        fresh = self._need.fresh
+        if fresh is None or not fresh.has_seen_join or self._cell.recoveries.current is not None:
+            return
+        if fresh.is_spare or fresh.attempt or fresh.failure or fresh.is_ready_ordered:
+            return
+        roles = {record.role for record in self._cell.domains_of(self._server) if not record.suspicion}
+        if not roles >= {Role.ACTIVE, Role.PASSIVE}:
+            return
+        if self._cell.is_present(fresh.name):
+            fresh.failure = NOT_NEEDED
+            output.proposals.append(encode_entry(Stopped(fresh.name, NOT_NEEDED, self._cell.sequence)))
+        elif not fresh.is_told:
+            self._discard(fresh, now_ms, output)
+
+    def _discard(self, fresh: FreshDomain, now_ms: int, output: CoreOutput, reason: str = NOT_NEEDED) -> None:
         if not self._cell.is_present(fresh.name):
             if fresh.is_told:
                 # The announcement may still be in flight. Without `Stopped` the domain would stay `starting` forever.
@@ -643,6 +664,11 @@ class Repair:
                 output.proposals.append(encode_entry(RecoveryAborted(current.number, failure)))
             self._need.fresh = None  # the cell does not know the domain, so no role change will clear it
 
+    def on_server_joined(self) -> None:
+        """Note that the repair in progress may only have made up for that server's absence."""
+        if self._need.fresh is not None:
+            self._need.fresh.has_seen_join = True
+
     def has_announced(self, domain: DomainId) -> bool:
         """Whether an entry that announces this fresh domain to the cell may have been proposed."""
         fresh = self._need.fresh
@@ -658,6 +684,7 @@ class Repair:
         """Boot a fresh domain if one is needed, advance the current repair, and check its timeout."""
         self._retries.tick_ms = now_ms
         self._learner.on_timer(now_ms, output)
+        self._booting.cancel_if_relieved(now_ms, output)
         self._booting.maybe_begin(now_ms, output)
         fresh = self._need.fresh
         if fresh is not None and fresh.former:

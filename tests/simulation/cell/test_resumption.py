@@ -93,6 +93,15 @@ def test_the_servers_of_an_idle_cell_resume_in_turn_after_a_restart(
     run.go()
 
 
+def test_the_repair_that_made_up_for_the_absence_is_cancelled() -> None:
+    run = Absence(requests_per_client=60)
+    survivor = run.servers[0]
+    survivor.hosted.on_boot = lambda domain: survivor.slow_down(domain, 2_000)
+    run.cut_power()
+    assert run.finish() == [ACTIVE, PASSIVE]
+    assert survivor.core.cell.domains_of(0)[-1].reason == "no longer needed"
+
+
 def test_a_damaged_disk_is_one_fault_and_is_outvoted() -> None:
     run = Absence().cut_power()
     run.history.faulty[ACTIVE] = "latent"
