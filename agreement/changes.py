@@ -55,6 +55,14 @@ Change = ServerLeft | ServerJoined | WitnessReplaced
 """A membership change. It ends the log of the current configuration."""
 
 
+class Delivery(msgspec.Struct, frozen=True, gc=False):
+    """The next entry of the agreed log."""
+
+    sequence: int
+    """Starts at 1, has no gaps, and is the same on every server."""
+    entry: Entry | Change
+
+
 class Batch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The value of one slot. An empty batch fills a gap that an earlier leader left."""
 

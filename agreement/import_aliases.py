@@ -33,6 +33,12 @@ def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) 
     sys.meta_path.insert(0, _AliasImporter(package, modules, names))
 
 
+def keep_former_names(owner: type, **current: str) -> None:
+    """Give methods or properties of a class their former names too. mypyc cannot compile such an alias in the class."""
+    for former, name in current.items():
+        setattr(owner, former, vars(owner)[name])
+
+
 class _MissWatcher:
     """A finder that replaces itself with an `_AliasImporter` at the first import that has no source file."""
 

@@ -10,21 +10,12 @@ Source: SPARE §4.2.4; docs/protocol.md, A4: store before sending.
 from collections import deque
 from dataclasses import dataclass
 
-import msgspec
-
-from agreement.changes import Change, Entry
+from agreement.changes import Change
+from agreement.changes import Delivery as Delivery
 from agreement.identifiers import Identity, MemberId
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.messages import Message
 from agreement.storage import Write
-
-
-class Delivery(msgspec.Struct, frozen=True, gc=False):
-    """The next entry of the agreed log."""
-
-    sequence: int
-    """Starts at 1, has no gaps, and is the same on every server."""
-    entry: Entry | Change
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,9 +7,11 @@ batches. `agreement.output` describes the order in which the caller must process
 
 import random
 from collections.abc import Callable, Iterable
+from typing import ClassVar
 
 from agreement.changes import Change
 from agreement.identifiers import Ballot, Identity, MemberId
+from agreement.import_aliases import keep_former_names
 from agreement.output import Output
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.context import Context, Role
@@ -23,8 +25,8 @@ from agreement.paxos.startup import Start, begin_process_run, check_memory
 class Node:
     """One server. Create it with `bootstrap`, `recovered` or `without_state`."""
 
-    configuration_type: type[Configuration] = Configuration
-    router_type: type[Router] = Router
+    configuration_type: ClassVar[type[Configuration]] = Configuration
+    router_type: ClassVar[type[Router]] = Router
     """Overridden only by tests that plant a bug to check that it is detected."""
 
     def __init__(
@@ -282,6 +284,5 @@ class Node:
         """The number of entries submitted here that have not been delivered yet."""
         return self._router.origin.waiting_count
 
-    # Aliases for release 0.1.0.
-    born = bootstrap
-    amnesiac = without_state
+
+keep_former_names(Node, born="bootstrap", amnesiac="without_state")

@@ -6,6 +6,7 @@ configuration makes this server catch up.
 """
 
 from collections.abc import Callable
+from typing import ClassVar
 from typing import assert_never
 
 from agreement.changes import ServerLeft
@@ -62,7 +63,7 @@ By then the silent servers would have been removed if any leader could still get
 class Router:
     """Creates the components of one server and connects them."""
 
-    electing_type: type[Election] = Election
+    electing_type: ClassVar[type[Election]] = Election
     """Overridden only by tests that plant a bug."""
 
     def __init__(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from agreement.changes import Change, Entry
 from agreement.identifiers import MemberId
+from agreement.import_aliases import keep_former_names
 from exec_wrapper.protocol.wire import FromWrapper, Pong, StateSet, WrapperHello
 from replica_manager.core.cell.entries import (
     FRAGMENT_TAG,
@@ -636,9 +637,10 @@ class ManagerCore:
 
     # -- releases 0.1.0 and 0.2.0 ------------------------------------------------------------------------------
 
-    standing = member_state
-
     def use_buffers(self, new_buffer: NewBuffer) -> None:
         """Replace `CoreHooks.new_buffer`."""
         self.parts.transfer.new_buffer = new_buffer
         self.cell.partials.use_buffers(new_buffer)
+
+
+keep_former_names(ManagerCore, standing="member_state")

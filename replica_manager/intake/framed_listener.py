@@ -50,11 +50,10 @@ _NOT_ORDERED = frozenset((Outcome.UNKNOWN_CLIENT, Outcome.SUPERSEDED, Outcome.TO
 class FramedConnection(Connection):
     """One client connection; a `ReplySink`."""
 
-    _listener: "FramedListener"
-
     def __init__(self, listener: "FramedListener") -> None:
         """Create the protocol for one connection of `listener`."""
         super().__init__(listener)
+        self._listener = listener
         self._splitter = FrameSplitter(listener.request_bytes_max + HEADER_BYTES_MAX, listener.door.new_buffer)
         self._port = listener.port
         self._out: list[bytes] = []

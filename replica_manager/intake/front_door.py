@@ -15,8 +15,9 @@ from replica_manager.intake.paced_writer import PacedWriter
 from replica_manager.intake.port import IntakePort
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.intake.unread_replies import Backlog, UnreadReplies
+from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
-from replica_manager.protocol.requests import ReplySink
+from replica_manager.protocol.requests import Outcome
 
 IDLE_MS_MAX = 300_000
 
@@ -75,16 +76,24 @@ def peer_of(transport: asyncio.BaseTransport) -> IpAddress | None:
     return parse_ip(name[0]) if isinstance(name, tuple) else None
 
 
-class Connection(asyncio.Protocol, ReplySink):
+class Connection(asyncio.Protocol):
     """What the connections of both listeners share. A subclass sets `_transport` and `_writer` when it is connected."""
 
     _writer: PacedWriter
 
     def __init__(self, listener: "ClientListener[Any]") -> None:
-        self._listener = listener
+        self._on_rejected = listener.on_rejected
         self._transport: asyncio.Transport | None = None
         self._arrival = Arrival(listener.held)
         self._backlog = Backlog()
+
+    def client_opened(self, token: int, client: ClientId | None) -> None:
+        """See `ReplySink`."""
+        raise NotImplementedError
+
+    def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
+        """See `ReplySink`."""
+        raise NotImplementedError
 
     def pause_writing(self) -> None:
         """Stop sending, because the transport's write buffer is full."""
@@ -107,7 +116,7 @@ class Connection(asyncio.Protocol, ReplySink):
     def reject(self, reason: str) -> None:
         """Abort the connection and report `reason`."""
         if self._transport is not None:
-            self._listener.on_rejected(reason)
+            self._on_rejected(reason)
             self._transport.abort()
 
     def close(self) -> None:

@@ -6,16 +6,17 @@ the framed protocol, or through a proxy that uses it.
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
 from replica_manager.intake import front_door
 from replica_manager.intake.arrival import BYTES_PER_S_MIN
 from replica_manager.intake.client_stream import ClientStream, StreamError
 from replica_manager.intake.forwarding import Origin
-from replica_manager.intake.front_door import ClientListener, Connection
+from replica_manager.intake.front_door import ClientListener, Connection, FrontDoor
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected, HttpRequest
 from replica_manager.intake.http_replies import NOT_EXECUTED, REFUSALS, ends_connection, error_reply
+from replica_manager.intake.port import IntakePort
 from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import is_view
@@ -54,11 +55,10 @@ class RequestObserver(Protocol):
 class HttpConnection(Connection):
     """One client connection; a `ReplySink`."""
 
-    _listener: "HttpListener"
-
     def __init__(self, listener: "HttpListener") -> None:
         """Create the protocol for one connection of `listener`."""
         super().__init__(listener)
+        self._listener = listener
         self._framer = HttpFramer(
             listener.request_bytes_max, listener.door.new_buffer, limits=listener.door.head_limits
         )
@@ -352,7 +352,19 @@ class HttpListener(ClientListener[HttpConnection]):
 
     is_finishing = False
     """Whether the listener is shutting down and accepts no more requests."""
-    observer: RequestObserver | None = None
+
+    def __init__(
+        self,
+        port: IntakePort,
+        request_bytes_max: int,
+        connections_max: int,
+        on_rejected: Callable[[str], None],
+        now_ms: Callable[[], float],
+        door: FrontDoor | None = None,
+    ) -> None:
+        """See `ClientListener`."""
+        super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
+        self.observer: RequestObserver | None = None
 
     def connection(self) -> HttpConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""

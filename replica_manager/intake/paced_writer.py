@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from replica_manager.protocol.large_values import LARGE_BYTES, PIECE_BYTES, view_of
+from replica_manager.protocol.large_values import LARGE_BYTES, PIECE_BYTES, is_view, view_of
 
 
 class PacedWriter:
@@ -32,7 +32,7 @@ class PacedWriter:
         if not self._queue and len(data) <= LARGE_BYTES:
             self._transport.write(self._encrypt(data))
             return
-        is_spooled = isinstance(data, memoryview) and not isinstance(data.obj, bytes)
+        is_spooled = is_view(data) and not isinstance(memoryview(data).obj, bytes)
         self._queue.append((view_of(data), is_spooled))
         self._queued_bytes += len(data)
         self.spooled_bytes += len(data) if is_spooled else 0

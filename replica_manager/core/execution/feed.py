@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import NamedTuple
 
+from agreement.import_aliases import keep_former_names
 from exec_wrapper.protocol.wire import ApplyUpdates, Execute, OmitUpdates, Read, Sync, TakeState, ToWrapper, new_tuple
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import Power, PowerAction
@@ -652,5 +653,5 @@ class Feed:
         self.cursor = batch.up_to + 1
         return frame
 
-    # Alias for release 0.1.0.
-    on_state_given = on_snapshot_sent
+
+keep_former_names(Feed, on_state_given="on_snapshot_sent")

@@ -120,46 +120,27 @@ CommandName = str
 """The name of an entry that no domain executes, such as `Progress`."""
 
 
-class _Explained(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The summary of a dropped request. It is stored encoded, because almost none is ever read."""
-
-    sequence: int
-    client: ClientId
-    number: int
-    timestamp_us: int
-    payload_bytes: int
-    stable_digest: bytes | None
-    is_contested: bool
-    is_skipped: bool
-    agreeing: tuple[DomainId, ...]
-    """Domains that voted for the stable digest."""
-    others: dict[DomainId, bytes]
-
-    @classmethod
-    def of(cls, record: RequestRecord) -> "_Explained":
-        """Summarize a record."""
-        stable, votes = record.stable_digest, record.votes
-        others = {domain: vote for domain, vote in votes.items() if vote != stable}
-        agreeing = tuple([domain for domain in votes if domain not in others] if others else votes)
-        return cls(
-            record.sequence, record.client, record.number, record.timestamp_us, record.payload_bytes,
-            stable, record.is_contested, record.is_skipped, agreeing, others,
-        )  # fmt: skip
-
-    def record(self) -> RequestRecord:
-        """Rebuild the record without its payload, seed and values."""
-        record = RequestRecord(self.sequence, self.client, self.number, self.timestamp_us, b"", b"")
-        record.payload_bytes = self.payload_bytes
-        record.stable_digest, record.is_contested = self.stable_digest, self.is_contested
-        record.is_skipped = self.is_skipped
-        if self.stable_digest is not None:
-            record.votes = dict.fromkeys(self.agreeing, self.stable_digest)
-        record.votes |= self.others
-        return record
-
-
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Explained)
+
+
+def _summary_of(record: RequestRecord) -> list[object]:
+    """Return what is kept of a dropped request. It is stored encoded, because almost none is ever read."""
+    stable, votes = record.stable_digest, record.votes
+    others = {domain: vote for domain, vote in votes.items() if vote != stable}
+    agreeing = [domain for domain in votes if domain not in others] if others else list(votes)
+    return [
+        record.sequence, record.client, record.number, record.timestamp_us, record.payload_bytes,
+        stable, record.is_contested, record.is_skipped, agreeing, others,
+    ]  # fmt: skip
+
+
+def _record_of(summary: bytes) -> RequestRecord:
+    """Rebuild a record from its encoded summary, without its payload, seed and values."""
+    sequence, client, number, timestamp_us, *rest = msgspec.msgpack.decode(summary)
+    record = RequestRecord(sequence, client, number, timestamp_us, b"", b"")
+    record.payload_bytes, stable, record.is_contested, record.is_skipped, agreeing, others = rest
+    record.stable_digest, record.votes = stable, dict.fromkeys(agreeing, stable) | others
+    return record
 
 
 class RequestLog:
@@ -261,7 +242,7 @@ class RequestLog:
     def _pack(self, record: RequestRecord) -> bytes:
         self._forget_bytes(record)
         # Encode into a reusable buffer: a direct result of the encoder would occupy 512 bytes regardless of its length.
-        _encoder.encode_into(_Explained.of(record), self._packing)
+        _encoder.encode_into(_summary_of(record), self._packing)
         return bytes(self._packing)
 
     def forget_values_through(self, sequence: int) -> None:
@@ -292,4 +273,4 @@ class RequestLog:
         if index < 0:
             return None
         found = self._dropped[index]
-        return found if isinstance(found, str) else _decoder.decode(found).record()
+        return found if isinstance(found, str) else _record_of(found)

@@ -5,31 +5,16 @@ The messages posted to a member in one event loop iteration are sent as one fram
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.codec import PeerCodec
 from replica_manager.server.peers.errors import LinkRefused
-from replica_manager.server.peers.interface import PeerEvent, PeerHandler, PeerTransport
+from replica_manager.server.peers.interface import ChannelHandler as ChannelHandler
+from replica_manager.server.peers.interface import PeerHandler, PeerTransport
 from replica_manager.server.peers.transport import FRAME_BYTES_MAX
 
 MessageT = TypeVar("MessageT")
-
-
-# No slots: in Python 3.11, a frozen generic class with slots cannot be called as `ChannelHandler[X](…)`.
-@dataclass(frozen=True)
-class ChannelHandler(Generic[MessageT]):
-    """The callbacks of a channel. They run in the event loop and must not block or raise."""
-
-    on_messages: Callable[[MemberId, list[MessageT]], None]
-    """Receives the messages of one member, in the order in which it sent them."""
-    on_up: Callable[[MemberId], None]
-    """As in `PeerHandler`."""
-    on_down: Callable[[MemberId], None]
-    """As in `PeerHandler`."""
-    on_event: Callable[[PeerEvent], None]
-    """As in `PeerHandler`."""
 
 
 class PeerChannel(Generic[MessageT]):

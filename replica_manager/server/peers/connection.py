@@ -128,10 +128,8 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Pass received bytes to the link, and the resulting frames to the owner."""
-        if self._is_ending:
-            return
         was_open = self._link.is_open
-        frames = self._run(self._link.receive, self._buffer[:nbytes])
+        frames = [] if self._is_ending else self._run(self._link.receive, self._buffer[:nbytes])
         if self._is_ending:
             return
         if not was_open and self._link.is_open:

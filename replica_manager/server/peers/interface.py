@@ -6,10 +6,12 @@ agreement on its timers, and voting when a link comes up or `ResyncNeeded` is re
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import RefusalReason
+
+MessageT = TypeVar("MessageT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,21 @@ class PeerCounters:
     """Writes to sockets. Each carries the frames that were queued for one member before a `flush`."""
     link_count: int = 0
     """Links that came up."""
+
+
+# No slots: in Python 3.11, a frozen generic class with slots cannot be called as `ChannelHandler[X](…)`.
+@dataclass(frozen=True)
+class ChannelHandler(Generic[MessageT]):
+    """The callbacks of a channel. They run in the event loop and must not block or raise."""
+
+    on_messages: Callable[[MemberId, list[MessageT]], None]
+    """Receives the messages of one member, in the order in which it sent them."""
+    on_up: Callable[[MemberId], None]
+    """As in `PeerHandler`."""
+    on_down: Callable[[MemberId], None]
+    """As in `PeerHandler`."""
+    on_event: Callable[[PeerEvent], None]
+    """As in `PeerHandler`."""
 
 
 class PeerTransport(Protocol):

@@ -2,6 +2,7 @@
 
 import random
 from collections import deque
+from typing import ClassVar
 
 
 class SendQueue:
@@ -61,8 +62,8 @@ class SendQueue:
 class Backoff:
     """Exponential backoff with jitter."""
 
-    FIRST_S = 0.05
-    LAST_S = 1.0
+    FIRST_S: ClassVar[float] = 0.05
+    LAST_S: ClassVar[float] = 1.0
 
     def __init__(self, generator: random.Random) -> None:
         self._generator = generator
