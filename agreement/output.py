@@ -1,6 +1,6 @@
 """The output of a member: a frozen value for the caller to carry out, and the buffer that collects it.
 
-The caller must keep this order: pass `writes` to the storage, send `sends`, deliver `deliveries`, handle `events`, set
+The caller must keep this order: queue `writes` for storage, send `sends`, deliver `deliveries`, handle `events`, set
 the timer. Writes may run in a worker thread, and waiting batches may be merged in order. Messages that depend on
 `writes` are not in `sends`; they appear in a later output, after `on_persisted(token)`.
 

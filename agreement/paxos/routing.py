@@ -6,8 +6,7 @@ configuration makes this server catch up.
 """
 
 from collections.abc import Callable
-from typing import ClassVar
-from typing import assert_never
+from typing import ClassVar, assert_never
 
 from agreement.changes import ServerLeft
 from agreement.identifiers import Ballot, Identity, MemberId

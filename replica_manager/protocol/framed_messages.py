@@ -151,6 +151,9 @@ class FrameSplitter:
         Raises:
             FramedError: a frame exceeds the limit. The error's `bodies` are the complete frames before it.
         """
+        size = int.from_bytes(data[:LENGTH_BYTES])
+        if len(data) - LENGTH_BYTES == size <= self._frame_bytes_max and not self._buffer and self._large is None:
+            return [bytes(data[LENGTH_BYTES:])]  # the usual case, with one copy instead of three
         bodies: list[bytes] = []
         if self._large is not None:
             missing = self._large_bytes - len(self._large)

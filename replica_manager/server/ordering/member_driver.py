@@ -4,12 +4,15 @@ Each pass does the following, in this order:
 
     all inputs of one event loop iteration             messages, proposals, completed writes, the timer
       → take_output
-          1. pass the writes to the storage thread     (messages that depend on them follow `on_persisted`)
-          2. send the messages
-          3. report an installed snapshot              (deliveries of the same output follow the snapshot)
-          4. deliver the entries
-          5. report the other events
+          1. send the messages                         (those that depend on the writes follow `on_persisted`)
+          2. report an installed snapshot              (deliveries of the same output follow the snapshot)
+          3. deliver the entries
+          4. report the other events
       → set the timer
+      → pass the writes to the storage thread
+
+The storage thread needs the interpreter lock. If it were woken first, the two threads would pass the lock back and
+forth at each system call, and the messages would leave later.
 
 Handling all inputs of an iteration before one `take_output` costs a single client nothing. With many clients it batches
 the writes, frames and slots.
@@ -100,6 +103,7 @@ class MemberDriver(Generic[CoreT]):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
         self._highest_slot = (0, -1)
+        self._unsubmitted: list[Output] = []
         self._is_passing = False
         self._has_input = False
         """Whether the core has received an input since the last `take_output`."""
@@ -123,6 +127,7 @@ class MemberDriver(Generic[CoreT]):
         for handle in (self._pass_handle, self._timer):
             if handle is not None:
                 handle.cancel()
+        self._submit_writes()
         self._worker.close()
 
     def _touch(self) -> None:
@@ -148,21 +153,26 @@ class MemberDriver(Generic[CoreT]):
         if self._has_input:
             self._touch()
         self._arm_timer()
+        self._submit_writes()
+
+    def _submit_writes(self) -> None:
+        for output in self._unsubmitted:
+            assert output.token is not None
+            self._worker.submit(output.writes, output.token)
+        self._unsubmitted.clear()
 
     def _carry_out(self, output: Output) -> None:
-        """Persist, send, install a snapshot, deliver, report events; in this order."""
+        """Queue the writes, send, install a snapshot, deliver, report events; in this order."""
         if output.token is not None:
-            self._worker.submit(output.writes, output.token)
+            self._unsubmitted.append(output)
         if output.sends:
             self._send(output)
-        snapshots = tuple(event for event in output.events if isinstance(event, SnapshotInstalled))
-        if snapshots:
+        if output.events and (snapshots := tuple(one for one in output.events if isinstance(one, SnapshotInstalled))):
             self._handler.on_events(snapshots)
         if output.deliveries:
             self.counters.entry_count += len(output.deliveries)
             self._handler.on_deliveries(output.deliveries)
-        events = tuple(event for event in output.events if not isinstance(event, SnapshotInstalled))
-        if events:
+        if output.events and (events := tuple(one for one in output.events if not isinstance(one, SnapshotInstalled))):
             self._handler.on_events(events)
 
     def _send(self, output: Output) -> None:
@@ -247,6 +257,7 @@ class AgreementDriver(MemberDriver[AgreementNode]):
 
     def write_application(self, writes: tuple[Write, ...], on_written: Callable[[], None]) -> None:
         """Write application data after all log writes submitted so far. The keys must be outside agreement's range."""
+        self._submit_writes()
         self._worker.submit_application(writes, on_written)
 
     def provide_snapshot(self, member: MemberId, sequence: int, application: bytes) -> None:

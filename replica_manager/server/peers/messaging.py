@@ -89,12 +89,12 @@ class PeerMessaging:
                     self._receive(member, message)
                 elif member.is_server:
                     self._core.on_peer_message(member.number, message, now_ms)
+                    self._touch()
                 else:
                     raise MalformedMessage(f"{type(message).__name__} from a witness, but only servers may send it")
         except MalformedMessage as error:
             # The remaining messages are dropped with the connection. The sender repeats them on a new one.
             self._channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
-        self._touch()
 
     def on_up(self, member: MemberId) -> None:
         """Handle a new or restored link to a member."""

@@ -126,7 +126,7 @@ def test_an_output_is_carried_out_in_the_fixed_order() -> None:
         bench.input(Output(((S1, HELLO),), writes(1), 1, (delivery(1), delivery(2)), (event,)))
         await until(lambda: "flush" in bench.log)
         assert bench.log == ["send s1", "deliver 1", "deliver 2", "LeaderChanged", "flush"]
-        # The write went to the thread before anything was sent; what relies on it waits for `on_persisted`.
+        # What relies on the write waits for `on_persisted`.
         assert bench.storage.is_entered.wait(30)
         assert ("persisted", 1) not in bench.core.inputs
         bench.storage.gate.set()
