@@ -443,6 +443,7 @@ class ManagerCore:
         if parts.need.is_joining:
             parts.resumption.advance(parts.now_ms, parts.output)
         for feed in list(self.feeds.values()):
+            feed.now_ms = parts.now_ms
             parts.answers.pump(feed, parts.buffer, parts.output)
             action = feed.plan_power(parts.buffer)
             if action is not None:

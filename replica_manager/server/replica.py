@@ -373,6 +373,10 @@ class ReplicaServer:
             self.last_refresh = {"at_us": self._clock.wall_us(), "updates": data["updates"], "duration_ms": None}
             started = self._refresh_started_ms.get(data["domain"])
             data["ms"] = None if started is None else monotonic_ms() - started
+            feed = self.core.feeds.get(data["domain"])
+            if feed is not None and feed.is_lingering:  # no suspension ends this refresh
+                started = self._refresh_started_ms.pop(feed.domain, feed.refreshed_ms)
+                data["ms"] = self.last_refresh["duration_ms"] = monotonic_ms() - started
         self.events.record(kind, **data)
 
     # -- operator commands -------------------------------------------------------------------------------------

@@ -24,6 +24,8 @@ SYNC_MS = 5_000
 """How often domains sync their state to disk. This bounds the log, and the replay after a power failure."""
 BACKLOG_MEMORY_ENTRIES, BACKLOG_MEMORY_BYTES = 65_536, 8 << 20
 """The part of the backlog that stays in memory. It normally holds the updates between two syncs."""
+LINGER_MS = 100
+"""See `FeedSettings.linger_ms`. With the default batches, it takes effect above 1,000 writes per second."""
 REFRESH_LAG_MAX = 20_000
 """A passive replica that is this many sequence numbers behind is refreshed even if none of them changed the state, so
 that the log can be compacted.
@@ -107,6 +109,7 @@ def _feed_settings(config: Config) -> FeedSettings:
         batch_bytes_max=config.limits.frame_bytes_max // 2,
         is_passive_kept_running=config.cell.passive_mode == "running",
         has_updates=mode_of(config.cell.mode, config.cell.f).has_passive_replicas,
+        linger_ms=LINGER_MS,
     )
 
 

@@ -121,6 +121,8 @@ class FeedSettings:
     is_passive_kept_running: bool
     has_updates: bool = True
     """Whether domains report updates for other domains to apply. If not, every domain executes every request."""
+    linger_ms: int = 0
+    """A passive domain is not suspended between refreshes that follow each other within this time (M8)."""
 
     def first_refresh_updates(self, server: int, server_count: int) -> int:
         """Return after how many updates a server takes its first turn at refreshing (M8)."""
@@ -196,6 +198,11 @@ class Feed:
         self._settings = settings
         self._refresh_updates = self._first_refresh_updates = first_refresh_updates
         self._keeps_turn = False
+        self.now_ms = 0
+        """The caller sets this before `pump` and `plan_power`."""
+        self.refreshed_ms = -settings.linger_ms
+        """When the domain was last sent a batch at its turn."""
+        self._lingers_until_ms = 0
         self.is_syncing = False
         self._has_unsynced = False
         self._has_to_omit = not settings.has_updates
@@ -467,6 +474,11 @@ class Feed:
             or self.cursor <= self._flush_at <= buffer.prefix
         )
 
+    @property
+    def is_lingering(self) -> bool:
+        """Whether the next refresh is expected so soon that it is cheaper to leave the domain running."""
+        return self.now_ms < self._lingers_until_ms
+
     def plan_power(self, buffer: UpdateBuffer) -> PowerAction | None:
         """Return the hypervisor action that is needed now, if any, and record it as requested."""
         if not self.is_linked or self.power is Power.GONE:
@@ -474,7 +486,7 @@ class Feed:
         if self.power is Power.SUSPENDED and self._needs_cpu(buffer):
             self.power = Power.RESUMING
             return PowerAction.RESUME
-        if self.power is Power.RUNNING and not self._needs_cpu(buffer):
+        if self.power is Power.RUNNING and not self._needs_cpu(buffer) and not self.is_lingering:
             self.power = Power.SUSPENDING
             return PowerAction.SUSPEND
         if self.state_point or not self.has_full_share:
@@ -593,6 +605,8 @@ class Feed:
         if self.is_refresh_due(buffer) and self.cursor <= buffer.prefix:
             if self.role is Role.STARTING and self._keeps_turn:
                 return self._catch_up(buffer, out)
+            if buffer.waiting_count(self.cursor) >= self._refresh_updates:
+                self._note_turn()
             # A snapshot or a long log refreshes the passive replicas of all servers at once. Stagger them again.
             is_common = bool(self.points) or self.cursor <= max(buffer.wanted_on_disk, self._flush_at)
             self._refresh_updates = self._first_refresh_updates if is_common else self._settings.refresh_updates_max
@@ -600,6 +614,11 @@ class Feed:
         if self.is_sync_due and self.confirmed == self.cursor - 1:
             self._maybe_sync(out)
         return False
+
+    def _note_turn(self) -> None:
+        if self.now_ms - self.refreshed_ms < self._settings.linger_ms:
+            self._lingers_until_ms = self.now_ms + self._settings.linger_ms
+        self.refreshed_ms = self.now_ms
 
     def _catch_up(self, buffer: UpdateBuffer, out: list[ToWrapper]) -> bool:
         """Send a fresh domain a batch. Its turns count from its snapshot, however many of them the batch covers."""
