@@ -7,15 +7,19 @@ unexport PYTHONDONTWRITEBYTECODE
 TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki tests/vm/probe_site
 IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres \
   wordpress mediawiki django django-jobs redmine git webdav node soul
+compile = $(PYTHON_BIN)/python packaging/compile_server.py
 build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
-.PHONY: help setup images deb demo test test-long check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup compile images deb demo test test-long check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## List these targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
 setup:  ## Install Debian packages and the virtual environment .venv
 	@.ci/setup
+
+compile: setup  ## Compile the servers' request path with mypyc, if it has changed (a minute or two)
+	@$(compile)
 
 images: setup  ## Build all images that are missing
 	@$(call build_images,$(IMAGES))
@@ -27,10 +31,10 @@ demo: setup  ## Serve RUBiS from a cell of virtual machines, under load; report 
 	$(PYTHON_BIN)/spare demo
 
 test: setup  ## Lint and test every feature, with real virtual machines, databases, namespaces and simulation
-	@$(call build_images,$(TEST_IMAGES))
+	@$(compile) & $(call build_images,$(TEST_IMAGES)); wait $$!
 	@.ci/test
 
-test-long: images  ## Run the tests that make test omits: more seeds, faults and cells of virtual machines
+test-long: images compile  ## Run the tests that make test omits: more seeds, faults and cells of virtual machines
 	@.ci/test long
 
 check: setup  ## Run lint and fast-tests (two minutes)
@@ -61,39 +65,39 @@ sim: setup  ## Simulate whole cells under random faults: make sim SEEDS=2000
 model-check: setup  ## Check the Spin models of the protocol rules, each also without its rules
 	$(PYTHON_BIN)/python -m tests.models
 
-fuzz: setup  ## Fuzz each parser with 1,000,000 inputs and each live port with 10,000
+fuzz: compile  ## Fuzz each parser with 1,000,000 inputs and each live port with 10,000
 	$(PYTHON_BIN)/python -m tests.fuzz
 
 mutants: setup  ## Run mutation tests on the cores (up to two hours, resumable); results in var/mutants
 	$(PYTHON_BIN)/python -m tests.mutation
 
-bench: setup  ## Reproduce the evaluation of the thesis (20 minutes, resumable); report in var/bench/quick
+bench: compile  ## Reproduce the evaluation of the thesis (20 minutes, resumable); report in var/bench/quick
 	$(PYTHON_BIN)/spare bench run --profile quick
 
-bench-null: setup  ## Measure the cost of replication alone; report in var/bench/null
+bench-null: compile  ## Measure the cost of replication alone; report in var/bench/null
 	$(PYTHON_BIN)/spare bench null
 
-bench-faults: setup  ## Measure how long clients wait after a fault; report in var/bench/faults
+bench-faults: compile  ## Measure how long clients wait after a fault; report in var/bench/faults
 	$(PYTHON_BIN)/spare bench faults
 
 recovery: bench-recovery  ## Same as bench-recovery
 
-bench-recovery: setup  ## Measure the effect of proactive recoveries on clients (resumable); report in var/bench/recovery
+bench-recovery: compile  ## Measure the effect of proactive recoveries on clients (resumable); report in var/bench/recovery
 	$(PYTHON_BIN)/spare bench recovery
 
 bench-agreement: setup  ## Compare the agreement stage with etcd and PySyncObj (30 minutes, resumable); report in var/bench/agreement
 	$(PYTHON_BIN)/spare bench agreement
 
 SCHEDULES ?= standard pairs
-chaos: setup  ## Inject faults under load (resumable): make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
+chaos: compile  ## Inject faults under load (resumable): make chaos SCHEDULES="quick standard pairs"; reports in var/chaos
 	for schedule in $(SCHEDULES); do $(PYTHON_BIN)/spare chaos $$schedule --skip-passed --directory var/chaos/$$schedule || exit 1; done
 
 DRIVER ?= libvirt
-power-loss: setup  ## Test power cuts of whole cells: make power-loss DRIVER=subprocess; report in var/power-loss
+power-loss: compile  ## Test power cuts of whole cells: make power-loss DRIVER=subprocess; report in var/power-loss
 	$(PYTHON_BIN)/python -m tests.power_loss --driver $(DRIVER)
 
 replay: setup  ## Record 5,000 requests on virtual machines and replay them on a fresh one; report in var/replay
 	$(PYTHON_BIN)/python -m benchmarks.machine_replay
 
 clean:  ## Delete var and the caches; does not stop running cells
-	rm -rf var dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf var dist replica_manager/_compiled .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

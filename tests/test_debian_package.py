@@ -52,6 +52,12 @@ def test_the_code_runs_with_only_its_own_libraries_and_has_the_version_of_the_pa
     assert [path.startswith(str(root)) for path in output(python, "-IBc", program).split()] == [True, True]
 
 
+def test_the_compiled_modules_are_usable_although_the_version_was_changed(root: Path) -> None:
+    (libraries,) = root.glob("usr/lib/spare/package/lib/*/site-packages")
+    code = "from replica_manager.system import compiled; print(compiled.activate()); import agreement.paxos.node"
+    assert subprocess.check_output([sys.executable, "-BPS", "-c", code], env={"PYTHONPATH": str(libraries)}) == b"\n"
+
+
 def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
     """systemd-analyze exits with 0 even if it ignores a setting, so it must also be silent."""
     output("cp", "-r", root / "lib/systemd/system", tmp_path)

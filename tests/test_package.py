@@ -29,7 +29,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("wheel")
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(directory)]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
-    with zipfile.ZipFile(directory / f"spare_replication-{release()}-py3-none-any.whl") as wheel:
+    with zipfile.ZipFile(next(directory.glob(f"spare_replication-{release()}-*.whl"))) as wheel:
         wheel.extractall(directory / "site")
     return directory / "site"
 
@@ -51,6 +51,15 @@ def test_the_wheel_has_every_file_of_its_packages(installed: Path) -> None:
         return {path.relative_to(root) for path in found if "__pycache__" not in path.parts}
 
     assert files(installed) == files(ROOT)
+
+
+@pytest.mark.slow
+def test_the_wheel_is_compiled_but_not_where_images_copy_from(installed: Path, tmp_path: Path) -> None:
+    code = "from replica_manager.system import compiled; print(compiled.activate()); import replica_manager.server.main"
+    done = run(installed, tmp_path, code)
+    assert (done.stdout, done.stderr) == ("\n", "")
+    assert {path.parent for path in installed.rglob("*.so")} == {installed / "replica_manager" / "_compiled"}
+    assert "Tag: cp3" in next(installed.glob("*.dist-info/WHEEL")).read_text()
 
 
 @pytest.mark.slow

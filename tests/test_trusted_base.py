@@ -37,7 +37,8 @@ LIBRARY_TOLERANCE = 0.5
 """The same for a library, whose size depends on the installed version."""
 
 _LIST_MODULES_AT_EXIT = """
-import atexit, json, pathlib, sys
+import atexit, json, os, pathlib, sys
+os.environ["SPARE_PURE_PYTHON"] = "1"  # lines are counted in the source
 def write(path=pathlib.Path(sys.argv.pop(1)), at_start=set(sys.modules)):
     modules = [one for name, one in list(sys.modules.items()) if one is not None and name not in at_start]
     files = {one.__name__: one.__file__ for one in modules if getattr(one, "__file__", None)}

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.usage import stolen_share, stolen_ticks
+from replica_manager.system import compiled
 from replica_manager.system.clock import SystemClock
 from replica_manager.system.release import release
 
@@ -46,9 +47,16 @@ def environment() -> dict[str, Any]:
         "load_average": list(os.getloadavg()),
         "cpu_count": os.cpu_count(),
         "python": platform.python_version(),
+        "server_form": server_form(),
         "kernel": platform.release(),
         "steal_percent": stolen_share((0, 0), stolen_ticks()),
     }
+
+
+def server_form() -> str:
+    """Return whether the servers that a benchmark starts run compiled. Those of `pbft` and `rebft` never do."""
+    reason = compiled.objection()
+    return f"plain Python ({reason})" if reason else "compiled"
 
 
 def machine_after() -> dict[str, Any]:

@@ -30,7 +30,7 @@ from typing import Any, Literal, Protocol, Self, TypeVar
 
 from agreement.identifiers import MemberId
 from benchmarks.harness.cell import KEY_VALUE, MeasuredCell, MeasuredPlan, measured_cell
-from benchmarks.harness.environment import commit, python_command
+from benchmarks.harness.environment import commit, python_command, server_form
 from benchmarks.harness.usage import Sums, added, family_of, look_at_processes, process_cpu_seconds
 from benchmarks.replicated_logs.member_protocol import STATUS, MessageReader, encode
 from benchmarks.replicated_logs.spare_member import CELL
@@ -218,6 +218,10 @@ class Cell(Spare):
 
     name: SystemName = "cell"
     notes = "two servers, an idle witness and four domains with stores on disk; mutual TLS 1.3; replies are voted on"
+
+    def version(self) -> str:
+        """Return the commit, and whether the servers are compiled."""
+        return f"{commit()}, {server_form()}"
 
     @contextmanager
     def run(self, directory: Path, durability: Durability) -> Iterator[RunningLog]:

@@ -28,6 +28,7 @@ from benchmarks.harness.report import Report, write_report
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.request_profile.components import parse, shares
 from benchmarks.request_profile.profiled_cell import ProfiledCell, Target, profiled_cell
+from replica_manager.system.compiled import PURE_VARIABLE
 from replica_manager.system.release import install_command
 
 END_TIMEOUT_S = 120.0
@@ -85,6 +86,18 @@ def profiler() -> str:
     return found
 
 
+@contextmanager
+def _plain_python() -> Iterator[None]:
+    """Start servers without the compiled modules, whose functions py-spy would count towards their callers."""
+    previous = os.environ.get(PURE_VARIABLE, "")
+    os.environ[PURE_VARIABLE] = "1"
+    try:
+        yield
+    finally:
+        os.environ[PURE_VARIABLE] = previous
+
+
+@_plain_python()
 def run_profile(settings: ProfileSettings, report: Report) -> dict[str, Any]:
     """Run all sessions, then write and return the report.
 

@@ -13,7 +13,7 @@ import click
 from agreement.identifiers import MemberId
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import stop_heartbeat
-from replica_manager.system import event_loop
+from replica_manager.system import compiled, event_loop
 from replica_manager.system.signals import defer_reload
 
 
@@ -124,6 +124,8 @@ def run_server_command(
     for lost in vouched:
         if lost == server_id or lost not in [one.id for one in config.server]:
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
+    if not config.cell.is_byzantine and (reason := compiled.activate()) and compiled.DIRECTORY.exists():
+        click.echo(f"running as plain Python: {reason}", err=True)
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.records.state_files.fitting import ImportedState
     from replica_manager.server.replaced_member import run_unless_replaced

@@ -20,10 +20,10 @@ from tests.hosts.guest_root import cached_root
 RELEASE = "trixie"
 CHECKOUT = Path(__file__).parents[2]
 PACKAGES = (
-    *("python3-libvirt", "binutils", "gcc", "libc6-dev", "procps", "iproute2", "e2fsprogs", "mount"),
+    *("python3-libvirt", "binutils", "gcc", "libc6-dev", "python3-dev", "procps", "iproute2", "e2fsprogs", "mount"),
     *("mariadb-server", "postgresql", "python3-pymysql", "python3-psycopg2"),
 )
-_LIBRARIES = ("pytest", "pytest-timeout", "hypothesis", "hatchling", "packaging", "redis")
+_LIBRARIES = ("pytest", "pytest-timeout", "hypothesis", "hatchling", "packaging", "redis", "mypy", "setuptools")
 """What the tests of stores and the build of the package need, besides SPARE's dependencies."""
 
 
@@ -67,7 +67,10 @@ def run(*command: str, output: Path | None = None) -> int:
 
 def build_package(directory: Path, version: str) -> Path:
     """Build this checkout as `version` for Debian 13, and return the package's path in `directory`."""
-    assert run("python3", "packaging/build_deb.py", "--version", version, "--output", "/mnt", output=directory) == 0
+    # The checkout is read-only there, and the compiler writes to it.
+    copy = "mkdir /tmp/src; tar -c --exclude=./var --exclude=./.venv --exclude=./.git . | tar -xC /tmp/src; cd /tmp/src"
+    build = f"PYTHONPATH=/tmp/src python3 packaging/build_deb.py --version {shlex.quote(version)} --output /mnt"
+    assert run("sh", "-ec", f"{copy}; {build}", output=directory) == 0
     (package,) = directory.glob("*.deb")
     return package
 

@@ -16,7 +16,7 @@ from tests.mutation.mutants import Mutant
 from tests.mutation.reach import FILE_VARIABLE, Reached
 from tests.mutation.trial import SIMULATORS, Attempt, Request
 
-_LEFT_OUT = (".git", ".venv", "var", "*_cache", ".hypothesis", "*-pytest-*.pyc", "*.egg-info")
+_LEFT_OUT = (".git", ".venv", "var", "_compiled", "*_cache", ".hypothesis", "*-pytest-*.pyc", "*.egg-info")
 FAST_MARKERS = "not vm and not netns and not db and not browser and not disk and not slow"
 MEASURING_S = 5400.0
 TRIAL_S_MAX = 1800.0

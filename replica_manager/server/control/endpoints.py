@@ -38,6 +38,7 @@ from replica_manager.server.stopping import leave_on_request
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.update_archive import UpdateArchive
+from replica_manager.system import compiled
 from replica_manager.system.clock import OffsetClock
 from replica_manager.system.release import release
 
@@ -177,6 +178,7 @@ class ServerHandlers:
         return {
             "server": core.settings.server,
             "release": release(),
+            "is_compiled": compiled.is_active(),
             "cell": self._config.cell.name,
             **server.health.report(),
             **server.maintenance.report(),
