@@ -123,7 +123,7 @@ def _undo_narrowing(types: dict[Any, Any], expressions: list[Any]) -> None:
     from mypy.subtypes import find_member
     from mypy.types import Instance, get_proper_type
 
-    declared = {}
+    declared: dict[Any, Any] = {}
     for one in expressions:
         if isinstance(one, MemberExpr) and isinstance(owner := get_proper_type(types.get(one.expr)), Instance):
             member = getattr(owner.type.get(one.name), "node", None)

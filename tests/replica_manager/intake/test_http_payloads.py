@@ -78,6 +78,7 @@ def test_anything_else_is_refused_by_name(payload: bytes) -> None:
     [(b"", b"GET / HTTP/1.0\r\n\r\n", b""), (b"", b"\r\n", GET), (CHUNKED, b"1\r\nx\r\n", b"0\r\n\r\n")],
     ids=["tiny requests", "empty lines", "chunks of a byte"],
 )
+@pytest.mark.plain
 def test_megabytes_of_tiny_pieces_do_not_keep_the_server_from_its_votes(
     begin: bytes, filler: bytes, end: bytes
 ) -> None:

@@ -1086,3 +1086,20 @@ def test_an_active_domain_is_sent_no_batch_for_a_stable_command() -> None:
 def test_a_rewind_that_was_not_requested_is_misuse() -> None:
     with pytest.raises(FeedMisuse, match="Rewound"):
         Bench(Role.ACTIVE).feed.on_rewound(1)
+
+
+@pytest.mark.parametrize(("interval_ms", "lingers"), [(99, True), (100, False)])
+def test_a_passive_domain_keeps_running_between_frequent_refreshes(interval_ms: int, lingers: bool) -> None:
+    bench = Bench(Role.PASSIVE, replace(SETTINGS, linger_ms=100))
+    feed = bench.feed
+    for now_ms in (0, interval_ms):
+        assert not feed.is_lingering
+        feed.now_ms = now_ms
+        bench.settle(b"u", b"v")
+        bench.pump()
+        feed.on_applied(bench.buffer.prefix)
+    if lingers:
+        feed.now_ms += 99
+        assert feed.plan_power(bench.buffer) is None
+        feed.now_ms += 1
+    assert feed.plan_power(bench.buffer) is PowerAction.SUSPEND

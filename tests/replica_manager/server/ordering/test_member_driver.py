@@ -10,7 +10,7 @@ from agreement.identifiers import MemberId
 from agreement.output import NOTHING, Delivery, LeaderChanged, Output, SnapshotInstalled
 from agreement.paxos.messages import Announce, Message
 from agreement.storage import Put, Write
-from replica_manager.server.ordering.member_driver import DriverHandler, MemberDriver
+from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
 from tests.replica_manager.server.peers.peers import S1, until
 
 HELLO = Announce(1, 1)
@@ -284,5 +284,19 @@ def test_close_writes_what_was_handed_over_and_is_idempotent() -> None:
         bench.driver.close()
         bench.driver.close()
         assert bench.storage.batches == [[*writes(1)]]
+
+    run(scenario)
+
+
+def test_application_data_from_a_delivery_is_written_after_the_log_of_the_same_output() -> None:
+    async def scenario(bench: Bench) -> None:
+        handler = DriverHandler(
+            lambda _: driver.write_application(writes(2), lambda: bench.log.append("written")), print, print, None
+        )
+        driver = AgreementDriver(bench.core, bench.storage, post=print, flush=lambda: None, handler=handler)
+        bench.core.outputs.append(Output(writes=writes(1), token=1, deliveries=(delivery(1),)))
+        await until(lambda: "written" in bench.log)
+        driver.close()
+        assert [write for batch in bench.storage.batches for write in batch] == [*writes(1), *writes(2)]
 
     run(scenario)
