@@ -52,6 +52,7 @@ def test_the_code_runs_with_only_its_own_libraries_and_has_the_version_of_the_pa
     assert [path.startswith(str(root)) for path in output(python, "-IBc", program).split()] == [True, True]
 
 
+@pytest.mark.long
 def test_the_compiled_modules_are_usable_although_the_version_was_changed(root: Path) -> None:
     (libraries,) = root.glob("usr/lib/spare/package/lib/*/site-packages")
     code = "from replica_manager.system import compiled; print(compiled.activate()); import agreement.paxos.node"

@@ -152,7 +152,7 @@ def test_a_cell_must_be_ahead_of_etcd_with_64_clients_and_the_clients_share_is_r
     samples = [sample("sync", "cell", **where, throughput_rps=40.0) for where in rounds]
     samples += [sample("sync", "etcd", **where, client_cpu_us=30.0) for where in rounds]
     found = {one.figure: (one.value, one.reached) for one in etcd_figures(samples)}
-    assert found["1 clients, 64 bytes: throughput, cell / etcd"] == (0.8, None)
+    assert found["1 clients, 64 bytes: throughput, cell / etcd"] == (0.8, False)
     assert found["64 clients, 64 bytes: throughput, cell / etcd"] == (0.8, False)
     assert found["64 clients, 64 bytes: clients' share of CPU time, etcd"] == (0.25, None)
 

@@ -17,6 +17,7 @@ FOLDERS = (
     "docs",
     "exec_wrapper",
     "images",
+    "packaging",
     "replica_manager",
     "rubis_adapter",
     "tests",
