@@ -64,6 +64,10 @@ class ServiceAdapter(Protocol):
     The wrapper makes one call at a time, in its main thread; only the iterator of a concurrent `take_state` runs in
     parallel. An exception from any method is fatal for the domain: the wrapper sends `Failed` and exits. To refuse a
     request, return an error reply instead of raising.
+
+    An adapter may also have the method `keep_warm() -> None`, which does typical work without changing the state or the
+    cursor. A passive replica keeps the memory that this touches, and the host may move the rest to swap space. An
+    exception from this method is only logged.
     """
 
     @property

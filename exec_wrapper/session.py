@@ -7,6 +7,8 @@ next request is executed.
 *Feed frames* are the frames that advance the replica through the agreed log, such as `Execute` and `ApplyUpdates`.
 """
 
+import gc
+import logging
 from collections import deque
 from typing import Callable, Deque, Dict, Iterator, List, Optional
 
@@ -18,6 +20,7 @@ from exec_wrapper.protocol.wire import (
     NOTICES_TOKEN,
     PROTOCOL_VERSION,
     READS_TOKEN,
+    WARM_TOKEN,
     Applied,
     ApplyUpdates,
     CancelState,
@@ -122,7 +125,7 @@ class Session:
             SyncBefore: self._sync_before,
             Rewind: self._rewind,
             OmitUpdates: self._omit_updates,
-            Ping: self._ping,
+            Ping: self._ping_between_frames,
             Hello: self._hello,
         }
 
@@ -210,6 +213,17 @@ class Session:
                 "protocol version %d is not supported; this wrapper supports only version %d"
                 % (message.protocol, PROTOCOL_VERSION)
             )
+
+    def _ping_between_frames(self, message: Ping) -> None:
+        is_idle = not self.reads.is_open and (self._stream is None or not self._stream.is_open)
+        if message.token == WARM_TOKEN and is_idle and hasattr(self._adapter, "keep_warm"):
+            gc.freeze()  # A full collection would touch every object, and bring the whole heap back into memory.
+            try:
+                self._adapter.keep_warm()
+            except Exception:  # noqa: BLE001 - otherwise the cell would replace its passive replicas again and again
+                logging.getLogger("exec_wrapper").exception("keep_warm failed; an activation may be slow")
+            self._check_cursor("keep_warm")
+        self._ping(message)
 
     def _ping(self, message: Ping) -> None:
         is_offer = message.token == READS_TOKEN and self.reads.prefixes

@@ -42,10 +42,12 @@ from rubis_adapter.update_application import (
     insert_images,
     merge,
     read_cursor,
+    sample_update,
     write_cursor,
 )
 from rubis_adapter.update_manager.channel import UpdateReceiver
 from rubis_adapter.update_manager.row_images import FORMAT, ImageReader
+from rubis_adapter.warm_up_requests import WARM_UP_REQUESTS, WRITE_ATTEMPT
 from rubis_adapter.web_client import WebClient
 
 VERSION: Final = "1"
@@ -122,6 +124,16 @@ class RubisAdapter:
                 raise ServiceFailed(f"a warm-up request has changed the database: {request!r}")
             for lane in range(1, self.lanes):
                 self.read(lane, request, context)
+
+    def keep_warm(self) -> None:
+        """Do the work of a vote and of a refresh, without a change; see `ServiceAdapter`. Raises `ServiceFailed`."""
+        context = RequestContext(self._cursor, 0, bytes(32))
+        for request in (*WARM_UP_REQUESTS, WRITE_ATTEMPT):
+            self.read(0, request, context)
+        with _database(), self._engine.connect() as connection:
+            apply_rows(connection, merge([sample_update(connection)]))
+            write_cursor(connection, self._cursor + 1)
+            connection.rollback()
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """Execute one HTTP request; see `ServiceAdapter`.

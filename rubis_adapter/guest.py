@@ -15,10 +15,10 @@ from exec_wrapper.main import run
 from exec_wrapper.restoring import after_restore
 from exec_wrapper.service_adapter import ServiceAdapter, configured_lanes
 from rubis_adapter.adapter import RubisAdapter
-from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import RubisError
 from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, ServiceProcesses
+from rubis_adapter.warm_up_requests import WARM_UP_REQUESTS as WARM_UP_REQUESTS
 
 FAILURE_EXIT_CODE: Final = 1
 
@@ -118,34 +118,6 @@ def _parser() -> argparse.ArgumentParser:
         "--web-account", help="the account for the web and application servers (default: this process's account)"
     )
     return parser
-
-
-# -- warming up ------------------------------------------------------------------------------------------------
-# Requests that a new replica executes before it serves, so that no client waits for lazy initialization.
-#
-# The first request that needs them loads programs from disk, compiles templates and opens connections. Under CPU
-# emulation, the code is also translated. A passive replica that is activated to vote would do all this while a client
-# waits, and would be suspected for being late. These pages are read-only, whatever the database contains.
-
-_PAGES: Final = (
-    "BrowseCategories",
-    "BrowseRegions",
-    "SearchItemsByCategory?category=1&categoryName=1&page=0&nbOfItems=20",
-    "SearchItemsByRegion?region=1&category=1&categoryName=1&page=0&nbOfItems=20",
-    "ViewItem?itemId=1",
-    "ViewUserInfo?userId=1",
-    "ViewBidHistory?itemId=1",
-    "BuyNowAuth?itemId=1",
-    "PutBidAuth?itemId=1",
-    "PutCommentAuth?itemId=1&to=1",
-    "SellItemForm?user=1&category=1",
-)
-"""If an id does not exist, the site returns another page, which warms it up just as well."""
-
-WARM_UP_REQUESTS: Final = tuple(
-    f"GET {target} HTTP/1.1\r\nHost: rubis\r\n\r\n".encode("ascii")
-    for target in ("/", *(f"{SERVLETS}{page}" for page in _PAGES))
-)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 from rubis_adapter.databases import delete_sql, insert_sql, is_postgres, quoted
 from rubis_adapter.errors import MalformedUpdate
 from rubis_adapter.schema import SERVICE_TABLES, SPARE_STATE_ROW, spare_state
-from rubis_adapter.update_manager.row_images import RowImage, Value, decode_images
+from rubis_adapter.update_manager.row_images import FORMAT, RowImage, Value, decode_images, encode_row
 
 ROWS_PER_STATEMENT: Final = 200
 """Even with the longest texts, this stays below MariaDB's `max_allowed_packet` and PostgreSQL's 65,535 parameters."""
@@ -50,6 +50,15 @@ def apply_rows(connection: Connection, merged: Mapping[int, Rows]) -> None:
         for chunk in _chunks(replaced):
             connection.exec_driver_sql(delete_sql(connection, SERVICE_TABLES[table], len(chunk)), tuple(chunk))
         _write(connection, table, present, is_upsert=not _HAS_SECOND_KEY[table])
+
+
+def sample_update(connection: Connection) -> bytes:
+    """Return an update that writes the newest row of each table as it is."""
+    return bytes([FORMAT]) + b"".join(
+        encode_row(index, row)
+        for index, table in enumerate(SERVICE_TABLES)
+        for row in connection.execute(table.select().order_by(table.c.id.desc()).limit(1))
+    )
 
 
 def insert_images(connection: Connection, images: Iterable[RowImage]) -> None:

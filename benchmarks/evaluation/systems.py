@@ -247,6 +247,7 @@ class CellSystem:
     def wait_until_ready(self) -> None:
         """See `System`."""
         wait_until(self.cell.is_whole, f"{self.key.key} serves with all its domains", READY_TIMEOUT_S)
+        wait_until(self.cell.is_memory_settled, f"{self.key.key} has given memory back", READY_TIMEOUT_S)
 
 
 def _member(record: ProcessRecord) -> Component:

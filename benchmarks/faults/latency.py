@@ -268,6 +268,7 @@ class LatencyRun:
         wait_until(
             lambda: self._cell.rows()[passive].get("hypervisor_state") == "suspended", f"{passive} is paused", 30
         )
+        wait_until(self._cell.is_memory_settled, "the passive replicas have given memory back", 120)
         before = self._cell.rows()[passive]
         time.sleep(SUSPENDED_S)  # a fixed duration is part of the measurement
         after = self._cell.rows()[passive]

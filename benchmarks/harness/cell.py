@@ -96,6 +96,8 @@ class MeasuredPlan:
     """0 selects the configuration's default."""
     gateway: Mapping[str, Any] = field(default_factory=dict)
     """Keys of `[gateway]`."""
+    keeps_memory: bool = False
+    """Whether passive replicas keep their memory even if the machine has swap space."""
 
     @property
     def is_byzantine(self) -> bool:
@@ -118,6 +120,10 @@ class MeasuredCell(LocalCell):
     def is_done(self) -> bool:
         """Return whether even the slowest active replica has executed every request so far."""
         return are_replicas_done(self.statuses())
+
+    def is_memory_settled(self) -> bool:
+        """Return whether no passive replica is in the middle of giving memory back."""
+        return not any(row["role"] == "passive" and row.get("memory") == "releasing" for row in self.rows().values())
 
     def cpu_seconds(self) -> dict[str, float]:
         """Return the CPU time so far of each replica manager, witness and domain."""
@@ -185,7 +191,9 @@ def cell_text(plan: MeasuredPlan) -> str:
         },
         **({"gateway": plan.gateway} if plan.gateway else {}),
         "updates": {"refresh_updates_max": plan.refresh_updates_max or None},
-        "hypervisor": hypervisor_section(plan.driver, images) | ({"image_dir": images} if has_image else {}),
+        "hypervisor": hypervisor_section(plan.driver, images)
+        | ({"image_dir": images} if has_image else {})
+        | {"passive_memory": "keep" if plan.keeps_memory else None},
         "service": {
             "listen": service.listen,
             **program,

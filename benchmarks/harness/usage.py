@@ -164,21 +164,34 @@ def peak_memory_bytes(pid: int) -> int:
     return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
 
 
-def memory_bytes(pids: Iterable[int]) -> int:
-    """Return the total resident memory. Shared pages are counted proportionally if the kernel reports PSS."""
-    return sum(map(_proportional_bytes, pids))
+def memory_bytes(pids: Iterable[int], proc: Path = Path("/proc")) -> int:
+    """Return the memory that processes occupy. Shared pages are counted proportionally if the kernel reports PSS.
+
+    A page in swap space still counts while the swap cache, zswap or zram holds it, and then with its full size.
+    """
+    sizes = [_sizes(proc / f"{pid}/smaps_rollup") or _sizes(proc / f"{pid}/status") for pid in pids]
+    resident = sum(one.get("Pss", one.get("VmRSS", 0)) for one in sizes)
+    swapped = sum(one.get("SwapPss", one.get("VmSwap", 0)) for one in sizes)
+    return resident + (round(swapped * _swapped_share_in_memory(proc)) if swapped else 0)
 
 
-def _proportional_bytes(pid: int) -> int:
-    for file, name in (("smaps_rollup", "Pss:"), ("status", "VmRSS:")):
-        try:
-            lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
-        except OSError:
-            continue
-        for line in lines:
-            if line.startswith(name):
-                return _KIB * int(line.split()[1])
-    return 0
+def _swapped_share_in_memory(proc: Path) -> float:
+    """Return the share of swapped pages that have not left memory. The kernel reports it only for the whole machine."""
+    machine = _sizes(proc / "meminfo")
+    areas = (line.split() for line in (proc / "swaps").read_text().splitlines()[1:])
+    on_disks = sum(_KIB * int(used) for name, *_, used, _ in areas if not name.startswith("/dev/zram"))
+    only_on_disks = on_disks - machine["SwapCached"] - machine.get("Zswapped", 0)
+    swapped = sum(_sizes(proc / pid / "status").get("VmSwap", 0) for pid in os.listdir(proc) if pid.isdigit())
+    return min(1.0, max(0.0, 1 - only_on_disks / swapped)) if swapped else 0.0
+
+
+def _sizes(file: Path) -> dict[str, int]:
+    try:
+        lines = file.read_text(errors="replace").splitlines()
+    except OSError:
+        return {}
+    rows = (line.split() for line in lines if line.endswith(" kB") and not line.startswith("Name:"))
+    return {name.rstrip(":"): _KIB * int(size) for name, size, _ in rows}
 
 
 def traffic_beside(pid: int) -> Mapping[str, Traffic]:

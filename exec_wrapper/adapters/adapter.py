@@ -535,6 +535,17 @@ class GenericAdapter:
         if self.cursor() <= up_to:
             self._state.skip(up_to)
 
+    def keep_warm(self) -> None:
+        """See `ServiceAdapter`. Repeats the warm-up requests with writes prevented."""
+        if not self.read_prefixes:
+            return
+        self.begin_reads()
+        for request in self._description.warm_up:
+            context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
+            self._lanes.read(own_request(request, self._description), context, 0)
+        self._lanes.allow_writes()
+        self._are_caches_stale = True
+
     # ── state ──
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:

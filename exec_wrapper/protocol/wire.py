@@ -24,6 +24,8 @@ READS_TOKEN = 2**64 - 1
 READ_PREFIXES_MAX = 64
 NOTICES_TOKEN = 2**64 - 2
 """After its `Pong` for a `Ping` with this token, a wrapper may send `Notice` frames on this connection."""
+WARM_TOKEN = 2**64 - 3
+"""Before its `Pong` for a `Ping` with this token, a wrapper may use the memory that it wants to keep while passive."""
 STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
 """The kinds of `Notice` about the service itself."""
 UNLISTED_CALL, EFFECT_ABANDONED, OUTBOX_FULL, JOB_DEAD = "unlisted_call", "effect_abandoned", "outbox_full", "job_dead"

@@ -251,6 +251,9 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     saved_machines: bool = True
     """Restore fresh virtual machines from a machine that was saved after its boot. The replicas of a server then share
     their address layout; see docs/reference/saved-machines.md. If false, every domain boots."""
+    passive_memory: Literal["release", "keep"] = "release"
+    """`release` moves the memory that a suspended replica does not use to the host's swap space, if it has any; needs
+    root. `keep` leaves it in place, so that an activated replica never waits for that disk. See docs/sizing.md."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -65,6 +65,8 @@ class DomainObservation:
     """The bytes that the domain has written to disk since its start, or None if this driver does not report them."""
     warnings: tuple[str, ...] = ()
     """Configured settings that this host cannot apply to the domain, and other host problems, each with its cause."""
+    pid: int | None = None
+    """The process that runs the domain, together with its descendants. None if there is none on this host."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,8 @@ class MachineRun:
     """See `DomainObservation.warnings`."""
     should_run: bool = True
     """False between a `suspend` and the next `resume`."""
+    init_pid: int | None = None
+    """The init process of a container."""
 
 
 @dataclass(slots=True)
@@ -336,6 +338,7 @@ class LibvirtHypervisor:
         if pid is None:
             init = await self._session.in_thread(getattr(self._form, "init_process", lambda _: None), record.name)
             if init is not None:
+                run.init_pid = init
                 self._watch.watch(init, lambda end: self._end_run(record, run, end.reason))
         elif self._watch.watch(pid, lambda end: self._on_process_end(record, run, end)):
             run.pid = pid
@@ -494,8 +497,9 @@ def _observation(record: MachineRecord, states: Mapping[str, DomainState]) -> Do
     usage = record.usage
     state = record.state(seen)
     warnings = tuple(sorted(record.run.warnings)) if record.run is not None else ()
+    pid = (record.run.pid or record.run.init_pid) if record.run is not None else None
     return DomainObservation(
-        record.domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, warnings
+        record.domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, warnings, pid
     )
 
 

@@ -333,7 +333,7 @@ def _observation(domain_id: DomainId, child: _Child, trees: Mapping[int, Process
     state = DomainState.SUSPENDED if usage.state == "T" else DomainState.RUNNING
     usage = child.usage = _never_less(trees.get(child.pid or 0) or usage, child.usage)
     return DomainObservation(
-        domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, child.warnings
+        domain_id, state, usage.cpu_seconds, usage.memory_bytes, usage.written_bytes, child.warnings, child.pid
     )
 
 

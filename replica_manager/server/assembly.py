@@ -459,7 +459,13 @@ class ServerAssembly:
             return config.hypervisor.cpu_weight_recovery if self.server.core.is_recovery_unhurried else weight
 
         self.domains: LocalDomains = LocalDomains(
-            hypervisor, connect, self.server, background_weight, boot_s, unapplied
+            hypervisor,
+            connect,
+            self.server,
+            background_weight,
+            boot_s,
+            unapplied,
+            releases_memory=config.hypervisor.passive_memory == "release",
         )
         self._provisioner: Provisioner = Provisioner(
             self.server.core, self.domains, self._specs, storage, self._set_aside, self._log

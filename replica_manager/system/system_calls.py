@@ -2,7 +2,7 @@
 
 Python has `os.pidfd_open`, `os.memfd_create` and `posix_spawn(setsid=)` only if the C library that it was compiled
 against had them; portable builds, such as conda-forge's, are compiled against an old one.
-Source: pidfd_open(2), pidfd_send_signal(2), memfd_create(2), setsid(1).
+Source: pidfd_open(2), pidfd_send_signal(2), process_madvise(2), memfd_create(2), setsid(1).
 """
 
 import ctypes
@@ -19,6 +19,7 @@ P_PIDFD: Final = 3
 """For `os.waitid`."""
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
 _SYS_PIDFD_OPEN: Final = 434
+_SYS_PROCESS_MADVISE: Final = 440
 _MFD_CLOEXEC: Final = 1
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -40,6 +41,16 @@ def pidfd_send_signal(descriptor: int, number: signal.Signals) -> None:
         ProcessLookupError: the process has exited.
     """
     _system_call(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def process_madvise(descriptor: int, areas: Sequence[tuple[int, int]], advice: int) -> None:
+    """Advise the kernel about the memory of the process that a pidfd refers to. An area is an address and a length.
+
+    Raises:
+        OSError: the kernel is older than 5.10, this process lacks `CAP_SYS_NICE`, or the first area is not mapped.
+    """
+    vectors = (ctypes.c_size_t * (2 * len(areas)))(*(word for area in areas for word in area))
+    _system_call(_SYS_PROCESS_MADVISE, descriptor, ctypes.addressof(vectors), len(areas), advice, 0, since="5.10")
 
 
 def memfd_create(name: str) -> int:
@@ -69,13 +80,13 @@ def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], fil
     return pid
 
 
-def _system_call(*words: int) -> int:
-    return _checked(_libc.syscall(*map(ctypes.c_long, words)))
+def _system_call(*words: int, since: str = "5.4") -> int:
+    return _checked(_libc.syscall(*map(ctypes.c_long, words)), since)
 
 
-def _checked(result: int) -> int:
+def _checked(result: int, since: str = "5.4") -> int:
     if result >= 0:
         return result
     number = ctypes.get_errno()
-    hint = "; SPARE needs Linux 5.4 or later" if number == errno.ENOSYS else ""
+    hint = f"; SPARE needs Linux {since} or later" if number == errno.ENOSYS else ""
     raise OSError(number, os.strerror(number) + hint)

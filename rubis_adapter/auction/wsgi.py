@@ -4,6 +4,7 @@
 receives updates; if it is empty, the site runs without a cell.
 """
 
+import gc
 import logging
 import os
 from pathlib import Path
@@ -24,3 +25,4 @@ _reporter: UpdateReporter = (
 )
 
 application = create_application(_engine, _reporter)
+gc.freeze()  # In a replica that was passive, a full collection would fetch the whole heap from swap space.

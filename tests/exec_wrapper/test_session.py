@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from exec_wrapper.errors import AdapterError, ProtocolError
 from exec_wrapper.protocol.framing import encode_frame
 from exec_wrapper.protocol.wire import (
+    WARM_TOKEN,
     Applied,
     ApplyUpdates,
     CancelState,
@@ -126,6 +127,21 @@ def test_updates_that_nobody_wants_are_not_sent_and_need_not_be_made() -> None:
 def test_a_ping_is_answered() -> None:
     """The token comes back."""
     assert greeted().say(Ping(99)) == [Pong(99)]
+
+
+def test_a_warm_up_is_answered_even_if_it_fails_and_is_left_out_during_a_snapshot() -> None:
+    class Failing(RecordingAdapter):
+        warm_count = 0
+
+        def keep_warm(self) -> None:
+            self.warm_count += 1
+            raise ServiceBroke
+
+    assert greeted().say(Ping(WARM_TOKEN)) == [Pong(WARM_TOKEN)]
+    conversation = Conversation(adapter := Failing())
+    answers = conversation.say(HELLO, Ping(1), Ping(WARM_TOKEN), TakeState(0, 1, 3), Ping(WARM_TOKEN))
+    assert answers[1:] == [Pong(1), Pong(WARM_TOKEN), Pong(WARM_TOKEN)]
+    assert adapter.warm_count == 1
 
 
 # ── the feed ──

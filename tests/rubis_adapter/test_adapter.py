@@ -266,6 +266,13 @@ def test_pages_that_are_shown_before_any_client_comes_change_nothing(site: Runni
         assert parse_reply(site.execute(request).reply).status in (200, 302), request
 
 
+def test_keeping_warm_changes_nothing(site: RunningReplica) -> None:
+    cursor = site.adapter.sync()
+    site.adapter.keep_warm()
+    assert site.adapter.cursor() == cursor
+    assert site.state() == site.pristine
+
+
 def test_a_page_that_changes_something_is_no_warm_up(site: RunningReplica) -> None:
     site.expect_changes()
     with pytest.raises(ServiceFailed):

@@ -15,7 +15,7 @@ STEP_KINDS = frozenset(
     domain_booted domain_ready role_planned refreshed domain_rewound stall_began stall_ended vote_stalled round_opened
     sleeper_alerted sleeper_awake offer_ordered caught_up stalled_voted repaired repair_ordered recovery_ordered
     checkpoint_ordered export_ordered state_given repair_state_agreed filling_began state_handed_over next_booting
-    next_filled updates_spooled set_aside_deleted drill_injected machine_restored
+    next_filled updates_spooled set_aside_deleted drill_injected machine_restored memory_released
     """.split()  # noqa: SIM905
 )
 _WARNINGS = frozenset(

@@ -89,6 +89,8 @@ SENTENCES: Mapping[str, str] = {
     "machine_not_saved": "{domain} boots, because no machine of {image} can be saved or copied: {reason}",
     "saved_machine_refused": "the saved machine of {image} was refused and is replaced: {reason}",
     "domain_booted": "{domain} booted in {boot_ms} ms",
+    "memory_released": "{domain} gave memory back, and keeps {kept_mib} of {before_mib} MiB",
+    "memory_kept": "{domain} cannot give memory back, which needs root and Linux 5.10: {reason}",
     "domain_ready": "{domain} is ready[, on image {image}]",
     "domain_gone": "{domain} stopped: {reason}",
     "update_not_applied": "{domain} could not apply an agreed update or snapshot: {reason}",

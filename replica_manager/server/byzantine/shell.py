@@ -77,7 +77,15 @@ class ByzantineServer:
         self._connect, self.service_watch, self.state_import = connect, service_watch, state_import
         unapplied = CellPaths.of(config).state("server", self.id) / UNAPPLIED_FILE
         boot_s = config.timeouts.boot_ms / 1000
-        self.domains = LocalDomains(hypervisor, self._connect_domain, self, self._background_weight, boot_s, unapplied)
+        self.domains = LocalDomains(
+            hypervisor,
+            self._connect_domain,
+            self,
+            self._background_weight,
+            boot_s,
+            unapplied,
+            releases_memory=config.hypervisor.passive_memory == "release",
+        )
         self.booting = Booting(config, self.id, self.domains, log, self.record)
         self.worker = StorageWorker(log.storage, self._on_written, on_storage_failure)
         keys.attach(self.worker)

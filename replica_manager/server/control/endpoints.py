@@ -175,6 +175,10 @@ class ServerHandlers:
         server, core = self._server, self._server.core
         node = server.driver.core
         suspended_s = {domain: server.domains.suspended_s(domain) for domain in core.feeds}
+        domains = domain_reports(core, server.domains.observed, suspended_s)
+        for row in domains:
+            if row["domain"] in core.feeds:
+                row["memory"] = server.domains.memory_state(row["domain"])
         return {
             "server": core.settings.server,
             "release": release(),
@@ -196,7 +200,7 @@ class ServerHandlers:
             "outage": server.hooks.outage(),
             "drills": None if self._drill_report is None else self._drill_report(),
             "silent_servers": self._silent_servers(),
-            "domains": domain_reports(core, server.domains.observed, suspended_s),
+            "domains": domains,
             "outbox": server.service_watch.outbox_figures(server.active_domains),
             "last_refresh": server.last_refresh,
             "refreshes": server.refresh_count,

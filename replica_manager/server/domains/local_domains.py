@@ -29,9 +29,11 @@ from replica_manager.hypervisor.interface import (
     HypervisorUnavailable,
     UnknownDomain,
 )
+from replica_manager.hypervisor.paging import ProcessPager
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.server.domains.service_watch import ServiceWatch, UnappliedUpdates, cause_in
+from replica_manager.server.domains.suspension import MemoryState, Suspension
 from replica_manager.server.domains.wrapper_link import LinkSettings, UnixWrapperLink
 from replica_manager.server.domains.wrapper_session import WrapperLimits
 from replica_manager.system.event_loop import cancel_all, start_task
@@ -90,6 +92,7 @@ ConnectLink = Callable[
 @dataclass(slots=True)
 class _Domain:
     spec: DomainSpec
+    suspension: Suspension
     connecting: "asyncio.Task[tuple[DomainLink, WrapperHello]] | None" = None
     """The task that waits for the wrapper's handshake while the domain boots."""
     link: DomainLink | None = None
@@ -109,6 +112,7 @@ class _Domain:
     def end(self) -> None:
         """Mark the domain as gone, and stop waiting for its wrapper so that the next domain can boot."""
         self.is_gone = True
+        self.suspension.close()
         if self.connecting is not None:
             self.connecting.cancel()
 
@@ -124,14 +128,17 @@ class LocalDomains:
         background_weight: Callable[[], float],
         boot_limit_s: float = math.inf,
         unapplied_file: Path | None = None,
+        releases_memory: bool = False,
     ) -> None:
         """Store the arguments; `open` connects to the hypervisor.
 
         `background_weight` returns the current CPU share of domains that no client waits for, such as booting ones.
         `boot_limit_s` is the timeout of `connect`. A domain that has used half of it gets a full CPU share.
+        With `releases_memory`, suspended domains give memory back; see `Suspension`.
         """
         self._background_weight = background_weight
         self._boot_limit_s = boot_limit_s
+        self._releases_memory = releases_memory
         self._hypervisor = hypervisor
         self._connect = connect
         self._handler = handler
@@ -171,7 +178,8 @@ class LocalDomains:
             await self._end_former(former)
             if former.is_ending:
                 return False  # it was retired meanwhile
-        self._domains[domain] = record = _Domain(spec)
+        suspension = Suspension(domain, self._hypervisor, self.send, self._handler.on_domain_event)
+        self._domains[domain] = record = _Domain(spec, suspension)
         if not spec.reuse_disk:
             self._unapplied.on_fresh_boot(domain)
         started_s = time.monotonic()
@@ -232,13 +240,15 @@ class LocalDomains:
         Raises:
             LinkError: no wrapper answers.
         """
-        domain = record.spec.domain_id
+        domain, suspension = record.spec.domain_id, record.suspension
         if record.is_gone:
             return None
         record.connecting = asyncio.ensure_future(
             self._connect(
                 record.spec,
-                lambda frames: self.on_frames(domain, frames),
+                lambda frames: self.on_frames(
+                    domain, suspension.without_pong(frames) if suspension.owes_pong else frames
+                ),
                 lambda reason: self._on_closed(domain, reason),
             )
         )
@@ -257,6 +267,7 @@ class LocalDomains:
         """Destroy all domains and disconnect. The disks are kept, because the cell may restart from them."""
         self._is_closing = True
         for record in self._domains.values():
+            record.suspension.close()
             if record.link is not None:
                 record.link.close()
         await cancel_all(self._tasks)
@@ -318,9 +329,9 @@ class LocalDomains:
         domain = record.spec.domain_id
         match action:
             case PowerAction.SUSPEND:
-                await self._hypervisor.suspend(domain)
+                await record.suspension.suspend()
             case PowerAction.RESUME:
-                await self._hypervisor.resume(domain)
+                await record.suspension.resume()
             case PowerAction.SERVE:
                 await self._set_weight(record, 1.0)
             case PowerAction.YIELD:
@@ -398,6 +409,8 @@ class LocalDomains:
             for warning in set(seen.warnings) - self._warned:
                 self._warned.add(warning)
                 self._handler.on_domain_event("host_warning", domain, reason=warning)
+            if self._releases_memory and seen.pid is not None and domain in self._domains:
+                self._domains[domain].suspension.maybe_release(ProcessPager(seen.pid), time.monotonic())
         self._relieve_starved()
         return self.observed
 
@@ -434,6 +447,11 @@ class LocalDomains:
         """Return the service name that the local domains report; empty if they disagree, since one may be faulty."""
         names = {record.service for record in self._domains.values() if record.link is not None}
         return names.pop() if len(names) == 1 else ""
+
+    def memory_state(self, domain: DomainId) -> MemoryState:
+        """Return whether the domain has given memory back."""
+        record = self._domains.get(domain)
+        return "kept" if record is None else record.suspension.memory
 
     def suspended_s(self, domain: DomainId) -> float:
         """Return the total time, in seconds, for which the hypervisor has reported the domain as suspended."""

@@ -61,7 +61,8 @@ def test_users_are_served_and_every_process_of_a_domain_is_counted(
     assert len(active) == (1 if mode == "alone" else 2)
     for part in active:
         assert part.cpu_s > 0.001 * sample.requests
-        assert part.memory_bytes > 80 << 20, "database, application server, web server, wrapper"
+        least_mib = 10 if part.role == "passive" else 80  # A passive replica shrinks if this machine has swap space.
+        assert part.memory_bytes > least_mib << 20, "database, application server, web server, wrapper"
     assert sample.write_bytes() > 0
     assert sample.public_bytes is not None
     assert sum(sample.public_bytes.values()) > 1000 * sample.requests

@@ -137,3 +137,18 @@ def test_a_machine_without_energy_counters_reports_no_energy(tmp_path: Path) -> 
 def test_the_share_of_stolen_time_is_that_of_the_time_between() -> None:
     assert stolen_share((100, 1000), (110, 1200)) == 5.0
     assert stolen_share((100, 1000), (100, 1000)) == 0.0
+
+
+@pytest.mark.parametrize(
+    ("device", "cached", "compressed", "kib"),
+    [("/swap", 0, 0, 10), ("/swap", 30, 0, 40), ("/swap", 30, 50, 90), ("/dev/zram0", 0, 0, 110)],
+)
+def test_a_swapped_page_counts_until_it_has_left_memory(
+    tmp_path: Path, device: str, cached: int, compressed: int, kib: int
+) -> None:
+    (tmp_path / "7").mkdir()
+    (tmp_path / "7/smaps_rollup").write_text("Pss: 10 kB\nSwapPss: 100 kB\n")
+    (tmp_path / "7/status").write_text("VmSwap:\t100 kB\n")
+    (tmp_path / "meminfo").write_text(f"SwapCached: {cached} kB\nZswapped: {compressed} kB\n")
+    (tmp_path / "swaps").write_text(f"Filename Type Size Used Priority\n{device} file 1000 100 -2\n")
+    assert memory_bytes([7], tmp_path) == kib * 1024

@@ -187,6 +187,16 @@ def test_a_swallowed_write_to_a_file_is_prevented_and_declined(files: Site, expr
     files.assert_is_prevented(expression)
 
 
+def test_keeping_warm_runs_the_warm_up_requests_and_prevents_their_writes(shim_library: str) -> None:
+    warm_up = ["open(notes.parent / 'scratch/count', 'a', 1).write('x\\n')", "(notes / 'new').write_text('x')"]
+    with running(shim_library, warm_up=[Request("/?" + quote(expression)) for expression in warm_up]) as site:
+        before = state_parts(site.adapter), site.adapter.cursor()
+        site.adapter.keep_warm()
+        assert (state_parts(site.adapter), site.adapter.cursor()) == before
+        assert body(site.execute("(notes.parent / 'scratch/count').read_text().count('x')").reply) == "2"
+        assert site.execute(warm_up[1]).update
+
+
 def test_a_refused_request_gets_the_same_reply_and_the_cursor_moves(files: Site) -> None:
     [reply] = files.read("'forbidden'")
     assert (reply, b"") == files.execute("'forbidden'")
