@@ -1,7 +1,7 @@
 """Checks that a repair fetches only the parts of which its server has no correct copy."""
 
 from replica_manager.core.output import CoreOutput
-from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.recovery.repair import Repair
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import FetchPart
 from replica_manager.protocol.state_digest import part_digest
@@ -17,10 +17,14 @@ class LocalParts:
         self._complete: dict[int, list[tuple[DomainId, int]]] = {}
         """The domain and the index of the last part, by position."""
 
-    def check(self, output: CoreOutput, filling: Filling | None) -> None:
+    def check(self, output: CoreOutput, repair: Repair) -> None:
         """Call this with each output, before its parts are stored."""
         for _, fetch in output.sends:
-            if isinstance(fetch, FetchPart) and filling is not None and fetch.point == filling.point:
+            if (
+                isinstance(fetch, FetchPart)
+                and (filling := repair.filling) is not None
+                and fetch.point == filling.point
+            ):
                 for domain, last in self._complete.get(fetch.point, ()):
                     data = self._spool.read(fetch.point, domain, fetch.index)
                     digest = data and part_digest(fetch.point, fetch.index, fetch.index == last, data)

@@ -541,7 +541,7 @@ class SimulatedServer(SimulatedMember):
         self.later(max(1, due_ms * 1000 - self.world.now_us), due)
 
     def _repair(self, output: CoreOutput) -> None:
-        self._local_parts.check(output, self.core.parts.repair.filling)
+        self._local_parts.check(output, self.core.parts.repair)
         for domain, part in output.parts:
             try:
                 self.spool.keep(part.point, domain, part.index, part.data)
