@@ -68,3 +68,14 @@ def test_without_a_backlog_a_server_returns_with_fresh_domains(make_cell: Callab
     cell = started(make_cell, rest="[updates]\nbacklog_bytes_max = 0\n")
     stop(cell, 1)
     assert bring_back(cell, 1) == ["filling_began"] * 2
+
+
+@pytest.mark.long
+def test_a_disk_that_an_interrupted_return_has_renamed_is_not_used(make_cell: Callable[..., LiveCell]) -> None:
+    """The cell has not heard of the new name, so the next process gives it to the second disk."""
+    cell = started(make_cell)
+    stop(cell, 1)
+    (disk,) = cell.paths.state("server", 1).glob("*/s1.g1")
+    disk.rename(disk.with_name("s1.g3"))
+    cell.put_and_get(b"missed")
+    assert bring_back(cell, 1) == ["domain_resumed", "filling_began"]

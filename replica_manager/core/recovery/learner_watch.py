@@ -87,7 +87,9 @@ class LearnerWatch:
         include the retirement of a stopped domain, for which the learner would wait forever. So it starts over.
         """
         fresh = self._need.fresh
-        if (fresh is not None and (fresh.is_ordered or fresh.vote is not None)) or self._need.holds_the_log:
+        is_loading = fresh is not None and (fresh.is_ordered or fresh.vote is not None)
+        is_resuming = fresh is not None and bool(fresh.former) and fresh.is_told
+        if is_loading or is_resuming or self._need.holds_the_log:
             self._start_over("it skipped a part of the agreed log that its domains need", output)
 
     @staticmethod

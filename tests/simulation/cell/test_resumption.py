@@ -10,6 +10,7 @@ from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Execute, ToWrapper
 from replica_manager.core.cell.entries import Convicted
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions import apply, faults
 from replica_manager.core.execution.backlog import Backlog
 from replica_manager.core.execution.feed import Feed
@@ -100,6 +101,16 @@ def test_the_repair_that_made_up_for_the_absence_is_cancelled() -> None:
     run.cut_power()
     assert run.finish() == [ACTIVE, PASSIVE]
     assert survivor.core.cell.domains_of(0)[-1].reason == "no longer needed"
+
+
+def test_a_learner_starts_over_if_it_may_have_missed_the_retirement_of_its_resuming_domain() -> None:
+    run = Absence().cut_power()
+    server, name = run.servers[1], DomainId("s1.g3")
+    server.start(MemberState.RETURNING)
+    run.wait(lambda: server.core.cell.is_present(name))
+    server.hosted.kill(name, "killed")
+    server.core.install_snapshot(server.core.cell.sequence, CellState.decode(server.core.cell.encode()))
+    assert server.core.take_output().must_rejoin
 
 
 def test_a_damaged_disk_is_one_fault_and_is_outvoted() -> None:

@@ -6,7 +6,7 @@
     `Resuming` names one of these disks                         stays; the new domain is starting
     the server joins                                            ends
     one of these replicas is accused                            is revoked
-    a request from before the departure is skipped              is revoked
+    a request from before the latest departure is skipped       is revoked
     a proactive recovery or a cell restart begins               is revoked
 
 A domain that resumes is its former domain under a new name. If that was faulty, so is this one, and it is still the
@@ -14,7 +14,8 @@ same single fault. Resuming is therefore safe unless the disk of a *correct* dom
 counted on the former domain being gone. The last three rows are those cases:
 
 - A domain that is proven faulty ends its fault by being replaced, and the next fault may follow.
-- A correct domain may have executed the skipped request, and its server was not there to say so.
+- A correct domain may have executed the skipped request, and its server was not there to say so. Or it has received
+  the update from a peer that has left since.
 - A recovery promises to replace domains on every server. A restart may have lost the end of the log (`--without`,
   `--accept-loss`), so that the disks hold requests whose positions now belong to other entries.
 
@@ -44,8 +45,10 @@ def begin_absence(cell: CellState, sequence: int, server: int) -> None:
     recovery = cell.recoveries.current
     if not has_resumption(cell) or cell.restarting is not None or (recovery is not None and recovery.place is None):
         return
+    replicas = list(filter(_is_unaccused_replica, cell.domains_of(server)))
+    surplus = sorted(replicas, key=lambda one: (bool(one.suspicion), one.was_active))[len(cell.mode.first_roles) :]
     # The first one becomes active, so a replica that has never executed a request can stay passive.
-    replicas = sorted(filter(_is_unaccused_replica, cell.domains_of(server)), key=lambda one: not one.was_active)
+    replicas.sort(key=lambda one: (one in surplus, not one.was_active))
     if replicas:
         cell.absences[server] = Absence(sequence, tuple(record.domain for record in replicas))
 
@@ -83,8 +86,8 @@ def revoke_for_accusation(cell: CellState, sequence: int, domain: str) -> list[E
 
 
 def revoke_for_skip(cell: CellState, sequence: int, skipped: int) -> list[Effect]:
-    """Revoke the absences of the servers that may have delivered a skipped request."""
-    return _revoke(cell, sequence, [server for server, absence in cell.absences.items() if skipped < absence.left_at])
+    """Revoke every absence if a server may have executed a skipped request, or sent its update, before it left."""
+    return revoke_all(cell, sequence) if skipped <= cell.revival.doubtful_through else []
 
 
 def revoke_all(cell: CellState, sequence: int) -> list[Effect]:

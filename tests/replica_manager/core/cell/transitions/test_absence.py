@@ -8,8 +8,10 @@ from replica_manager.core.cell.entries import (
     CellEntry,
     Convicted,
     Dissented,
+    DomainReady,
     Promote,
     RecoveryBegun,
+    RepairPoint,
     Resolve,
     RestartBegun,
     Resuming,
@@ -32,8 +34,8 @@ ACTIVE, PASSIVE, FIRST, SECOND = (DomainId(f"s1.g{generation}") for generation i
 RECOVERY = RecoveryBegun(LIGHTWEIGHT, 1, 0)
 
 
-def left_after(*entries: CellEntry, version: int = 4) -> OrderedCell:
-    cell = OrderedCell()
+def left_after(*entries: CellEntry, version: int = 4, f: int = 1) -> OrderedCell:
+    cell = OrderedCell(f)
     for entry in (VersionRaised(version, 0), SettleImage(1, "first", 1), *entries, ServerLeft(1, fenced=False)):
         cell.order(entry)
     return cell
@@ -107,3 +109,20 @@ def test_the_skip_of_a_request_after_the_departure_revokes_nothing() -> None:
     cell.order(Resolve(4, "skip", 1))
     cell.order(SkipConsent(4, 1, True, [], True))
     assert (cell.state.poison.skipped, resumable(cell.state, 1)) == ({4}, [ACTIVE, PASSIVE])
+
+
+def test_a_skip_revokes_if_a_peer_that_has_left_since_may_have_sent_the_update() -> None:
+    """Request 4 is stable only on server 2, which passes its update to the resuming domain and crashes."""
+    cell = left_after(f=2)
+    cell.advance(1)
+    cell.order(Resuming(FIRST, ACTIVE, 1))
+    cell.order(ServerLeft(2, fenced=True))
+    cell.order(Resolve(4, "skip", 1))
+    cell.order(SkipConsent(4, 1, True, [], True))
+    assert (cell.state.poison.skipped, cell.role_of(FIRST), resumable(cell.state, 1)) == ({4}, Role.RETIRED, [])
+
+
+def test_of_three_replicas_the_one_that_was_being_replaced_is_tried_last() -> None:
+    late = Stalled(1, 2, ["s0.g1"], 1, is_late=True)
+    cell = left_after(late, Promote(PASSIVE, 3), RepairPoint([FIRST], 0, 4, "first", 1), DomainReady(FIRST, 5, 5))
+    assert resumable(cell.state, 1) == [PASSIVE, FIRST, ACTIVE]
