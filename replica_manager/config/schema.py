@@ -238,7 +238,8 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     cpu_weight_background: Share = 0.1
     """CPU share, relative to a serving domain, of domains that boot in a running cell or transfer a snapshot while no
     request waits for them; needs root or `CAP_SYS_NICE`. So that it does not starve, a domain gets a full share once
-    its boot has used half of `boot_ms`, or after 10 s with less than 5 % of a CPU."""
+    its boot has used half of `boot_ms`, or after 10 s with less than 5 % of a CPU. The domains of a joining server
+    always have a full share."""
     image_dir: str = "var/images"
     """Directory of the image catalog. If the default does not exist, SPARE looks for the image in its data directory;
     see docs/install.md."""

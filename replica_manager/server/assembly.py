@@ -65,7 +65,7 @@ from replica_manager.server.peers.tls import PeerTls, peer_credentials
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.replica import ReplicaServer, ServerHooks
-from replica_manager.server.settings import core_settings
+from replica_manager.server.settings import background_weight, core_settings
 from replica_manager.server.stopping import stop_as_planned
 from replica_manager.server.storage.archive_feed import ArchiveFeed
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
@@ -442,7 +442,7 @@ class ServerAssembly:
 
     def _make_domains(self) -> None:
         config = self._config
-        weight, boot_s = config.hypervisor.cpu_weight_background, config.timeouts.boot_ms / 1000
+        boot_s = config.timeouts.boot_ms / 1000
         self._specs, storage = DomainSpecs(config, self._id), DomainStorage(config, self._id)
         storage.claim()
         hypervisor = open_hypervisor(
@@ -454,15 +454,11 @@ class ServerAssembly:
             else self._import.connect
         )
         unapplied = CellPaths.of(config).state("server", self._id) / UNAPPLIED_FILE
-
-        def background_weight() -> float:
-            return config.hypervisor.cpu_weight_recovery if self.server.core.is_recovery_unhurried else weight
-
         self.domains: LocalDomains = LocalDomains(
             hypervisor,
             connect,
             self.server,
-            background_weight,
+            lambda: background_weight(config, self.server.core),
             boot_s,
             unapplied,
             releases_memory=config.hypervisor.passive_memory == "release",

@@ -9,6 +9,7 @@ from replica_manager.core.execution.feed import FeedSettings
 from replica_manager.core.execution.update_buffer import SpoolSettings
 from replica_manager.core.faults.fault_handling import FaultSettings
 from replica_manager.core.faults.watch import WatchSettings
+from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.lag_monitor import LagSettings
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
 from replica_manager.core.settings import CoreSettings
@@ -16,6 +17,7 @@ from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.voting.disputes import DisputeSettings
 from replica_manager.intake.forwarding import ADDED_BYTES_MAX
 from replica_manager.protocol import large_values
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import mode_of
 
 ENTRY_OVERHEAD_BYTES = large_values.ENTRY_OVERHEAD_BYTES
@@ -88,6 +90,14 @@ def _recovery_settings(config: Config) -> RecoverySettings:
     return RecoverySettings(
         recovery.updates, 1000 * recovery.interval_s, recovery.resilient_every, timeout_ms, recovery.proving_votes
     )
+
+
+def background_weight(config: Config, core: ManagerCore) -> float:
+    """Return the current CPU share of the domains that no client waits for."""
+    if core.member_state is MemberState.LEARNING:
+        return 1.0  # this server has no serving domain to yield to, and the cell lacks redundancy until it joins
+    weights = config.hypervisor
+    return weights.cpu_weight_recovery if core.is_recovery_unhurried else weights.cpu_weight_background
 
 
 def _spool_settings(config: Config) -> SpoolSettings:

@@ -6,7 +6,9 @@ import pytest
 
 from replica_manager.config.loader import load
 from replica_manager.core.execution.update_buffer import SpoolSettings
-from replica_manager.server.settings import core_settings
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.server.settings import background_weight, core_settings
+from tests.replica_manager.core.lockstep_cell import new_core
 
 CELL = """[cell]
 name = "transfer"
@@ -35,6 +37,13 @@ def test_a_given_background_weight_also_applies_to_recoveries(
     (tmp_path / "cell.toml").write_text(CELL + text)
     hypervisor = load(tmp_path / "cell.toml").hypervisor
     assert (hypervisor.cpu_weight_background, hypervisor.cpu_weight_recovery) == weights
+
+
+@pytest.mark.parametrize(("member_state", "weight"), [(MemberState.SERVING, 0.1), (MemberState.LEARNING, 1.0)])
+def test_the_domains_of_a_joining_server_do_not_yield(member_state: MemberState, weight: float, tmp_path: Path) -> None:
+    (tmp_path / "cell.toml").write_text(CELL)
+    config = load(tmp_path / "cell.toml")
+    assert background_weight(config, new_core(core_settings(config, 0), 0, member_state)) == weight
 
 
 def test_updates_go_to_disk_before_a_small_buffer_is_full(tmp_path: Path) -> None:
