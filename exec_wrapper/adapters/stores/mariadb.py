@@ -31,7 +31,7 @@ from exec_wrapper.adapters.dumps.mariadb_script import portable
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.file_tree import Exclusions, FileTree
 from exec_wrapper.adapters.stores.labels import decode_mariadb_rows, describe_mariadb
-from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, LOG_FILE_SPAN, UPDATE, WRITE, Event, Rows
+from exec_wrapper.adapters.stores.mariadb_binlog import DELETE, UPDATE, WRITE, Event, Rows
 from exec_wrapper.adapters.stores.mariadb_catalog import (
     INNODB,
     MERGE,
@@ -51,8 +51,8 @@ from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, text
 from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 
-_MARKED_LOG_FILES_MAX = 16
-"""Marks that need more files of the binary log are dropped. That bounds the log, and the memory for reading it."""
+_MARKED_LOG_BYTES_MAX = 128 << 20
+"""Marks that need more of the binary log are dropped. That bounds the log, and the memory for reading it."""
 _MAINTENANCE = re.compile(rb"\s*(ANALYZE|OPTIMIZE|FLUSH)\s", re.IGNORECASE)
 """The first word of a statement that may move rows to new storage, but never changes them."""
 _MENTIONS_NO_TABLE = re.compile(rb"\s*(CREATE\s+(?!OR\s)|ANALYZE\s|OPTIMIZE\s|FLUSH\s)", re.IGNORECASE)
@@ -94,7 +94,7 @@ class MariaDbStore:
             self._tracked.return_to(mark, keep)
 
     def mark(self) -> Optional[str]:
-        """See `ResumableStore`. Only InnoDB recovers from a crash, and only a synced log shows what it has kept."""
+        """See `ResumableStore`. Only a synced binary log shows what a crash may have left."""
         with self._errors():
             return self._tracker.mark()
 
@@ -311,7 +311,7 @@ class _Tracker:
 
     def mark(self) -> Optional[str]:
         is_log_synced = self._connection.query(b"SELECT @@sync_binlog")[0][0] == b"1"
-        if not is_log_synced or any(table.engine != INNODB for table in self._schema.tables.values()):
+        if not is_log_synced or not all(map(_survives_crash, self._schema.tables.values())):
             self._history.clear()
             return None
         self.flush()
@@ -497,7 +497,7 @@ class _Tracker:
     def _purge_logs(self) -> None:
         """Delete the log's files that no mark needs. Crash recovery fails if the current file still refers to one."""
         position = self._log.position
-        if position - (self._history.oldest_position or position) > _MARKED_LOG_FILES_MAX * LOG_FILE_SPAN:
+        if self._log.file_bytes_since(self._history.oldest_position or position) > _MARKED_LOG_BYTES_MAX:
             self._history.clear()
         oldest = self._log.file_at(self._history.oldest_position or position)
         if oldest.name.encode() == self._oldest_log_file or not oldest.exists():  # A crash can undo a release.
@@ -559,6 +559,11 @@ class _Tracker:
             self._status = self._catalog.status()
         if self._watch.has_noticed():
             self._watch.reset()
+
+
+def _survives_crash(table: Table) -> bool:
+    """Only InnoDB recovers from a crash. Even there, a full-text index can afterwards miss newly inserted rows."""
+    return table.engine == INNODB and b"\n  FULLTEXT KEY " not in table.definition
 
 
 def _resists_events(table: Table, event: Rows, keys: ForeignKeys) -> bool:

@@ -91,6 +91,11 @@ class BinlogReader:
         """Return the file that contains a position."""
         return self.path.with_suffix(".%06d" % (position // LOG_FILE_SPAN))
 
+    def file_bytes_since(self, position: int) -> int:
+        """Return the size of the finished files from `position` on. Each start of the server finishes a file early."""
+        starts = range(position - position % LOG_FILE_SPAN, self.position - self._offset, LOG_FILE_SPAN)
+        return sum(file.stat().st_size for file in map(self.file_at, starts) if file.exists())
+
     def read_between(self, start: int, end: int) -> List[Event]:
         """Return what was logged between two positions. The server may have crashed and started a new file there."""
         events: List[Event] = []

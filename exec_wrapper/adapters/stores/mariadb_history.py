@@ -4,7 +4,8 @@ Invariant: no change of a row is on disk before its record.
 
 - The service's changes are in the binary log, which the server syncs before InnoDB commits.
 - The store's own changes are not logged. It first inserts each update into a table, with its position in the binary
-  log. After a crash, InnoDB has a prefix of its commits.
+  log. After a crash, InnoDB has a prefix of its commits. The table must be flushed before the service writes again.
+  Otherwise a crash could keep only the service's record, whose old row would be taken for the row at the mark.
 
 A crash can lose a change and keep its record, so the records do not say what the database holds. They do name every
 primary key that may have changed, and the first record of a key shows what it held at the mark. Overwriting those keys

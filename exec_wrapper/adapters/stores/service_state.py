@@ -456,6 +456,9 @@ class ServiceState:
     def _flush(self, cursor: int) -> None:
         """Make the live stores the copy of last resort, unless the kept ones have later changes."""
         if not self._copies.is_superseded_at(cursor):
+            for name in sorted(self._unflushed.intersection(self._resumable) - self._unknown):
+                self.stores[name].flush()  # Its marks depend on this; see `ResumableStore`.
+                self._unflushed.remove(name)
             return
         for name in sorted(self._unflushed - self._unknown):
             if name in self._copies.directories:
@@ -648,8 +651,13 @@ class ServiceState:
 
     def _apply(self, name: str, sequence: int, update: bytes) -> None:
         self._unflushed.add(name)
-        with _replaying("the store %s cannot apply the update of request %d" % (name, sequence)):
-            self.stores[name].apply(update)
+        try:
+            with _replaying("the store %s cannot apply the update of request %d" % (name, sequence)):
+                self.stores[name].apply(update)
+        except ReplayFailed:
+            if name in self._resumable:  # Either its content or its record of this update is wrong.
+                self._drop_resume_point()
+            raise
 
     def _write_snapshot(self, cursor: int, fields: Iterator[bytes]) -> Journal:
         self._drop_next_journal()

@@ -111,7 +111,8 @@ class Store(Protocol):
 class ResumableStore(Protocol):
     """A `Store` that can return to a *mark*, an earlier content, even after a power cut.
 
-    `open`, `take_state` and `load` invalidate all marks.
+    `open`, `take_state` and `load` invalidate all marks. The caller must not resume after an update was rejected. After
+    applying an update other than an undo, it must call `flush` before the service writes again.
     """
 
     def mark(self) -> Optional[str]:

@@ -263,3 +263,72 @@ def test_a_power_cut_at_any_moment_leaves_a_synced_state(domain: Domain, seed: i
     cursor, parts = domain.content
     assert durable <= cursor <= asked
     assert parts == states[cursor]
+
+
+def test_a_crash_while_catching_up_keeps_no_part_of_an_applied_update(domain: Domain) -> None:
+    """MariaDB's binary log survives, and shows the applied row as the old one."""
+    synced = domain.content
+    first, *_ = [domain.request(f"UPDATE t SET body = '{number}'") for number in range(3)]
+    assert domain.restart()
+    domain.state.apply_updates([first], first.sequence)
+    domain.sql.run("UPDATE t SET body = 'half'")
+    assert domain.restart()
+    assert domain.content == synced
+
+
+@pytest.mark.long
+def test_an_update_that_cannot_be_applied_causes_a_rebuild(domain: Domain) -> None:
+    insertion = domain.request("INSERT INTO t (name) VALUES ('synced')", uploads=False)
+    cursor, synced = domain.state.sync(), domain.content
+    with pytest.raises(StoreError, match="cannot apply"):
+        domain.state.apply_updates([SequencedUpdate(cursor, insertion.update)], cursor)
+    has_resumed = domain.restart("shutdown")
+    assert domain.content == synced
+    assert not has_resumed
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shared", ["mariadb"], indirect=True)
+def test_a_crash_loop_keeps_the_way_back_to_acknowledged_writes(domain: Domain) -> None:
+    """Each start of the server begins a new file of the binary log."""
+    domain.request("INSERT INTO t (name) VALUES ('acknowledged')")
+    assert domain.restart()
+    store = domain.state.stores[domain.kind]
+    for _ in range(20):
+        store._connection.query(b"FLUSH BINARY LOGS")
+    assert domain.restart()
+    domain.state.stores[domain.kind].resume((domain.data / LATEST_MARK_FILE).read_text(), None)
+    assert domain.sql.run("SELECT count(*) FROM t WHERE name = 'acknowledged'") == [(1,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shared", ["mariadb"], indirect=True)
+def test_a_fulltext_index_finds_every_row_after_a_start(domain: Domain) -> None:
+    domain.request("CREATE TABLE f (id int PRIMARY KEY, body text, FULLTEXT (body))")
+    domain.request(*(f"INSERT INTO f VALUES ({number}, 'word')" for number in range(6)))
+    domain.request("DELETE FROM f WHERE id > 1")
+    domain.state.stores[domain.kind]._connection.query(b"SET GLOBAL innodb_max_purge_lag_wait = 0")  # Awaits the purge.
+    domain.state.sync()
+    domain.restart()
+    domain.request("INSERT INTO f VALUES (9, 'word')")
+    assert domain.sql.run("SELECT id FROM f WHERE MATCH (body) AGAINST ('word') ORDER BY id") == [(0,), (1,), (9,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shared", ["mariadb"], indirect=True)
+def test_too_much_binary_log_causes_a_rebuild(domain: Domain, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("exec_wrapper.adapters.stores.mariadb._MARKED_LOG_BYTES_MAX", 50_000)
+    synced = domain.content
+    domain.request("INSERT INTO t (body) VALUES (repeat('x', 60000))")
+    assert not domain.restart()
+    assert domain.content == synced
+
+
+@pytest.mark.long
+def test_a_start_resets_the_counter_of_a_large_open_transaction(domain: Domain) -> None:
+    """InnoDB rolls it back in the background, while the server already accepts connections."""
+    synced = domain.content
+    domain.sql.run("BEGIN", *["INSERT INTO t (body) SELECT body FROM t"] * 15)
+    domain.state.stores[domain.kind].mark()
+    assert domain.restart()
+    assert domain.content == synced
