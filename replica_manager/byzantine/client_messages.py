@@ -15,6 +15,8 @@ OPEN_READS_MAX = 1024
 """The unanswered reads of one client."""
 READ_BYTES_MAX, READ_REPLY_BYTES_MAX = 8 * 1024, 1024 * 1024
 """A larger request, or one with a larger reply, is ordered."""
+VOTE_BYTES_MAX = 32
+"""No result of `vote_of` is longer."""
 
 
 class Submit(Value, frozen=True, tag=140):

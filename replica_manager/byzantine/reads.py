@@ -83,7 +83,8 @@ class Reading:
         """Queue a batch behind everything that a client may have seen by now, or refuse it."""
         context, count = self._context, len(reads.payloads)
         has_room = self._open[client] + count <= OPEN_READS_MAX and self._open.total() + count <= QUEUED_READS_MAX
-        if has_room and context.replica.can_vouch(reads.epoch) and self._is_timely(reads):
+        is_small = max(map(len, reads.payloads)) <= context.agreement.membership.rules.request_bytes_max
+        if has_room and is_small and context.replica.can_vouch(reads.epoch) and self._is_timely(reads):
             self._open[client] += count
             self._waiting.append(_Batch(client, reads, context.replica.floor_slot, context.now_ms, count))
         else:
@@ -164,7 +165,8 @@ class Reading:
                 self._refuse(self._running.pop())
         if not self._is_asked and context.settings.has_reads and feed.has_state and feed.power is Power.RUNNING:
             if self._has_died_reading:  # If it stops again, the operation that has caused it must be known (F4).
-                self._resume_ms = context.now_ms + STEADY_FACTOR * context.election_ms
+                # By then `Domains.on_timer` has forgiven this stop. Two in a row would have the domain replaced.
+                self._resume_ms = context.now_ms + STEADY_FACTOR * context.election_ms + 2 * context.heartbeat_ms
             self._is_asked, self._has_died_reading = True, False
             feed.send(Ping(READS_TOKEN))
 

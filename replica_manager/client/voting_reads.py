@@ -17,6 +17,7 @@ from replica_manager.byzantine.client_messages import (
     BATCH_READS_MAX,
     OPEN_READS_MAX,
     READ_BYTES_MAX,
+    VOTE_BYTES_MAX,
     ReadOffer,
     ReadOutvoted,
     ReadResults,
@@ -180,7 +181,8 @@ class VotingReads:
         elif isinstance(message, ReadResults):
             self._on_results(server, batch, message, now_ms)
         else:
-            self._rest(server, now_ms)
+            if server in self._offers:  # A correct server may withdraw its offer while a batch is on its way.
+                self._rest(server, now_ms)
             self._do_without(server, message.random)
 
     def _on_offer(self, server: int, offer: ReadOffer, now_ms: float) -> None:
@@ -199,7 +201,7 @@ class VotingReads:
                 continue
             read = reads[index]
             batch.owed[server] -= 1
-            read.votes[server] = vote_of(value) if is_replier else value
+            read.votes[server] = vote_of(value) if is_replier or len(value or b"") > VOTE_BYTES_MAX else value
             if is_replier and value and read.is_open:
                 self._keep_reply(read, value)
             if len(read.votes) == asked_count:
@@ -281,9 +283,10 @@ class VotingReads:
             self._close(key)
 
     def _rest(self, server: int, now_ms: float) -> None:
-        if self._offers.pop(server, None) is not None:
+        end_ms, rest_ms = self._rests.get(server, (now_ms, 0))
+        if now_ms >= end_ms:
+            self._offers.pop(server, None)
             longest_ms = REST_SURVEYS_MAX * self._limits.survey_ms
-            end_ms, rest_ms = self._rests.get(server, (now_ms, 0))
             rest_ms = max(self._limits.survey_ms, min(2 * rest_ms, longest_ms) if now_ms < end_ms + longest_ms else 0)
             self._rests[server] = (now_ms + rest_ms, rest_ms)
             self._choose_quorum()

@@ -1,5 +1,6 @@
 """Unordered reads, with real cores at both ends (rules F1 to F5)."""
 
+import sys
 from typing import Any
 
 import msgspec
@@ -22,6 +23,7 @@ from replica_manager.byzantine.client_messages import (
     ReadsRefused,
     ToServer,
 )
+from replica_manager.byzantine.domains import STEADY_FACTOR
 from replica_manager.byzantine.messages import in_version_1
 from replica_manager.byzantine.reads import MESSAGE_BYTES
 from replica_manager.byzantine.settings import Application
@@ -259,6 +261,57 @@ def test_a_write_is_not_blamed_for_a_read_that_stops_the_domain() -> None:
     cell.run(2 * TICK_MS)
     assert cell.said() == cell.ask(3) == ["refused"]
     cell.run_until(lambda: cell.ask(3) == [[b"new"]])
+
+
+def test_reads_that_stop_a_domain_again_and_again_do_not_have_it_replaced() -> None:
+    cell = ReadingCell()
+    context = cell[3].core.context
+    cell.ask(3, payloads=(b"die",))
+    for _ in range(STEADY_FACTOR * context.election_ms // TICK_MS + 10):
+        cell.now_ms += TICK_MS
+        cell.ask(3, payloads=(b"die",))  # It arrives just before the server's timer fires.
+        cell.now_ms -= TICK_MS
+        cell.run(TICK_MS)
+    assert (len(cell[3].seen("domain_gone")), cell[3].seen("replacement_began")) == (2, [])
+
+
+def test_a_read_above_the_request_limit_does_not_reach_the_domain() -> None:
+    cell = ReadingCell()
+    limit = cell.first.rules.request_bytes_max
+    assert cell.ask(0, payloads=(b"get a ".ljust(limit + 1),)) == ["refused"]
+
+
+def test_a_client_does_not_keep_an_oversized_vote() -> None:
+    client, vote = ReadingCell().client, bytes(MESSAGE_BYTES)
+    client.submit(0, b"get a", 0)
+    server, reads = client.take_output(0)[-1]
+    reference_count = sys.getrefcount(vote)
+    client.receive(server, ReadResults(reads.random, 1, 1, ((0, vote),)), 0)
+    assert server != reads.replier
+    assert sys.getrefcount(vote) == reference_count
+
+
+def test_repeated_results_and_those_of_an_earlier_batch_do_not_count() -> None:
+    client, results = ReadingCell("rebft").client, []
+    for token in range(2):
+        client.submit(token, b"get a", 0)
+        results.append(ReadResults(client.take_output(0)[0].message.random, 1, 1, ((0, b"old"),) * 3))
+    for server, token in [(0, 0), (1, 0), (2, 0), (0, 1), (1, 1), (1, 1), (2, 0), (3, 1)]:
+        client.receive(server, results[token], 0)
+    assert client.take_output(0) == [Decided(0, Outcome.ANSWERED, b"old")]
+
+
+def test_a_late_server_cannot_avoid_its_rest_by_withdrawing_its_offer() -> None:
+    client, late_ms = ReadingCell("rebft").client, VotingSettings().stall_ms
+    client.submit(0, b"get a", 0)
+    _, reads = client.take_output(0)[0]
+    for server in (0, 1):
+        client.receive(server, ReadResults(reads.random, 1, 1, ((0, b"old"),)), 0)
+    client.receive(2, ReadOffer(0, ()), 0)
+    client.on_timer(late_ms)
+    for now_ms, is_asked in ((late_ms, False), (late_ms + VotingSettings().survey_ms, True)):
+        client.receive(2, ReadOffer(0, ReadingDomain.read_prefixes), now_ms)
+        assert client.reads.maybe_open(1, b"get a", now_ms) == is_asked
 
 
 @pytest.mark.parametrize("settings", [{"has_reads": False}, {"domain_type": Domain}])
