@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import functools
+import gc
 import os
 import re
 import socket
@@ -17,7 +18,7 @@ import click
 from replica_manager.cli.options import Settings, config_option, number_option
 from replica_manager.cli.output import progress
 from replica_manager.cli.streams import stop_heartbeat
-from replica_manager.system import event_loop
+from replica_manager.system import compiled, event_loop
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -271,9 +272,13 @@ def _run_failover(config: "Config", options: _Options, link_key: Path | None) ->
 
 def _run_voting(config: "Config", options: _Options, client: str) -> None:
     """Run the proxy of the modes pbft and rebft."""
+    if (reason := compiled.activate()) and compiled.DIRECTORY.exists():
+        click.echo(f"running as plain Python: {reason}", err=True)
     from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
     from replica_manager.config.paths import key_directory
 
+    gc.freeze()  # as in `spare server run`
+    gc.set_threshold(7_000, 3, 3)
     with (
         client_keys(client, key_directory(config)) as keys,
         _monitored(options) as (monitor, tell),

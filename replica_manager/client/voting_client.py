@@ -306,7 +306,8 @@ class VotingClient:
             return
         for action in self.core.take_output(monotonic_ms()):
             match action:
-                case Decided(token, outcome, reply, sequence):
+                case Decided():
+                    token, outcome, reply, sequence = action  # several times faster than a pattern with fields
                     if self._on_ordered and (payload := self._payloads.pop(token, None)) and sequence:
                         self._on_ordered(payload, sequence)
                     self._deciding.pop(token)(outcome, reply)

@@ -23,6 +23,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership
 from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigure, Request, Summary
+from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.byzantine.client_messages import (
     Ordered,
     ReadOffer,
@@ -81,6 +82,7 @@ RESEND_ROUNDS = 4
 """Only one in this many repetitions of a large request goes to the servers that have been sent it. A link loses nothing
 unless it breaks or its queue is full."""
 _EMPTY_DIGEST = sha256().digest()
+_ANSWERED = Outcome.ANSWERED
 
 
 class Send(NamedTuple):
@@ -326,7 +328,7 @@ class VotingCore:
             insort(self._queue, operation, key=lambda one: one.deadline_ms)
         else:
             self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - len(payload)
-            self._output.append(Decided(token, Outcome.ANSWERED, reply))
+            self._output.append(new_tuple(Decided, (token, _ANSWERED, reply, None)))
 
     # -- links and time --------------------------------------------------------------------------------------------
 

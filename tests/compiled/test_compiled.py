@@ -30,6 +30,7 @@ HOSTILE_INPUT = (
 )
 SHELLS = (
     "tests/replica_manager/intake",
+    "tests/replica_manager/client/proxy",
     "tests/replica_manager/server/peers",
     "tests/replica_manager/server/ordering",
     "tests/contracts/test_wrapper_link.py",
@@ -92,11 +93,12 @@ def test_a_process_that_has_imported_the_source_stays_with_it() -> None:
 def test_a_server_has_no_class_that_mypyc_would_break() -> None:
     """A plain subclass of a compiled class cannot be instantiated, and a compiled struct loses its field types."""
     code = """
-import importlib, msgspec, pkgutil, replica_manager.server as server
+import importlib, msgspec, pkgutil, replica_manager.client as client, replica_manager.server as server
 from replica_manager.system.compiled import read_manifest
-for found in pkgutil.walk_packages(server.__path__, "replica_manager.server."):
-    if ".byzantine" not in found.name:
-        importlib.import_module(found.name)
+for package in (client, server):
+    for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        if ".byzantine" not in found.name:
+            importlib.import_module(found.name)
 modules = read_manifest().modules
 for name in modules:
     for one in vars(importlib.import_module(name)).values():

@@ -11,9 +11,11 @@ from typing import Protocol
 
 from replica_manager.client.proxy.port import LargeUploads, OnDecided
 from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 _ANY_CLIENT = ClientId(b"any")
+_ANSWERED = Outcome.ANSWERED
 KEPT_REPLY_BYTES_MAX = 64 * 1024 * 1024
 
 
@@ -47,6 +49,7 @@ class VotingPort:
     ) -> None:
         """`submit` is that of the voting client. `call_soon` schedules a callback in the same thread."""
         self._sender, self._call_soon = LargeUploads(_WithoutIds(submit), queued_bytes_max, call_soon), call_soon
+        self._submit = submit
         self.counts = dict.fromkeys(Outcome, 0)
         """The number of finished requests, by outcome."""
         self.open_count = 0
@@ -66,10 +69,13 @@ class VotingPort:
         def count(outcome: Outcome, reply: bytes) -> None:
             self.open_count -= 1
             self.counts[outcome] += 1
-            on_decided(outcome, reply if outcome is Outcome.ANSWERED else b"")
+            on_decided(outcome, reply if outcome is _ANSWERED else b"")
 
         self.open_count += 1
-        self._sender.submit(_ANY_CLIENT, payload, count)
+        if len(payload) <= LARGE_BYTES:
+            self._submit(payload, count)
+        else:
+            self._sender.submit(_ANY_CLIENT, payload, count)
 
     def forget(self, sink: ReplySink) -> None:
         """See `IntakePort.forget`."""
