@@ -77,7 +77,9 @@ class Domains:
 
     def feed_of(self, domain: DomainId) -> Feed | None:
         """Return the feed of a domain that is in use."""
-        return next((one for one in (self.serving, self.fresh) if one is not None and one.domain == domain), None)
+        if self.serving.domain == domain:
+            return self.serving
+        return self.fresh if self.fresh is not None and self.fresh.domain == domain else None
 
     def _save(self, disks: Disks) -> None:
         self.disks = disks

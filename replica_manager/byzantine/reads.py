@@ -11,9 +11,19 @@ Deviates: a server waits for its floor, so that a write still needs only `f + 1`
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from hashlib import sha256
+from hashlib import shake_256
 
-from exec_wrapper.protocol.wire import READS_TOKEN, FromWrapper, Ping, Pong, Read, Readable, ReadDone, new_tuple
+from exec_wrapper.protocol.wire import (
+    READS_TOKEN,
+    SEED_BYTES,
+    FromWrapper,
+    Ping,
+    Pong,
+    Read,
+    Readable,
+    ReadDone,
+    new_tuple,
+)
 from replica_manager.byzantine.client_messages import (
     OPEN_READS_MAX,
     READ_REPLY_BYTES_MAX,
@@ -197,11 +207,12 @@ class Reading:
         batch.slot, batch.sequence = end.slot, feed.sent
         batch.time_us = time_us = max(reads.time_us, end.time_us + 1) + context.clock_offset_us
         frames, is_well_formed = context.output.frames, context.application.is_well_formed
+        seeds = shake_256(b"read" + reads.random).digest(SEED_BYTES * len(reads.payloads))
         for index, payload in enumerate(reads.payloads):
             if is_well_formed(batch.client, payload):
                 self._token += 1
                 self._tokens[self._token] = (batch, index)
-                seed = sha256(b"read%b%c" % (reads.random, index)).digest()
+                seed = seeds[SEED_BYTES * index : SEED_BYTES * (index + 1)]
                 frames.append((feed.domain, new_tuple(Read, (self._token, feed.sent + 1, time_us, seed, payload))))
             else:
                 batch.results.append((index, None))

@@ -22,6 +22,7 @@ from replica_manager.byzantine.client_messages import (
     Reads,
     ReadsRefused,
     ToServer,
+    vote_of,
 )
 from replica_manager.byzantine.domains import STEADY_FACTOR
 from replica_manager.byzantine.messages import in_version_1
@@ -289,6 +290,15 @@ def test_a_client_does_not_keep_an_oversized_vote() -> None:
     client.receive(server, ReadResults(reads.random, 1, 1, ((0, vote),)), 0)
     assert server != reads.replier
     assert sys.getrefcount(vote) == reference_count
+
+
+def test_a_replier_cannot_pass_off_the_digest_of_a_reply_as_the_reply() -> None:
+    cell, value = ReadingCell("rebft"), bytes(1000)
+    for server in cell.servers:
+        server.domain.rows[b"a"] = value
+    assert cell.read() == (value, True)
+    cell[cell.asked[0]].domain.lie = vote_of(value)
+    assert cell.read() == (value, False)
 
 
 def test_repeated_results_and_those_of_an_earlier_batch_do_not_count() -> None:
