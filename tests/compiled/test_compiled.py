@@ -133,6 +133,17 @@ for run in map(run_seed, {seeds}):
     assert python("-c", ACTIVATE + code) == python("-c", code)
 
 
+def test_the_processes_of_a_campaign_run_compiled_too(tmp_path: Path) -> None:
+    code = f"""
+import pathlib, {compiled.__name__} as compiled
+from tests.simulation import campaign
+def simulate(seed):
+    return dict(events=[str(compiled.is_active())])
+print(campaign.run(pathlib.Path("{tmp_path}/progress"), 0, 1, lambda *_: None, simulate).events)
+"""
+    assert python("-c", ACTIVATE + code) == "{'True': 1}"
+
+
 @pytest.mark.parametrize("tests", [HOSTILE_INPUT, pytest.param(SHELLS, marks=pytest.mark.long)], ids=["few", "all"])
 def test_type_checks_do_not_turn_bad_input_into_a_crash(tests: tuple[str, ...]) -> None:
     options = ("-p", "tests.compiled.active", "-p", "no:cacheprovider", "--hypothesis-profile=quick")

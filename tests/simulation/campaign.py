@@ -3,6 +3,7 @@
 A changed tree starts anew, for its seeds are other runs.
 """
 
+import gc
 import json
 import multiprocessing
 import os
@@ -15,6 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from replica_manager.system import compiled
 from tests.simulation.cell.named_events import LEAST_SHARE, NAMED_EVENTS
 from tests.simulation.cell.run import run_seed
 
@@ -25,6 +27,8 @@ SAVE_S = 2.0
 FAILURES_KEPT = 100
 CHUNK = 5
 """Seeds handed to a process at a time."""
+COLLECTION_THRESHOLD = 200_000
+"""Allocations between two garbage collections. A run keeps most of its objects until it ends."""
 Simulate = Callable[[int], dict[str, Any]]
 """Runs one seed, and returns at least its `events`."""
 
@@ -147,5 +151,7 @@ def _results(seeds: range, simulate: Simulate) -> Iterator[SeedResult]:
     processes = min(2, os.cpu_count() or 1)
     if not seeds:
         return
-    with multiprocessing.get_context("spawn").Pool(processes) as pool:
+    # A spawned process would import the source instead of the compiled modules.
+    context = multiprocessing.get_context("fork" if compiled.is_active() else "spawn")
+    with context.Pool(processes, gc.set_threshold, (COLLECTION_THRESHOLD,)) as pool:
         yield from pool.imap(partial(run_one, simulate=simulate), seeds, CHUNK)
