@@ -124,7 +124,8 @@ def run_server_command(
     for lost in vouched:
         if lost == server_id or lost not in [one.id for one in config.server]:
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
-    if not config.cell.is_byzantine and (reason := compiled.activate()) and compiled.DIRECTORY.exists():
+    runs_pbft = config.cell.is_byzantine
+    if not runs_pbft and (reason := compiled.activate()) and compiled.DIRECTORY.exists():
         click.echo(f"running as plain Python: {reason}", err=True)
     from replica_manager.hypervisor.selection import preload_hypervisor
     from replica_manager.records.state_files.fitting import ImportedState
@@ -135,7 +136,7 @@ def run_server_command(
     gc.freeze()
     gc.set_threshold(7_000, 3, 3)
     imported = None if import_file is None else ImportedState(import_file, digest)
-    if config.cell.is_byzantine:
+    if runs_pbft:
         from replica_manager.server.byzantine.main import run_byzantine_server
 
         if vouched:

@@ -89,7 +89,7 @@ def test_every_target_is_reported_even_if_it_was_not_measured() -> None:
     """For example, the public network cannot be measured without root."""
     every = samples_of(PROFILE)
     wanted = goals(figures(PROFILE, every))
-    assert len(wanted) == 17
+    assert len(wanted) == 19
     first_round = {key: sample for key, sample in every.items() if "round-0" in key and "appbft" not in key}
     for sample in every.values():
         if "public_bytes" in sample:
@@ -108,7 +108,7 @@ def test_every_target_is_reported_even_if_it_was_not_measured() -> None:
 
 def test_targets_of_unselected_parts_are_not_reported() -> None:
     assert set(goals(figures(replace(PROFILE, parts=("growth",)), {}))) == {"failed or lost requests in any of this"}
-    assert len(goals(figures(QUICK, {}))) == 21
+    assert len(goals(figures(QUICK, {}))) == 23
 
 
 def test_goals_for_batches_of_a_hundred_do_not_judge_others() -> None:

@@ -105,7 +105,7 @@ def test_the_mark_is_removed_only_after_the_record(
             server.halt()
         await asyncio.sleep(0)
 
-    monkeypatch.setattr("replica_manager.server.byzantine.shell.LocalDomains", lambda *_: IdleDomains())
+    monkeypatch.setattr("replica_manager.server.byzantine.shell.LocalDomains", lambda *_, **__: IdleDomains())
     monkeypatch.setattr(log.storage, "write", observed_write)
     with contextlib.closing(log.storage):
         asyncio.run(link())
