@@ -18,6 +18,7 @@ from pathlib import Path
 
 from replica_manager.protocol.member_state import NOT_SYNCED
 from replica_manager.system.durable_files import make_mark, remove_mark, replace_file, sync_directory
+from replica_manager.system.processes import boot_id
 
 CLEAN = "clean-stop"
 """Marker: the last process shut down cleanly, and all its writes are on disk."""
@@ -28,7 +29,9 @@ FORMER = "former-log"
 IMPORTING = "import-unfinished"
 """Marker: the cell was bootstrapped with an import that this server's first domains have not finished loading."""
 DOUBTFUL = "disks-in-doubt"
-"""Marker: the server has lost its log, so nothing shows that its domains' disks belong to the cell's history."""
+"""Marker: the domains' disks may be damaged, or no log shows that they belong to the cell's history."""
+UNSYNCED_DISKS = "disks-unsynced"
+"""Marker: the domains' syncs have been ignored since the last clean shutdown. It contains the host's boot id."""
 LOG = "agreement.db"
 REASON = "reason"
 """The file in `FORMER` that records why the log was moved there."""
@@ -100,8 +103,17 @@ class LogMarks:
         return self._has(DOUBTFUL) or self.is_importing
 
     def doubt_disks(self) -> None:
-        """Record that the log is lost. The new log would otherwise hide that from the next process."""
+        """Record that the disks must not be used. The next process could no longer see the reason."""
         make_mark(self._directory / DOUBTFUL)
+
+    def begin_disks(self, *, are_syncs_ignored: bool) -> None:
+        """Doubt the disks if the host went down while their syncs were ignored. Call this before a domain boots."""
+        mark, boot = self._directory / UNSYNCED_DISKS, boot_id().encode()
+        if mark.exists() and mark.read_bytes() != boot:
+            self.doubt_disks()
+            remove_mark(mark)
+        if are_syncs_ignored:
+            replace_file(mark, boot)
 
     def trust_disks(self) -> None:
         """Record that the server serves, so that its domains hold the cell's state."""
@@ -176,6 +188,7 @@ class LogMarks:
                     os.fsync(opened.fileno())  # `os.sync` does not report errors
             # The domains' disks must be durable too, and there is no complete list of their files.
             os.sync()
+            remove_mark(self._directory / UNSYNCED_DISKS)
             make_mark(self._directory / CLEAN)
 
 

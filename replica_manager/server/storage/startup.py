@@ -137,6 +137,8 @@ class ServerLog:
         Call this after every check that may refuse the start, so that a refusal leaves the markers unchanged.
         """
         self.marks.begin()
+        has_machines = self._config.hypervisor.driver == "libvirt"  # see `disk_cache_of`
+        self.marks.begin_disks(are_syncs_ignored=has_machines and self._config.cell.durability == "none")
         if self.has_loss or self.member_state is MemberState.SERVING:
             self.marks.trust()
 
