@@ -22,17 +22,19 @@ from replica_manager.system import compiled
 
 HOT = {
     "agreement": "output",
-    "agreement.paxos": "acceptor context leader learner log node origin proposer quorum routing voting",
+    "agreement.paxos": "acceptor cold_start context election leader learner log node origin proposer quorum "
+    "reconfiguration routing voting",
     "exec_wrapper.protocol": "framing",
     "replica_manager.core": "components domain_answers manager",
     "replica_manager.core.admission": "admission gate",
-    "replica_manager.core.cell": "client_table entries.codec transitions.apply",
+    "replica_manager.core.cell": "client_table entries.codec state transitions.apply",
     "replica_manager.core.execution": "feed request_log retention tentative_feed update_buffer",
     "replica_manager.core.faults": "fault_handling stall_clock",
     "replica_manager.core.handlers": "domains entries peers",
     "replica_manager.core.reads": "execution origin",
-    "replica_manager.core.voting": "settling_voter vote_count voter",
-    "replica_manager.intake": "arrival framed_listener front_door http_framing http_listener paced_writer",
+    "replica_manager.core.voting": "catch_up settling_voter value_exchange vote_count voter",
+    "replica_manager.intake": "arrival client_payloads framed_listener front_door http_framing http_listener "
+    "paced_writer",
     "replica_manager.server": "replica tally",
     "replica_manager.server.domains": "wrapper_link wrapper_session",
     "replica_manager.server.ordering": "agreement_events member_driver",
@@ -47,7 +49,7 @@ VERSION_FILE = "replica_manager/system/release.py"
 """No compiled module uses it, and `build_deb.py --version` edits it after the build."""
 WORK = Path("var/compile")
 CC = shlex.split(os.environ.get("CC", "cc"))
-CFLAGS = shlex.split(f"-O1 -w -fPIC -fwrapv -fvisibility=hidden -DNDEBUG {os.environ.get('CFLAGS', '')}")
+CFLAGS = shlex.split(f"-O2 -fno-plt -w -fPIC -fwrapv -fvisibility=hidden -DNDEBUG {os.environ.get('CFLAGS', '')}")
 """NDEBUG concerns only the C runtime. Python's assertions stay."""
 MYPY_OPTIONS = (
     "--config-file=",

@@ -104,6 +104,8 @@ class MemberDriver(Generic[CoreT]):
         self._timer_due_ms = 0
         self._highest_slot = (0, -1)
         self._unsubmitted: list[Output] = []
+        self._last_token: int | None = None
+        """The token of the last submitted write, until that is complete."""
         self._is_passing = False
         self._has_input = False
         """Whether the core has received an input since the last `take_output`."""
@@ -159,6 +161,7 @@ class MemberDriver(Generic[CoreT]):
         for output in self._unsubmitted:
             assert output.token is not None
             self._worker.submit(output.writes, output.token)
+            self._last_token = output.token
         self._unsubmitted.clear()
 
     def _carry_out(self, output: Output) -> None:
@@ -190,6 +193,8 @@ class MemberDriver(Generic[CoreT]):
         """The storage thread has written everything up to `token`."""
         if self._is_closed:
             return
+        if token == self._last_token:
+            self._last_token = None
         self.counters.write_count += 1
         self.counters.write_ms.observe(duration_ms)
         self.core.on_persisted(token, self._clock_ms())
@@ -242,7 +247,9 @@ class AgreementDriver(MemberDriver[AgreementNode]):
             ProposalError: the entry was refused and will not be ordered; the subclass gives the reason.
         """
         number = self.core.propose(payload, self._clock_ms())
-        self._touch()
+        # A new slot would have to wait for the running write anyway. The pass after that write makes one larger slot.
+        if self._last_token is None or not self.core.is_leader:
+            self._touch()
         return number
 
     def propose_change(self, change: Change) -> None:

@@ -32,7 +32,8 @@ from replica_manager.server.peers.tls import peer_identity
 from replica_manager.system.certificate_fields import key_id
 
 LENGTH = struct.Struct(">I")
-READ_BYTES = 64 * 1024
+READ_BYTES = 16 * 1024
+"""The largest TLS record. Each read returns at most one record, but allocates this much."""
 
 
 class PeerLink:

@@ -4,6 +4,8 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
+import pytest
+
 from agreement.changes import Entry
 from agreement.errors import StorageError
 from agreement.identifiers import MemberId
@@ -25,6 +27,11 @@ class ScriptedCore:
         self.due_ms: int | None = None
         self.on_receive: Callable[[], None] = lambda: None
         self.asked = 0
+        self.is_leader = False
+
+    def propose(self, payload: bytes, now_ms: int) -> int:
+        self.outputs.append(Output(sends=((S1, HELLO),)))
+        return 1
 
     def receive(self, sender: MemberId, message: Message, now_ms: int) -> None:
         self.inputs.append(("receive", sender, now_ms))
@@ -298,5 +305,30 @@ def test_application_data_from_a_delivery_is_written_after_the_log_of_the_same_o
         await until(lambda: "written" in bench.log)
         driver.close()
         assert [write for batch in bench.storage.batches for write in batch] == [*writes(1), *writes(2)]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_only_a_leader_collects_proposals_while_its_log_is_being_written(is_leader: bool) -> None:
+    async def scenario(bench: Bench) -> None:
+        sent = []
+        handler = DriverHandler(print, print, print, None)
+        driver = AgreementDriver(
+            bench.core, bench.storage, post=lambda *one: sent.append(one), flush=lambda: None, handler=handler
+        )
+        bench.core.is_leader = is_leader
+        bench.storage.gate.clear()
+        bench.core.outputs.append(Output(writes=writes(1), token=1))
+        await until(bench.storage.is_entered.is_set)
+        driver.propose(b"during the write")
+        await asyncio.sleep(0)
+        assert len(sent) == (0 if is_leader else 1)
+        bench.storage.gate.set()
+        await until(lambda: sent and ("persisted", 1) in bench.core.inputs)
+        driver.propose(b"after the write")
+        await asyncio.sleep(0)
+        assert len(sent) == 2
+        driver.close()
 
     run(scenario)
