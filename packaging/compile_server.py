@@ -27,7 +27,7 @@ HOT = {
     "exec_wrapper.protocol": "framing",
     "replica_manager.core": "components domain_answers manager",
     "replica_manager.core.admission": "admission gate",
-    "replica_manager.core.cell": "client_table entries.codec state transitions.apply",
+    "replica_manager.core.cell": "client_table entries.codec transitions.apply",
     "replica_manager.core.execution": "feed request_log retention tentative_feed update_buffer",
     "replica_manager.core.faults": "fault_handling stall_clock",
     "replica_manager.core.handlers": "domains entries peers",

@@ -3,6 +3,7 @@
 import ast
 import asyncio
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -120,6 +121,13 @@ def test_no_ordinary_class_has_an_attribute_that_defaults_to_none() -> None:
             ):
                 fields = [ast.unparse(line) for line in one.body if isinstance(line, ast.AnnAssign)]
                 assert not [field for field in fields if field.endswith("= None")], one.name
+
+
+def test_no_compiled_module_needs_the_dictionary_of_an_instance() -> None:
+    """An instance of a compiled class has none, which mypyc does not report."""
+    for module in compiled.read_manifest().modules:
+        source = (compiled.ROOT / f"{module.replace('.', '/')}.py").read_text()
+        assert not re.findall(r"__dict__|\bvars\(|cached_property|\bdeepcopy\b|\bcopy\.copy", source), module
 
 
 @pytest.mark.parametrize("seeds", [range(2, 3), pytest.param(range(200), marks=pytest.mark.long)], ids=str)
