@@ -120,7 +120,11 @@ class CellClients:
 
 async def _open(address: Address) -> _Line:
     connection = await FramedClient.connect(address.host, address.port)
-    return _Line(connection, await connection.open_client())
+    try:
+        return _Line(connection, await connection.open_client())
+    except BaseException:
+        connection.close()
+        raise
 
 
 async def _ask(line: _Line, number: int, payload: bytes) -> Answer:

@@ -27,6 +27,7 @@ from replica_manager.client.framed_client import CellUnavailable, ConnectionLost
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
+from replica_manager.system.event_loop import cancel_all
 
 CLIENTS_PER_KEY_MAX = 10
 """The checker's search is exponential in the number of clients that share a key."""
@@ -110,6 +111,7 @@ class RecordingLoad:
             await asyncio.gather(*tasks)
         finally:
             timer.cancel()
+            await cancel_all(tasks)  # after one has failed, the others would connect again
             for client in clients:
                 client.disconnect()
         return self.counts
@@ -234,7 +236,8 @@ class _Client:
     async def _connect(self) -> FramedClient:
         if self._connection is None:
             host, port = self._settings.addresses[self._server]
-            self._connection = await asyncio.wait_for(FramedClient.connect(host, port), self._settings.silence_s)
+            async with asyncio.timeout(self._settings.silence_s):
+                self._connection = await FramedClient.connect(host, port)
         return self._connection
 
     async def _switch_server(self) -> None:
