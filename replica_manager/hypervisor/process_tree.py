@@ -4,6 +4,7 @@ Source: proc(5).
 """
 
 import contextlib
+import fcntl
 import os
 import re
 import signal
@@ -115,3 +116,16 @@ def _proportional_bytes(pid: int) -> int:
     except OSError:
         return 0
     return int(found[1]) * 1024 if found else 0
+
+
+def tie_group_to_pipe(group: int) -> tuple[int, int]:
+    """Return both ends of a pipe. When either is closed, even by this process's death, the kernel kills the group.
+
+    Unlike a parent-death signal, this also reaches grandchildren. Source: fcntl(2), "Managing signals".
+    """
+    ends = os.pipe()
+    for end in ends:
+        fcntl.fcntl(end, fcntl.F_SETOWN, -group)
+        fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+    return ends

@@ -43,6 +43,7 @@ from replica_manager.hypervisor.process_tree import (
     read_children,
     signal_all,
     stop_tree,
+    tie_group_to_pipe,
     tree_of,
 )
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
@@ -61,7 +62,7 @@ _POLL_INTERVAL_S: Final = 0.001
 _LISTENING_POLL_INTERVAL_S: Final = 0.01
 
 _LAUNCHER: Final = ("setpriv", "--pdeathsig", "KILL", "--")
-"""Makes the kernel kill the child when its parent exits for any reason, so no orphans remain. Source: prctl(2)."""
+"""Makes the kernel kill the child when its parent exits for any reason. Source: prctl(2)."""
 
 
 @dataclass(slots=True)
@@ -71,6 +72,8 @@ class _Child:
     spec: DomainSpec
     pid: int | None = None
     """None if the domain is only defined or has stopped."""
+    pipe: tuple[int, ...] = ()
+    """Ends its process group with this server. Orphans would keep sockets and locks on a disk that is used again."""
     was_started: bool = False
     is_ending: bool = False
     """Whether `destroy` was requested."""
@@ -230,6 +233,7 @@ class SubprocessHypervisor:
                 )
         except OSError as error:
             raise HypervisorError(f"Domain {spec.domain_id} cannot be started: {error}.") from error
+        child.pipe = tie_group_to_pipe(child.pid)
         child.was_started = True
         child.usage = NOTHING_USED
         self._watch.watch(child.pid, lambda end: self._on_process_end(child, end), leads_group=True)
@@ -278,7 +282,9 @@ class SubprocessHypervisor:
             self._report(child, wanted, number.name)
 
     def _on_process_end(self, child: _Child, end: ProcessEnd) -> None:
-        child.pid = None
+        for descriptor in child.pipe:
+            os.close(descriptor)
+        child.pid, child.pipe = None, ()
         child.stopped = []
         child.end_reason = end.reason
         if end.usage is not None:

@@ -26,7 +26,6 @@ from images.services.gateway import SIGNING_KEY, public_keys
 from replica_manager.admin.services.site import Site
 from replica_manager.lab.cell import LocalCell, byzantine_members, config_text, kill_and_wait, loopback_members
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.lab.network.cell_network import CELL_MARK
 from tests.outside.servers import MailServer, PaymentServer
 from tests.vm.probe_cell import NO_REPLY, ProbeCell
 from tests.vm.waiting import until
@@ -156,13 +155,12 @@ def _describe_domain(site: Site, shim: str, timeout_s: int) -> None:
     address, paths = "unix:@DISK@/http", f"{SHOP}:{Path(__file__).parent}"
     command = [sys.executable, "-m", "gunicorn", "--no-control-socket", "--timeout=0", "--preload", "--bind", address]
     gunicorn = Process("app", [*command, "lying_shop:application"], "root", working_directory="@DISK@")
-    mark = {CELL_MARK: RUNTIME}  # Otherwise the service of a suspended domain would outlive its killed server.
     description = replace(
         compile_description(site.description, public_keys(site.secrets_directory)),
         http_address=address,
         barrier=Barrier(address, accepts_when_idle=True),
         processes=[replace(gunicorn, ready_address=address, replace_workers=True, preloads_application=True)],
-        environment={"SHOP_DATABASE": "@DISK@/shop/shop.db", "SSL_CERT_FILE": certificate, "PYTHONPATH": paths} | mark,
+        environment={"SHOP_DATABASE": "@DISK@/shop/shop.db", "SSL_CERT_FILE": certificate, "PYTHONPATH": paths},
         stores=[StoreSpec("files", "shop", {"path": "@DISK@/shop"})],
         request_timeout_ms=1000 * timeout_s,
         scratch_directories=[],

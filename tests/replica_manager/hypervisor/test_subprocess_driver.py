@@ -23,7 +23,7 @@ from tests.replica_manager.hypervisor.benches import Bench, child_spec, subproce
 WAIT_TIMEOUT_S = 60.0
 
 MANAGER = """
-import asyncio, sys, time
+import asyncio, dataclasses, sys
 from pathlib import Path
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 from tests.replica_manager.hypervisor.benches import child_spec
@@ -33,6 +33,7 @@ async def main():
     await hypervisor.open(lambda event: None)
     for generation in (1, 2):
         spec = child_spec(Path(sys.argv[1]), generation)
+        spec = dataclasses.replace(spec, command=("sh", "-c", '"$@"; exit', "sh", *spec.command))
         await hypervisor.define(spec)
         await hypervisor.start(spec.domain_id)
     await hypervisor.suspend(spec.domain_id)
@@ -61,7 +62,7 @@ def test_running_without_isolation_must_be_acknowledged() -> None:
 
 @pytest.mark.slow
 def test_no_domain_outlives_a_killed_manager(tmp_path: Path) -> None:
-    """After `kill -9` of the manager its children are gone, suspended ones too."""
+    """After `kill -9` of the manager its children and their children are gone, suspended ones too."""
     with subprocess.Popen([sys.executable, "-c", MANAGER, str(tmp_path)], stdout=subprocess.PIPE) as manager:
         assert manager.stdout is not None
         assert manager.stdout.readline() == b"started\n"
