@@ -27,6 +27,7 @@ class _Retries(NamedTuple):
     failures: int
     changes: int
     """`Filling.changes` at the first failure. It selects the peer that is asked first."""
+    tried: frozenset[DomainId] = frozenset()
 
 
 class Filling:
@@ -78,6 +79,8 @@ class Filling:
         local = self._local_copies(index)
         others = deque(domain for domain in self._copies(index) if domain not in local)
         retries = self._retries_of(index)
+        if untried := [domain for domain in local if domain not in retries.tried]:
+            return untried[0]  # its donor may have reported only after other copies had failed
         others.rotate(-retries.changes)
         return [*local, *others][retries.failures % (len(local) + len(others))]
 
@@ -89,8 +92,8 @@ class Filling:
 
     def _retry_alone(self, index: int) -> None:
         retries = self._retries_of(index)
-        self._retries[index] = retries._replace(failures=retries.failures + 1)
-        self._sources.pop(index, None)
+        source = self._sources.pop(index, None) or self.sender_of(index)
+        self._retries[index] = retries._replace(failures=retries.failures + 1, tried=retries.tried | {source})
 
     def _has_tried_local(self, index: int) -> bool:
         return index in self._retries or self._sources.get(index) in self._local_copies(index)

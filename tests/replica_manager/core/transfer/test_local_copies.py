@@ -8,6 +8,7 @@ from collections.abc import Collection
 import pytest
 
 from exec_wrapper.protocol.wire import Pong, SetPart
+from replica_manager.core.transfer.filling import Filling
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.version import LOCAL_SOURCES_SINCE
 from tests.replica_manager.core.recovery.repair_bench import A0, A1, P1, Bench
@@ -68,3 +69,15 @@ def test_a_joining_server_fetches_only_what_its_first_domain_lacks_or_has_wrong(
 def test_a_cell_of_an_earlier_version_asks_only_its_donors() -> None:
     bench, first = second_domain(LOCAL_SOURCES_SINCE - 1)
     assert not bench.feeds[first].owes_state(bench.cell.open_point)
+
+
+def test_a_local_copy_that_is_reported_late_is_tried_before_the_next_peer() -> None:
+    copies = ["s1.g1", "s0.g1", "s0.g2"]
+    filling = Filling("s1.g3", 61, 1, [bytes(32)], lambda _: copies, server=1)
+    assert filling.wanted() == [(0, "s1.g1")]
+    filling.on_damaged(0)
+    assert filling.wanted() == [(0, "s0.g1")]
+    copies.insert(1, "s1.g2")
+    for donor in ("s1.g2", "s0.g2"):
+        filling.on_damaged(0)
+        assert filling.wanted() == [(0, donor)]
