@@ -28,7 +28,8 @@ JOURNALCTL = """#!/bin/sh
 [ "$1" = --version ] && exit
 printf '%s\\n' "$@" > arguments
 [ -e script ] && exec sh script
-case "$*" in *--reverse*) tac records;; *) cat new;; esac
+cursor=$(sed -n 's/^--cursor=//p' arguments)
+case "$*" in *--reverse*) tac records;; *) sed -n "/${cursor:-.}/,\\$p" new | grep . || cat new;; esac
 """
 
 
