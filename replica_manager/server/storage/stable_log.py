@@ -458,8 +458,10 @@ def preallocate_wal(connection: sqlite3.Connection) -> None:
     Later commits overwrite it from the start, so a sync does not have to record a new file size. That saves about 40%
     of each sync.
     """
+    connection.execute("PRAGMA cache_size = 64")  # Otherwise the filler's pages would stay in memory for good.
     connection.execute("INSERT OR REPLACE INTO record (key, value) VALUES (?, zeroblob(?))", (FILLER_KEY, WAL_BYTES))
     connection.execute("DELETE FROM record WHERE key = ?", (FILLER_KEY,))
+    connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
 
 
 def sqlite_code(error: Exception) -> int | None:
