@@ -33,8 +33,8 @@ HOT = {
     "replica_manager.core.handlers": "domains entries peers",
     "replica_manager.core.reads": "execution origin",
     "replica_manager.core.voting": "catch_up settling_voter value_exchange vote_count voter",
-    "replica_manager.intake": "arrival client_payloads framed_listener front_door http_framing http_listener "
-    "paced_writer",
+    "replica_manager.intake": "arrival client_payloads framed_listener front_door http_framing http_head "
+    "http_listener http_replies paced_writer unread_replies",
     "replica_manager.server": "replica tally",
     "replica_manager.server.domains": "wrapper_link wrapper_session",
     "replica_manager.server.ordering": "agreement_events member_driver",

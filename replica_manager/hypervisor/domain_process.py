@@ -43,12 +43,17 @@ class ProcessUsage:
 NOTHING_USED: Final = ProcessUsage(0.0, 0, "")
 
 
+def _read_counters(pid: int, name: str) -> bytes:
+    """Read a short file of a process. These are polled for every process of a domain, and `Path` is much slower."""
+    with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
+        return file.read(4096)
+
+
 def stat_fields(pid: int) -> list[str]:
     """Return the fields of `/proc/PID/stat` from `state` (field 3) on; none if the process does not exist."""
     try:
-        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # Polled in every refresh; `Path` is much slower.
-            # The command name is in parentheses and may contain any character.
-            return file.read(4096).rpartition(b")")[2].decode().split()
+        # The command name is in parentheses and may contain any character.
+        return _read_counters(pid, "stat").rpartition(b")")[2].decode().split()
     except (FileNotFoundError, ProcessLookupError):
         return []
 
@@ -72,10 +77,10 @@ def written_bytes(pid: int) -> int | None:
     overwritten before it reaches the disk counts once. Source: proc(5), `io`, `write_bytes`.
     """
     try:
-        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
+        lines = _read_counters(pid, "io").splitlines()
     except OSError:
         return None
-    return next((int(line.split()[1]) for line in lines if line.startswith("write_bytes:")), None)
+    return next((int(line.split()[1]) for line in lines if line.startswith(b"write_bytes:")), None)
 
 
 def parent_of(pid: int) -> int | None:

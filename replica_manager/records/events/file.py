@@ -164,12 +164,22 @@ def alarm_ages_s(event_files: Iterable[Path]) -> dict[str, float]:
     """
     ages_s: dict[str, float] = {}
     for event_file in event_files:
-        for kind in sorted(ALARM_KINDS):
+        for kind in _marked_kinds(event_file):
             with contextlib.suppress(OSError):
                 marked_s = _mark(event_file, kind).stat().st_mtime
                 if (age_s := round(time.time() - marked_s, 3)) >= 0:
                     ages_s[kind] = min(age_s, ages_s.get(kind, age_s))
     return ages_s
+
+
+def _marked_kinds(event_file: Path) -> list[str]:
+    """Return the kinds that have a mark. Every status asks, and one listing is much faster than a `stat` per kind."""
+    try:
+        names = set(os.listdir(event_file.parent))
+    except OSError:
+        return []
+    prefix = _mark(event_file, "").name
+    return sorted(kind for kind in ALARM_KINDS if prefix + kind in names)
 
 
 def _mark(event_file: Path, kind: str) -> Path:

@@ -111,7 +111,8 @@ class _Connection(asyncio.Protocol):
     """
 
     def __init__(self, session: WrapperSession, settings: LinkSettings, on_frames: OnFrames, on_end: OnEnd) -> None:
-        self.greeted: asyncio.Future[WrapperHello] = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self.greeted: asyncio.Future[WrapperHello] = self._loop.create_future()
         self.is_started = False
         """Set once `open` has returned. Before that, no request has been sent and no callback is made."""
         self.end: LinkEnd | None = None
@@ -158,7 +159,7 @@ class _Connection(asyncio.Protocol):
         if self.end is not None:
             return
         if not self._unsent:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self._loop.call_soon(self._flush)
         self._unsent.append(frames)
         self._unsent_bytes += len(frames)
 
