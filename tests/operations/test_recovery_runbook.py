@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.server.ordering.progress_exchange import SEEN_FILE
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
+from replica_manager.server.storage.stable_log import read_tail
 from tests.docs.test_runbook import DOCUMENT
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
 from tests.operations.test_restarted_cell import write
@@ -213,6 +215,8 @@ def test_an_older_copy_and_the_witness_do_not_go_on_while_the_good_server_is_awa
     shutil.copytree(directory(cell, "s1"), cell.directory / "backup" / "s1")
     cell.kill("server 1", number=signal.SIGCONT)
     put_late(cell, writers)
+    serial, seen = read_tail(directory(cell, "s1") / f"{LOG}-tail").serial, directory(cell, "w0") / SEEN_FILE
+    cell.wait("the report", lambda: seen.exists() and json.loads(seen.read_text()).get("s1", [0])[-1] >= serial)
     cell.ok("cell", "down")
     restore(cell, "s1")
     with by_hand(cell, "witness", "run", "--id", "0"), by_hand(cell, "server", "run", "--id", "1"):
