@@ -175,7 +175,8 @@ def _first_user(spec: DomainSpec) -> int:
 
 INIT: Final = "/usr/sbin/spare-init"
 """The image's init program."""
-SHELL: Final = ("/bin/busybox", "sh", "-c")
+SHELL: Final = ("/bin/sh", "-c")
+"""Not busybox: on Debian 13, the whole container would inherit its AppArmor profile, which libvirtd may not signal."""
 CHANNEL_DESCRIPTOR: Final = 3
 CONSOLE_DESCRIPTOR: Final = 4
 """libvirt numbers the passed descriptors from 3, in the order in which they are passed."""

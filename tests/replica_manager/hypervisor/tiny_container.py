@@ -34,6 +34,7 @@ def tiny_root(root: Path, on_start: str = "") -> Path:
     for directory in ("bin", "usr/sbin", "dev", "proc", "sys", "tmp"):
         (root / directory).mkdir(parents=True)
     shutil.copy(BUSYBOX, root / "bin/busybox")
+    (root / "bin/sh").symlink_to("busybox")
     for name, text, mode in (("usr/sbin/spare-init", _INIT, 0o755), ("on-start", on_start, 0o644)):
         (root / name).write_text(text)
         (root / name).chmod(mode)

@@ -65,7 +65,7 @@ def test_the_wrapper_is_told_of_the_socket_that_it_inherits() -> None:
         "SPARE_LINK": "fd:3",
         "SPARE_LANES": "1",
     }
-    assert domain.findtext("./os/init") == "/bin/busybox"
+    assert domain.findtext("./os/init") == "/bin/sh"
     assert [element.text for element in domain.iterfind("./os/initarg")][-1] == (
         "exec /usr/sbin/spare-init < /dev/null >&4 2>&1 4>&-"
     )
