@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -79,7 +79,7 @@ def wait_until_serving(
         # With `pbft` and `rebft`, a server that has lost its log waits for the operator to order a new key.
         able = {str(answer.get("state", "starting")) for answer in answers.values() if not answer.get("needs_key")}
         is_incomplete = may_be_degraded or any(answer.get("needs_key") for answer in answers.values())
-        is_incomplete |= _is_waiting_useless(answers.values())
+        is_incomplete |= _is_waiting_useless(config, answers.values())
         if states == {"serving"} or (is_incomplete and able and able <= set(SERVES)):
             return "serving" if states == {"serving"} else "degraded"
         if not timer.left_s():
@@ -101,10 +101,19 @@ def _late(
     return ControlTimeout(message, hint or tail_of(Path(late.log), late.log_offset))
 
 
-def _is_waiting_useless(answers: Iterable[Mapping[str, Any]]) -> bool:
+def _is_waiting_useless(config: Config, answers: Collection[Mapping[str, Any]]) -> bool:
     conditions = [one for answer in answers for one in answer.get("conditions", ())]
     kinds = {one["kind"] for one in conditions if one["effect"] != Effect.WARNING}
-    return bool(kinds) and kinds <= {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING}
+    lasting = {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING}
+    if config.cell.repair == "next-recovery" and any(map(_has_vacancy, answers)):
+        lasting.add(Kind.REPLICA_MISSING)
+    return bool(kinds) and kinds <= lasting
+
+
+def _has_vacancy(answer: Mapping[str, Any]) -> bool:
+    """Return whether a server has only one domain, and is not booting another."""
+    roles = [row.get("role") for row in answer.get("domains", ()) if row.get("server") == answer.get("server")]
+    return sum(role != "retired" for role in roles) == 1 and not answer.get("repair")
 
 
 def require_warm(config: Config) -> None:
