@@ -7,7 +7,7 @@ Paxos is the only protocol with this interface, so `Message`, `Configuration`, `
 stored log are those of `agreement.paxos`. This module is the only place where a user of the library needs to know that.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from agreement.changes import Change
@@ -74,6 +74,10 @@ class AgreementNode(MemberCore, Protocol):
 
     def propose_change(self, change: Change, now_ms: int) -> None:
         """Submit a membership change. An impossible change is reported by the event `ChangeRefused`."""
+        ...
+
+    def keep_needed_servers(self, is_needed: Callable[[int], bool]) -> None:
+        """Do not remove a server for its silence while `is_needed` is true for its number."""
         ...
 
     def compact(self, sequence: int) -> None:

@@ -5,6 +5,7 @@ this context. `routing` passes each input to the component that handles it.
 """
 
 import random
+from collections.abc import Callable
 from enum import Enum
 
 from agreement.identifiers import Ballot, Identity, MemberId
@@ -67,6 +68,8 @@ class Context:
         """
         self.vouched: frozenset[MemberId] = frozenset()
         """In a cell with witnesses, the servers that the operator has declared lost and that have not left yet."""
+        self.is_needed: Callable[[int], bool] = lambda server: False
+        """See `Node.keep_needed_servers`."""
         self.is_removed = False
         """Whether a later configuration has removed this incarnation."""
         self.gap: tuple[int, int] | None = None

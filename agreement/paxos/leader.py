@@ -282,7 +282,8 @@ class Leader:
         settings = self._context.settings
         if not settings.declares_crashes or not self._context.configuration.witnesses:
             return None
-        return next(iter(self.silent_servers(settings.crash_timeout_ms)), None)
+        silent = self.silent_servers(settings.crash_timeout_ms)
+        return next((server for server in silent if not self._context.is_needed(server.number)), None)
 
     def _watch_own_storage(self) -> None:
         outbox = self._context.outbox

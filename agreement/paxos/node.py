@@ -155,6 +155,13 @@ class Node:
         self._router.changing.want(change)
         self._router.settle()
 
+    def keep_needed_servers(self, is_needed: Callable[[int], bool]) -> None:
+        """As the leader, do not remove a server for its silence while `is_needed` is true for its number.
+
+        The witnesses keep voting in its place. A removal that is requested with `propose_change` is not affected.
+        """
+        self._context.is_needed = is_needed
+
     def receive(self, sender: MemberId, message: Message, now_ms: int) -> None:
         """Handle a message from another member. The transport must have authenticated `sender`.
 

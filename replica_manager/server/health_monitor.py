@@ -7,6 +7,7 @@ from typing import NamedTuple
 from agreement.identifiers import MemberId
 from agreement.interface import AgreementNode
 from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.transitions.restart import has_last_copies
 from replica_manager.core.execution.power import Power
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore
@@ -127,6 +128,7 @@ class HealthMonitor:
             active_count=len(cell.domains_in(Role.ACTIVE)),
             clean_domains=Counter(record.server for record in clean),
             lacking=tuple(sorted(set(cell.live_servers) - {one.server for one in clean if one.role is relied_on})),
+            needed_servers=tuple(one for one in cell.live_servers if has_last_copies(cell, one)),
             is_reboot_pending=bool(cell.revival.wanted_at) or status.is_paused,
             has_unapplied_update=has_unapplied_update,
             held_request=0 if held is None else held.sequence,

@@ -90,6 +90,18 @@ def test_s10_a_slow_server_stays_if_the_next_configuration_would_have_no_quorum(
     cell.advance_until(lambda: b"goes on" in cell.payloads(S1))
 
 
+def test_a_silent_server_stays_while_the_application_needs_it() -> None:
+    cell, needed = LocalCell(), {1}
+    cell.elect()
+    cell.node(S0).keep_needed_servers(needed.__contains__)
+    cell.crash(S1)
+    cell.propose(S0, b"goes on")
+    cell.advance(3 * cell.settings.crash_timeout_ms)
+    assert (changes(cell), cell.payloads(S0)) == ([], [b"goes on"])
+    needed.clear()
+    cell.advance_until(lambda: changes(cell) == [ServerLeft(1, fenced=False)])
+
+
 def test_a_short_silence_is_no_crash() -> None:
     """A departure costs much more than the wait."""
     cell = LocalCell()

@@ -68,6 +68,21 @@ def test_domains_that_all_end_are_booted_again_from_their_disks(
     assert read(cell, b"kept").endswith(b"acknowledged")
 
 
+@pytest.mark.parametrize("is_lost", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable[..., LiveCell], is_lost: bool) -> None:
+    cell = make_cell(cell='repair = "next-recovery"\nrestart = "never"', crash_ms=2000)
+    start(cell)
+    cell.ok("retire", "s0.g2", "--yes")
+    cell.kill("server 1")
+    cell.wait("two crash timeouts", lambda: len(cell.events("server_suspected")) >= 2)
+    assert "not serving: waiting for server 1" in cell.spare("status")[1]
+    assert cell.events("membership_changed") == []
+    cell.ok("cell", "down", "--yes")
+    code, _, err = cell.spare("cell", "up", *(("--without", "1", "--yes") if is_lost else ()))
+    assert code == 3, err
+    assert read(cell, b"kept").endswith(b"acknowledged")
+
+
 def test_a_request_that_kills_is_skipped_however_often_it_is_sent(make_cell: Callable[..., LiveCell]) -> None:
     """Without repairs the second one ends the last domains."""
     cell = make_cell(service="tests.operations.poisonous_service", cell='repair = "next-recovery"', crash_ms=10_000)

@@ -18,6 +18,7 @@ from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, encode_joiners
+from replica_manager.core.cell.transitions.restart import has_last_copies
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.clocks import ClockWatch
 from replica_manager.core.manager import ManagerCore
@@ -150,6 +151,7 @@ class SimulatedServer(SimulatedMember):
         self._told: dict[int, Position] = {}
         self.history.begin_order(self.number)
         node = self._make_node(memory)
+        node.keep_needed_servers(partial(has_last_copies, self.core.cell))
         self.core.expect_replay(node.delivered_sequence)
         self.begin_process_run(node)
         if memory.member_state is MemberState.LEARNING:

@@ -9,10 +9,12 @@ import pytest
 
 from agreement.changes import ServerLeft
 from replica_manager.core.admission.admission import Admission
+from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import RequestRepeated
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import RecordingSink
@@ -209,6 +211,48 @@ def test_a_server_without_domains_leaves_soon_if_the_others_can_answer_only_then
     cell = run.servers[1].core.cell
     assert run.world.run_until(15_000_000, lambda: cell.live_servers == (1,))
     assert (cell.threshold, run.history.events["cell_reboots"]) == (2, 0)
+
+
+def lose_a_domain_and_then_the_other_server(run: Run, absence: str) -> None:
+    """Server 0 is left with one domain. Server 1 is away for much longer than the crash timeout, and then returns."""
+    first, second = run.servers
+    wait(run, 1)
+    run.history.is_bound_exceeded = True
+    first.kill_domain(DomainId("s0.g1"))
+    assert run.world.run_until(5_000_000, lambda: "s0.g1" not in disks(run))
+    if absence == "partition":
+        for other in (first, *run.witnesses):
+            run.network.cut(second.own, other.own)
+            run.network.cut(other.own, second.own)
+    else:
+        second.stop(with_domains=True)
+    wait(run, 15)
+    if absence == "shutdown":
+        first.stop(with_domains=True)
+        first.start(MemberState.RETURNING)
+        wait(run, 15)
+    if absence == "partition":
+        run.network.heal_all()
+    else:
+        second.start(MemberState.RETURNING)
+
+
+@pytest.mark.parametrize("absence", ["partition", "crash", "shutdown"])
+def test_d3_the_cell_waits_for_a_server_with_its_last_copies(absence: str) -> None:
+    run = Run(0, newest())
+    lose_a_domain_and_then_the_other_server(run, absence)
+    assert (run.servers[0].core.cell.live_servers, run.history.repairs[0]) == ((0, 1), 0)
+    run.go()
+    assert len(copies(run.servers[0].core.cell)) == 4
+
+
+@pytest.mark.parametrize("absence", ["partition", "crash", "shutdown"])
+def test_without_d3_the_cell_never_answers_again(absence: str) -> None:
+    run = Run(0, newest(), lambda server: server.agreement.keep_needed_servers(lambda _: False))
+    lose_a_domain_and_then_the_other_server(run, absence)
+    wait(run, 60)
+    cell = run.servers[0].core.cell
+    assert (cell.live_servers, len(copies(cell)), cell.threshold) == ((0,), 1, 2)
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["leader", "follower"])

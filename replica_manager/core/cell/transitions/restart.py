@@ -219,6 +219,13 @@ def stays_without_domains(cell: CellState, server: int) -> bool:
     return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
 
 
+def has_last_copies(cell: CellState, server: int) -> bool:
+    """Whether the cell could never answer again if `server` left unfenced, however many other servers left too (D3)."""
+    owners = [record.server for record in (*copies(cell), *revivable(cell))]
+    lowest_threshold = cell.mode.threshold(0, has_unfenced_departure=True)
+    return server in owners and len(owners) - owners.count(server) < lowest_threshold
+
+
 def departure_helps(cell: CellState) -> bool:
     """Whether the remaining domains are too few to answer now, but enough once a server without domains has left."""
     present = copies(cell)

@@ -93,6 +93,8 @@ TABLE = {
     "election": (cell(leader=None), "not_serving", 0, "no_leader"),
     "leader dead": (cell(dead="s1", leader=S1), "not_serving", 0, "no_leader server_missing"),
     "removed": (cell(has_left=True), "not_serving", 0, "left_cell"),
+    "last copies here": (cell(needed_servers=(1,)), "serving", 1, ""),
+    "last copies away": (cell(dead="s1", needed_servers=(1,)), "not_serving", 0, "too_few_domains server_missing"),
     "too few domains": (cell(active_count=1), "not_serving", 0, "too_few_domains"),
     "reboot": (cell(is_reboot_pending=True), "not_serving", 0, "reboot_pending"),
     "held": (cell(held_request=7, is_stalled=True), "not_serving", 0, "request_held"),
