@@ -76,8 +76,8 @@ class AgreementNode(MemberCore, Protocol):
         """Submit a membership change. An impossible change is reported by the event `ChangeRefused`."""
         ...
 
-    def keep_needed_servers(self, is_needed: Callable[[int], bool]) -> None:
-        """Do not remove a server for its silence while `is_needed` is true for its number."""
+    def keep_needed_servers(self, are_needed: Callable[[frozenset[int]], bool]) -> None:
+        """Remove no server for its silence while `are_needed` is true for the servers that do not answer."""
         ...
 
     def compact(self, sequence: int) -> None:

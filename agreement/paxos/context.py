@@ -68,7 +68,7 @@ class Context:
         """
         self.vouched: frozenset[MemberId] = frozenset()
         """In a cell with witnesses, the servers that the operator has declared lost and that have not left yet."""
-        self.is_needed: Callable[[int], bool] = lambda server: False
+        self.are_needed: Callable[[frozenset[int]], bool] = lambda servers: False
         """See `Node.keep_needed_servers`."""
         self.is_removed = False
         """Whether a later configuration has removed this incarnation."""

@@ -282,8 +282,11 @@ class Leader:
         settings = self._context.settings
         if not settings.declares_crashes or not self._context.configuration.witnesses:
             return None
-        silent = self.silent_servers(settings.crash_timeout_ms)
-        return next((server for server in silent if not self._context.is_needed(server.number)), None)
+        crashed = next(iter(self.silent_servers(settings.crash_timeout_ms)), None)
+        if crashed is None:
+            return None
+        absent = (set(self._context.peers) - self.answering_servers()) | {crashed}
+        return None if self._context.are_needed(frozenset(server.number for server in absent)) else crashed
 
     def _watch_own_storage(self) -> None:
         outbox = self._context.outbox

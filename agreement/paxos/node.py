@@ -155,12 +155,12 @@ class Node:
         self._router.changing.want(change)
         self._router.settle()
 
-    def keep_needed_servers(self, is_needed: Callable[[int], bool]) -> None:
-        """As the leader, do not remove a server for its silence while `is_needed` is true for its number.
+    def keep_needed_servers(self, are_needed: Callable[[frozenset[int]], bool]) -> None:
+        """Remove no server for its silence while `are_needed` is true for the servers that do not answer.
 
-        The witnesses keep voting in its place. A removal that is requested with `propose_change` is not affected.
+        The witnesses keep voting in their place. A removal that is requested with `propose_change` is not affected.
         """
-        self._context.is_needed = is_needed
+        self._context.are_needed = are_needed
 
     def receive(self, sender: MemberId, message: Message, now_ms: int) -> None:
         """Handle a message from another member. The transport must have authenticated `sender`.

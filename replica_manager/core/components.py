@@ -157,7 +157,9 @@ class Components:
         self.deletion = DeletionRule(cell, feeds, lambda: self.membership.is_current, self.resumption.needs_disk)
 
         # Membership and restart.
-        self.restart = CellRestart(server, cell, feeds, requests, buffer, self._make_feed, run_id)
+        self.restart = CellRestart(
+            server, cell, feeds, requests, buffer, self._make_feed, run_id, settings.witness_count > 0
+        )
         self.reboot = RebootMonitor(
             server,
             settings.faults.stall_max_ms,

@@ -105,15 +105,16 @@ def _is_waiting_useless(config: Config, answers: Collection[Mapping[str, Any]]) 
     conditions = [one for answer in answers for one in answer.get("conditions", ())]
     kinds = {one["kind"] for one in conditions if one["effect"] != Effect.WARNING}
     lasting = {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING}
-    if config.cell.repair == "next-recovery" and any(map(_has_vacancy, answers)):
+    is_repairing = config.cell.repair == "immediate" or any(answer.get("repair") for answer in answers)
+    if not is_repairing and any(map(_has_vacancy, answers)):
         lasting.add(Kind.REPLICA_MISSING)
     return bool(kinds) and kinds <= lasting
 
 
 def _has_vacancy(answer: Mapping[str, Any]) -> bool:
-    """Return whether a server has only one domain, and is not booting another."""
+    """Return whether a server has only one domain."""
     roles = [row.get("role") for row in answer.get("domains", ()) if row.get("server") == answer.get("server")]
-    return sum(role != "retired" for role in roles) == 1 and not answer.get("repair")
+    return sum(role != "retired" for role in roles) == 1
 
 
 def require_warm(config: Config) -> None:

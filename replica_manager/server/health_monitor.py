@@ -7,7 +7,7 @@ from typing import NamedTuple
 from agreement.identifiers import MemberId
 from agreement.interface import AgreementNode
 from replica_manager.core.cell.copies import copies
-from replica_manager.core.cell.transitions.restart import has_last_copies
+from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.execution.power import Power
 from replica_manager.core.health.judgement import Facts
 from replica_manager.core.manager import ManagerCore
@@ -112,6 +112,7 @@ class HealthMonitor:
         oldest = core.request(status.stable + 1)
         held = core.held_by_restart() or next((one for one in core.unanswered() if one.is_held), None)
         is_unchanged = self._awaited is not None and self._awaited == core.awaited_by_clients()
+        silent = tuple(one for one in cell.live_servers if MemberId.server(one) not in {own, *heard})
         return Facts(
             own=own,
             mode=cell.mode,
@@ -128,7 +129,7 @@ class HealthMonitor:
             active_count=len(cell.domains_in(Role.ACTIVE)),
             clean_domains=Counter(record.server for record in clean),
             lacking=tuple(sorted(set(cell.live_servers) - {one.server for one in clean if one.role is relied_on})),
-            needed_servers=tuple(one for one in cell.live_servers if has_last_copies(cell, one)),
+            awaited_servers=silent if core.settings.witness_count and have_last_copies(cell, silent) else (),
             is_reboot_pending=bool(cell.revival.wanted_at) or status.is_paused,
             has_unapplied_update=has_unapplied_update,
             held_request=0 if held is None else held.sequence,

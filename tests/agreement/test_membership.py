@@ -93,7 +93,7 @@ def test_s10_a_slow_server_stays_if_the_next_configuration_would_have_no_quorum(
 def test_a_silent_server_stays_while_the_application_needs_it() -> None:
     cell, needed = LocalCell(), {1}
     cell.elect()
-    cell.node(S0).keep_needed_servers(needed.__contains__)
+    cell.node(S0).keep_needed_servers(needed.issuperset)
     cell.crash(S1)
     cell.propose(S0, b"goes on")
     cell.advance(3 * cell.settings.crash_timeout_ms)

@@ -68,8 +68,10 @@ def test_domains_that_all_end_are_booted_again_from_their_disks(
     assert read(cell, b"kept").endswith(b"acknowledged")
 
 
-@pytest.mark.parametrize("is_lost", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable[..., LiveCell], is_lost: bool) -> None:
+@pytest.mark.parametrize(
+    "remedy", ["join", *(pytest.param(x, marks=pytest.mark.long) for x in ("up", "up --without 1 --yes"))]
+)
+def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable[..., LiveCell], remedy: str) -> None:
     cell = make_cell(cell='repair = "next-recovery"\nrestart = "never"', crash_ms=2000)
     start(cell)
     cell.ok("retire", "s0.g2", "--yes")
@@ -77,9 +79,13 @@ def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable
     cell.wait("two crash timeouts", lambda: len(cell.events("server_suspected")) >= 2)
     assert "not serving: waiting for server 1" in cell.spare("status")[1]
     assert cell.events("membership_changed") == []
-    cell.ok("cell", "down", "--yes")
-    code, _, err = cell.spare("cell", "up", *(("--without", "1", "--yes") if is_lost else ()))
-    assert code == 3, err
+    if remedy == "join":
+        cell.spare("server", "join", "1")
+    else:
+        cell.ok("cell", "down", "--yes")
+        code, _, err = cell.spare("cell", *remedy.split())
+        assert code == 3, err
+    cell.wait("a restart", lambda: bool(cell.events("cell_restarted")))
     assert read(cell, b"kept").endswith(b"acknowledged")
 
 

@@ -71,8 +71,8 @@ class Facts:
     """The hypervisor driver's warnings about features that this host does not provide for its domains."""
     clock_conditions: tuple[Condition, ...] = ()
     """The warnings of `clocks.ClockWatch`."""
-    needed_servers: tuple[int, ...] = ()
-    """The servers with the last copies of the state. If one is silent, the cell waits for it (D3)."""
+    awaited_servers: tuple[int, ...] = ()
+    """The servers that this one does not hear, if they have the last copies of the state (D3)."""
 
     standing = property(lambda self: self.member_state)  # the name in release 0.2.0
 
@@ -139,9 +139,9 @@ def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
         yield Kind.NO_QUORUM, f"{own} cannot reach a quorum of servers and witnesses"
     elif leader is None:
         yield Kind.NO_LEADER, f"{own} cannot reach a leader"
-    awaited = [one for one in facts.needed_servers if MemberId.server(one) not in network.present]
-    if awaited and facts.witness_count:  # without witnesses, the server is fenced, which lowers the threshold
-        yield Kind.TOO_FEW_DOMAINS, f"waiting for server {awaited[0]}, since the others have too few domains"
+    if facts.awaited_servers:
+        awaited = " and ".join(f"server {server}" for server in facts.awaited_servers)
+        yield Kind.TOO_FEW_DOMAINS, f"waiting for {awaited}, since the others have too few domains"
     elif facts.active_count < facts.threshold:
         yield Kind.TOO_FEW_DOMAINS, f"a reply needs {facts.threshold} active domains, the cell has {facts.active_count}"
     if facts.is_reboot_pending:

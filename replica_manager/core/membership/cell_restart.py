@@ -29,7 +29,13 @@ from replica_manager.core.cell.copies import copies, threshold_after_departure
 from replica_manager.core.cell.effects import CellRestarted
 from replica_manager.core.cell.entries import Paused, RebootWanted, RestartBegun, Restarted, Stopped, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
-from replica_manager.core.cell.transitions.restart import departure_helps, end_entry, revivable, stays_without_domains
+from replica_manager.core.cell.transitions.restart import (
+    departure_helps,
+    end_entry,
+    have_last_copies,
+    revivable,
+    stays_without_domains,
+)
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
@@ -44,6 +50,8 @@ ORDER_AGAIN_MS = 2_000
 """An entry that is not delivered within this time is proposed again: the leader may have changed or be unknown."""
 
 FIRST_VERSION_THAT_TELLS = 2
+FIRST_VERSION_THAT_WAITS = 4
+"""From this version, a restarted server with the last copies waits for its peers to restart too (D3)."""
 SETTLE_MS = 3_000
 """Delay from the latest loss to a retirement, so that the peers' reports of simultaneous losses have arrived."""
 BOOT_AGAIN_MS = 30_000
@@ -75,9 +83,11 @@ class CellRestart:
         buffer: UpdateBuffer,
         make_feed: Callable[[DomainId, Role], Feed],
         run_id: int,
+        has_witnesses: bool = True,
     ) -> None:
         """`run_id` identifies this process run; no earlier process of this server may have had the same value."""
         self._run_id = run_id
+        self._has_witnesses = has_witnesses
         self._server = server
         self._cell = cell
         self._feeds = feeds
@@ -134,8 +144,9 @@ class CellRestart:
            first.
         3. A peer that joined just as the cell was about to restart serves without any domain. It will leave again, and
            this server's disks may hold the only copies of the state.
+        4. The serving peers have too few domains. They will restart too (`is_awaited`).
         """
-        if self._cell.revival.wanted_at:
+        if self._cell.revival.wanted_at or (self._cell.is_live(self._server) and self._have_too_few(self.serving())):
             return False
         ongoing = self._cell.restarting
         if ongoing is not None and ongoing.token == self._answered:
@@ -146,6 +157,18 @@ class CellRestart:
             serving = [server for server in serving if self._delivered[server] <= self._cell.sequence]
         roles = {record.role for server in serving for record in self._cell.domains_of(server)}
         return Role.ACTIVE in roles or Role.PASSIVE in roles
+
+    def is_awaited(self) -> bool:
+        """Whether this serving server must restart, because the cell needs the disks of a peer that has restarted."""
+        has_returned = any(self._present.get(server) is MemberState.RETURNING for server in self._cell.live_servers)
+        return has_returned and self._have_too_few((self._server, *self.serving()))
+
+    def _have_too_few(self, serving: Collection[int]) -> bool:
+        """Whether the other servers have the last copies. Without witnesses, a restart would need every server."""
+        cell = self._cell
+        if cell.version < FIRST_VERSION_THAT_WAITS or not self._has_witnesses:
+            return False
+        return have_last_copies(cell, [server for server in cell.live_servers if server not in serving])
 
     def serving(self) -> Sequence[int]:
         """Return the peers that report that they are serving, regardless of what the delivered log says about them."""
@@ -466,7 +489,7 @@ class RebootMonitor:
         cell = self._cell
         if self._empty_since_ms is not None and any(record.server == self._server for record in copies(cell)):
             self._empty_since_ms = None
-        if cell.revival.wanted_at:
+        if cell.revival.wanted_at or self._restart.is_awaited():
             self._maybe_pause(now_ms, output)
             return
         if not cell.revival.ended or not self._is_short(now_ms) or not revivable(cell):
@@ -514,7 +537,8 @@ class RebootMonitor:
         records = self._requests.records(self._buffer.prefix + 1)
         stable = [record.sequence for record in records if record.stable_digest is not None and not record.is_skipped]
         revival = self._cell.revival
-        output.proposals.append(encode_entry(Paused(revival.wanted_at, max(stable, default=self._buffer.prefix))))
+        if revival.wanted_at:
+            output.proposals.append(encode_entry(Paused(revival.wanted_at, max(stable, default=self._buffer.prefix))))
         domains = [record.domain for record in revivable(self._cell)]
         output.events.append(NamedEvent("cell_reboots", {"domains": domains, "attempt": revival.attempt + 1}))
 

@@ -21,7 +21,7 @@ from agreement.output import (
     WitnessUsed,
 )
 from replica_manager.core.cell.state import CellState, encode_joiners
-from replica_manager.core.cell.transitions.restart import has_last_copies
+from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.manager import ManagerCore
 from replica_manager.core.membership.fencing import Fencing
 from replica_manager.core.output import CoreOutput
@@ -63,7 +63,7 @@ class AgreementEvents:
         """The protocol version recorded in the log. A release that does not support it exits with code 6."""
         self.has_left = False
         self._fencing = fencing
-        driver.core.keep_needed_servers(lambda server: has_last_copies(core.cell, server))
+        driver.core.keep_needed_servers(lambda servers: have_last_copies(core.cell, servers))
 
     def on_tick(self) -> None:
         """Write a checkpoint or compact the log if that is due, and send the snapshots that are due."""

@@ -18,7 +18,7 @@ from agreement.paxos.records import PREFIX, PREFIX_END
 from replica_manager.core.cell.effects import RequestResolved
 from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, encode_joiners
-from replica_manager.core.cell.transitions.restart import has_last_copies
+from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.health.clocks import ClockWatch
 from replica_manager.core.manager import ManagerCore
@@ -122,7 +122,9 @@ class SimulatedServer(SimulatedMember):
             self.newest_version = self.options.new_version
         if memory.member_state is MemberState.LEARNING and self.keeps_disks:
             self.storage = FakeStableStorage(is_synced=False)  # its log is set aside
-        settings = replace(self.options.core_settings(self.number), newest_version=self.newest_version)
+        witnesses = [one.member for one in self._members if not one.member.is_server]
+        settings = self.options.core_settings(self.number)
+        settings = replace(settings, newest_version=self.newest_version, witness_count=len(witnesses))
         self.spool = MemorySpool()
         self._local_parts = LocalParts(self.spool)
         hooks = CoreHooks(
@@ -137,6 +139,8 @@ class SimulatedServer(SimulatedMember):
             has_own_disk=self.hosted.disks.__contains__,
         )
         self.core = ManagerCore(settings, hooks, self.world.now_ms, memory.member_state, memory.cell, self.life + 1)
+        for witness in witnesses:  # a simulated witness never holds the version back
+            self.core.on_member_version(witness, self.newest_version)
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
         self.file = ExportedFile(self)
         self.linked_cursors: dict[DomainId, int] = {}
@@ -151,7 +155,7 @@ class SimulatedServer(SimulatedMember):
         self._told: dict[int, Position] = {}
         self.history.begin_order(self.number)
         node = self._make_node(memory)
-        node.keep_needed_servers(partial(has_last_copies, self.core.cell))
+        node.keep_needed_servers(partial(have_last_copies, self.core.cell))
         self.core.expect_replay(node.delivered_sequence)
         self.begin_process_run(node)
         if memory.member_state is MemberState.LEARNING:

@@ -246,6 +246,33 @@ def test_d3_the_cell_waits_for_a_server_with_its_last_copies(absence: str) -> No
     assert len(copies(run.servers[0].core.cell)) == 4
 
 
+def test_d3_a_corrupt_last_domain_is_outvoted_by_the_disks_of_the_returning_server() -> None:
+    run, last = Run(0, newest()), DomainId("s0.g2")
+    wait(run, 1)
+    run.history.faulty[last] = "it has a forged row"
+    run.servers[0].domains[last].rows[b"forged"] = b"row"
+    lose_a_domain_and_then_the_other_server(run, "crash")
+    run.go()
+    assert [b"forged" in one.rows for server in run.servers for one in server.domains.values()] == [False] * 4
+    assert run.history.events["rejoining"] == 0
+
+
+def test_d3_the_copies_of_one_silent_server_do_not_justify_the_removal_of_another() -> None:
+    run = Run(0, newest(2))
+    wait(run, 1)
+    run.history.is_bound_exceeded = True
+    run.servers[0].kill_domain(DomainId("s0.g1"))
+    wait(run, 0.1)
+    for server in run.servers[1:]:
+        server.stop(with_domains=True)
+    wait(run, 15)
+    assert run.servers[0].core.cell.live_servers == (0, 1, 2)
+    for server in run.servers[1:]:
+        server.start(MemberState.RETURNING)
+        wait(run, 15)
+    run.go()
+
+
 @pytest.mark.parametrize("absence", ["partition", "crash", "shutdown"])
 def test_without_d3_the_cell_never_answers_again(absence: str) -> None:
     run = Run(0, newest(), lambda server: server.agreement.keep_needed_servers(lambda _: False))

@@ -25,7 +25,7 @@ restart by themselves:
 Source: docs/protocol.md, L4 and D2; docs/decisions.md, 0030.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies, threshold_after_departure
 from replica_manager.core.cell.effects import CellRestarted, Effect, RestartWanted, StateEnded
@@ -219,11 +219,11 @@ def stays_without_domains(cell: CellState, server: int) -> bool:
     return len(copies(cell)) + len(ended) >= cell.threshold or any(record.server == server for record in ended)
 
 
-def has_last_copies(cell: CellState, server: int) -> bool:
-    """Whether the cell could never answer again if `server` left unfenced, however many other servers left too (D3)."""
+def have_last_copies(cell: CellState, servers: Collection[int]) -> bool:
+    """Whether the cell could never answer again if `servers` left unfenced, however many others left too (D3)."""
     owners = [record.server for record in (*copies(cell), *revivable(cell))]
-    lowest_threshold = cell.mode.threshold(0, has_unfenced_departure=True)
-    return server in owners and len(owners) - owners.count(server) < lowest_threshold
+    remaining = sum(owner not in servers for owner in owners)
+    return remaining < len(owners) and remaining < cell.mode.threshold(0, has_unfenced_departure=True)
 
 
 def departure_helps(cell: CellState) -> bool:
