@@ -8,8 +8,8 @@ import sys
 
 from tests.simulation.byzantine.canaries import REMOVALS
 from tests.simulation.byzantine.options import draw_options
-from tests.simulation.byzantine.run import run_seed
-from tests.simulation.byzantine.situations import SITUATIONS
+from tests.simulation.byzantine.run import run_campaign_seed
+from tests.simulation.byzantine.situations import SITUATIONS, campaign_steering
 from tests.simulation.command_line import main
 
 if __name__ == "__main__":
@@ -18,8 +18,8 @@ if __name__ == "__main__":
             "byzantine",
             __doc__,
             seeds=10_000,
-            draw_options=draw_options,
-            run_seed=run_seed,
+            draw_options=lambda seed: draw_options(seed, **campaign_steering(seed)),
+            run_seed=run_campaign_seed,
             events=SITUATIONS,
             removals=REMOVALS,
         )

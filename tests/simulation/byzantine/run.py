@@ -14,6 +14,7 @@ from tests.simulation.byzantine.operator import is_live
 from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
 from tests.simulation.byzantine.order import LETHAL
 from tests.simulation.byzantine.server import TICK_US, SimulatedServer
+from tests.simulation.byzantine.situations import campaign_steering
 from tests.simulation.byzantine.workstation import Workstation
 from tests.simulation.cell.nondeterminism import CHOICES
 from tests.simulation.cell.rules import RuleBroken, require
@@ -212,3 +213,8 @@ def run_seed(seed: int, trace: Callable[[str], None] | None = None, **steered: A
         "world_events": cell.world.event_count,
         "virtual_ms": cell.world.now_ms,
     }
+
+
+def run_campaign_seed(seed: int, trace: Callable[[str], None] | None = None) -> dict[str, Any]:
+    """Run one seed as the command line does."""
+    return run_seed(seed, trace, **campaign_steering(seed))

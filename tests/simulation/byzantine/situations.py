@@ -68,7 +68,7 @@ RARE: dict[str, dict[str, Any]] = {
     "false announcement": {"adversary": "mutator", "has_planned_stops": True},
     "lost reply": {"faults": ("power cut",), "has_small_buffers": True},
     "slow supply": {"adversary": "mutator", "attacks": ("slow slots",), "faults": ("isolation",)},
-    "large requests in a calm cell": CALM_AND_BUSY,
+    "large requests in a calm cell": CALM_AND_BUSY | {"has_planned_stops": False, "read_think_ms": 0},
     "noticed restored log": CALM_AND_BUSY | {"faults": ("restored log",), "bytes_per_ms": 0, "faults_ms": 2000},
     "repaired intrusion": _INTRUDER,
     "stolen quorum": _INTRUDER,
@@ -76,6 +76,13 @@ RARE: dict[str, dict[str, Any]] = {
     **{change: {"adversary": "", "faults": ("reconfiguration",) * 3} for change in _CHANGES},
 }
 """The situations that a hundred seeds may miss, each with options that make it frequent."""
+_STEERED = (*["noticed restored log"] * 2, *["large requests in a calm cell"] * 2, *["outvoted read"] * 5)
+"""Drawn options reach these in fewer than 1 % of the seeds, so the first seeds of every hundred aim at them."""
+
+
+def campaign_steering(seed: int) -> dict[str, Any]:
+    """Return the options that replace drawn ones in a campaign."""
+    return RARE[_STEERED[seed % 100]] if seed % 100 < len(_STEERED) else {}
 
 
 def describe(message: object) -> str:
