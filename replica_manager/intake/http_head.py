@@ -59,13 +59,15 @@ class HttpRejected(Exception):
     The connection replies with `status` and closes, because the start of the next request is unknown.
     """
 
+    requests: tuple[HttpRequest, ...] = ()
+    """The complete requests before the offending bytes that no earlier call has returned."""
+
     def __init__(self, status: int, reason: str) -> None:
         """`status` is an HTTP status code. `reason` is one sentence and must not contain data from the client."""
         super().__init__(reason)
         self.status = status
         self.reason = reason
-        self.requests: tuple[HttpRequest, ...] = ()
-        """The complete requests before the offending bytes that no earlier call has returned."""
+        self.requests = ()  # mypyc drops the class attributes of an exception
 
 
 class Head(NamedTuple):
