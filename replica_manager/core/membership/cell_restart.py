@@ -159,9 +159,12 @@ class CellRestart:
         return Role.ACTIVE in roles or Role.PASSIVE in roles
 
     def is_awaited(self) -> bool:
-        """Whether this serving server must restart, because the cell needs the disks of a peer that has restarted."""
+        """Whether this serving server must restart, because the cell needs the disks of a peer that has restarted.
+
+        A peer whose state is unknown counts as serving. If only its link is down, a restart would be one more fault.
+        """
         has_returned = any(self._present.get(server) is MemberState.RETURNING for server in self._cell.live_servers)
-        return has_returned and self._have_too_few((self._server, *self.serving()))
+        return has_returned and self._have_too_few((self._server, *self.missing))
 
     def _have_too_few(self, serving: Collection[int]) -> bool:
         """Whether the other servers have the last copies. Without witnesses, a restart would need every server."""

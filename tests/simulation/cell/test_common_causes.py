@@ -23,6 +23,7 @@ from tests.simulation.cell.options import (
     COMMON_CAUSES,
     POISON,
     Options,
+    draw_options,
     draw_without_reads,
     quiet,
     with_common_cause,
@@ -255,6 +256,12 @@ def test_d3_a_corrupt_last_domain_is_outvoted_by_the_disks_of_the_returning_serv
     run.go()
     assert [b"forged" in one.rows for server in run.servers for one in server.domains.values()] == [False] * 4
     assert run.history.events["rejoining"] == 0
+
+
+def test_d3_a_server_does_not_restart_merely_because_it_has_not_heard_from_a_serving_peer() -> None:
+    run = Run(5485, draw_options(5485))
+    run.go()
+    assert run.history.events["cell_reboots"] == 0
 
 
 def test_d3_the_copies_of_one_silent_server_do_not_justify_the_removal_of_another() -> None:
