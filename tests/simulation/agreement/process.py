@@ -166,6 +166,8 @@ class Process:
             self._on_timer()
         for action in postponed:
             self.do(action)
+        if self.is_alive:
+            self._arm_timer()  # It may have expired during the pause.
 
     def stall_disk(self, duration_ms: int) -> None:
         """Let no sync that begins from now on end before `duration_ms` have passed."""

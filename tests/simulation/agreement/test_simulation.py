@@ -124,3 +124,9 @@ def splits(cluster_type: type[Cluster], seed: int, options: Options) -> bool:
     except AssertionError:
         return False
     return False
+
+
+@pytest.mark.slow
+def test_a_timer_that_expires_during_a_pause_runs_afterwards() -> None:
+    """In this schedule, a new witness gets no message after its pause, and must still announce itself."""
+    assert run_seed(9858).witness_replacements == 1
