@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from replica_manager.client.failover_client import Dial
-    from replica_manager.client.proxy.front import GatewayHooks
+    from replica_manager.client.proxy.front import GatewayHooks, PostgresSettings
     from replica_manager.client.proxy.monitor import ProxyMonitor
     from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.config.schema import Config
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
 """The unit's `LoadCredential=`. systemd puts the prefix before the name of each file in that directory."""
 STDOUT, STDERR = 1, 2
+POSTGRES_IDLE_S = 10.0
 _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 
 
@@ -41,7 +42,7 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     "--listen",
     "listen",
     metavar="ADDRESS:PORT",
-    help="Address on which to accept HTTP clients. Required without --framed-listen or --outside.",
+    help="Address on which to accept HTTP clients. Required without --framed-listen, --postgres-listen or --outside.",
 )
 @click.option(
     "--inside",
@@ -100,7 +101,25 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 @click.option(
     "--client",
     metavar="NAME",
-    help="Sign as this client; one process per name (modes pbft and rebft).  [default: the first in [byzantine]]",
+    help=(
+        "Sign as this client; one process per name (modes pbft and rebft).  [default: the first in [byzantine]; with "
+        "--postgres-listen, `postgres` if it is listed]"
+    ),
+)
+@click.option(
+    "--postgres-listen",
+    metavar="ADDRESS:PORT",
+    help="Address on which to accept PostgreSQL clients. If the proxy has a certificate, they must use TLS.",
+)
+@click.option(
+    "--postgres-key",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The secret front_key of the cell's image.  [default: secrets/front_key next to the cell file]",
+)
+@click.option(
+    "--postgres-idle-s",
+    type=click.FloatRange(0, 86400, min_open=True),
+    help=f"Seconds for which an idle transaction may keep others waiting.  [default: {POSTGRES_IDLE_S:g}]",
 )
 @click.option(
     "--outside",
@@ -161,6 +180,9 @@ def proxy(
     link_key: Path | None = None,
     certificate_status: Path | None = None,
     drain_s: float = 0,
+    postgres_listen: str | None = None,
+    postgres_key: Path | None = None,
+    postgres_idle_s: float | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP clients and fail over between servers.
@@ -174,23 +196,30 @@ def proxy(
 
     With --outside, it is also the service's gateway, and holds its API keys; see docs/outside.md.
 
+    With --postgres-listen, it is the front of a cell that serves PostgreSQL. All clients must use the same front.
+
     Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
     states whether the request was executed. 504 means that the outcome is unknown.
     """
     from replica_manager.admin.fault_model import fault_model
 
     stop_heartbeat()
-    if listen is None and framed_listen is None and outside is None:
+    if listen is None and framed_listen is None and outside is None and postgres_listen is None:
         raise click.UsageError("Missing option '--listen'.")
     gateway, log_format = _gateway_options(outside, user), None if access_log == "off" else access_log
-    *addresses, metrics = _addresses(listen, framed_listen, metrics_listen)
+    *addresses, metrics = _addresses(listen, framed_listen, postgres_listen, metrics_listen)
     if drain_s and metrics is None:
         raise click.UsageError("--drain-s needs --metrics-listen, where the load balancer checks /healthz")
     config = _with_http_options(settings.load(), has_access_log=bool(log_format), **http_options)
     deadline_ms, state_dir = round(_deadline_s(config, deadline_s) * 1000), state_dir or _default_state_dir()
     monitoring = (metrics, log_format, certificate_status, drain_s)
-    options = _Options(addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, *monitoring)
-    is_plain = not any((gateway, framed_listen, inside, metrics, log_format, link_key, *http_options.values()))
+    postgres = _postgres_options(config, postgres_listen, postgres_key, postgres_idle_s)
+    options = _Options(
+        addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, postgres, *monitoring
+    )
+    is_plain = not any(
+        (gateway, postgres, framed_listen, inside, metrics, log_format, link_key, *http_options.values())
+    )
     if is_plain and _is_gateway_at(config, listen):
         _wait_beside_gateway(config)
     elif fault_model(config.cell).has_proxy:
@@ -198,7 +227,7 @@ def proxy(
             raise click.UsageError(
                 f'--link-key does not apply to mode = "{config.cell.mode}": its links use the TLS key of --client'
             )
-        _run_voting(config, options, _client_name(config, client))
+        _run_voting(config, options, _client_name(config, client, is_postgres=postgres is not None))
     elif framed_listen is not None or client is not None:
         raise click.UsageError(
             f'--framed-listen and --client do not apply to mode = "{config.cell.mode}": its servers accept framed '
@@ -213,17 +242,23 @@ class _GatewayOptions(NamedTuple):
     user: str | None
 
 
+class _PostgresOptions(NamedTuple):
+    key: bytes
+    idle_s: float
+
+
 class _Options(NamedTuple):
     """The checked options that apply in every mode."""
 
     addresses: "Sequence[Address | None]"
-    """For HTTP and for the framed protocol."""
+    """For HTTP, the framed protocol and PostgreSQL."""
     inside: bool
     deadline_ms: int
     connections_max: int
     requests_max: int
     state_dir: Path
     gateway: _GatewayOptions | None
+    postgres: _PostgresOptions | None
     metrics_address: "Address | None"
     access_format: str | None
     certificate_status: Path | None
@@ -238,14 +273,44 @@ def _gateway_options(outside: str | None, user: str | None) -> _GatewayOptions |
     return None
 
 
-def _addresses(listen: str | None, framed_listen: str | None, metrics_listen: str | None) -> "Sequence[Address | None]":
+def _postgres_options(
+    config: "Config", listen: str | None, key_file: Path | None, idle_s: float | None
+) -> _PostgresOptions | None:
+    if listen is None:
+        if key_file is not None or idle_s is not None:
+            raise click.UsageError("--postgres-key and --postgres-idle-s need --postgres-listen")
+        return None
+    from images.services.schema import FRONT_KEY
+    from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
+
+    file = key_file or config.path.parent / SECRETS_DIRECTORY_NAME / FRONT_KEY
+    try:
+        key = read_secret(file.parent, file.name, is_trimmed=True)
+    except OSError as error:
+        message = f"{file} cannot be read: {error.strerror}; name the {FRONT_KEY} with which the cell's image was built"
+        raise click.BadParameter(message, param_hint="--postgres-key") from error
+    return _PostgresOptions(key.encode(), idle_s or POSTGRES_IDLE_S)
+
+
+def _postgres(options: _PostgresOptions | None, listening: socket.socket | None) -> "PostgresSettings | None":
+    from replica_manager.client.proxy.front import PostgresSettings
+
+    return PostgresSettings(listening, *options) if options and listening else None
+
+
+def _addresses(
+    listen: str | None, framed_listen: str | None, postgres_listen: str | None, metrics_listen: str | None
+) -> "Sequence[Address | None]":
     http, framed = _parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen")
     if http is not None and http == framed:
         raise click.UsageError("--listen and --framed-listen need different ports")
     metrics = _parsed(metrics_listen, "--metrics-listen")
     if metrics is not None and metrics in (http, framed):
         raise click.UsageError("--metrics-listen needs a port of its own")
-    return http, framed, metrics
+    postgres = _parsed(postgres_listen, "--postgres-listen")
+    if postgres is not None and postgres in (http, framed, metrics):
+        raise click.UsageError("--postgres-listen needs a port of its own")
+    return http, framed, postgres, metrics
 
 
 def _run_failover(config: "Config", options: _Options, link_key: Path | None) -> None:
@@ -265,9 +330,11 @@ def _run_failover(config: "Config", options: _Options, link_key: Path | None) ->
             monitor.link_expires = key.expires
         with (
             _gateway(config, options.gateway, monitor, tell) as hooks,
-            _bound(config, options.addresses, inside=options.inside) as (http, _),
+            _bound(config, options.addresses, inside=options.inside) as (http, _, sql),
         ):
-            event_loop.run(run_proxy(dataclasses.replace(proxied, gateway=hooks, monitor=monitor), http, tell))
+            postgres = _postgres(options.postgres, sql)
+            proxied = dataclasses.replace(proxied, gateway=hooks, monitor=monitor, postgres=postgres)
+            event_loop.run(run_proxy(proxied, http, tell))
 
 
 def _run_voting(config: "Config", options: _Options, client: str) -> None:
@@ -283,14 +350,13 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
         client_keys(client, key_directory(config)) as keys,
         _monitored(options) as (monitor, tell),
         _gateway(config, options.gateway, monitor, tell) as hooks,
-        _bound(config, options.addresses, inside=options.inside) as (http, framed),
+        _bound(config, options.addresses, inside=options.inside) as (http, framed, sql),
     ):
         voting = VotingProxySettings(
             config, client, options.deadline_ms, options.requests_max, options.connections_max, options.state_dir, keys
         )
-        event_loop.run(
-            run_voting_proxy(dataclasses.replace(voting, gateway=hooks, monitor=monitor), http, framed, tell)
-        )
+        voting = dataclasses.replace(voting, gateway=hooks, monitor=monitor, postgres=_postgres(options.postgres, sql))
+        event_loop.run(run_voting_proxy(voting, http, framed, tell))
 
 
 @contextlib.contextmanager
@@ -346,13 +412,14 @@ def _is_gateway_at(config: "Config", listen: str | None) -> bool:
     return any(one.kind == "proxy" and is_alive(one.identity) for one in records)
 
 
-def _client_name(config: "Config", given: str | None) -> str:
-    from replica_manager.config.byzantine_rules import CLIENT_NAME
+def _client_name(config: "Config", given: str | None, *, is_postgres: bool) -> str:
+    from replica_manager.config.byzantine_rules import CLIENT_NAME, POSTGRES_CLIENT
 
     if given is not None and not CLIENT_NAME.fullmatch(given):
         message = f"{given[:40]!r} cannot be a client; the file lists {', '.join(config.byzantine.clients)}"
         raise click.BadParameter(message, param_hint="--client")
-    return given or config.byzantine.clients[0]
+    clients = config.byzantine.clients
+    return given or (POSTGRES_CLIENT if is_postgres and POSTGRES_CLIENT in clients else clients[0])
 
 
 @contextlib.contextmanager

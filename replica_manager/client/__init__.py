@@ -13,4 +13,5 @@ The modes `pbft` and `rebft` have their own path, which imports none of the fail
 `proxy.voting_ports`, `voting_client` and `voting_core`. Both proxies are built on `proxy.front`.
 
 With `--outside`, `gateway` wraps the client of either proxy. It delivers the service's mail and makes its calls.
+With `--postgres-listen`, `postgres` serves PostgreSQL clients through the port of either proxy.
 """

@@ -9,9 +9,13 @@ import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from replica_manager.intake.certificate_status import CertificateStatus
 from replica_manager.system.errors import CertificateUnusable
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 LOOK_INTERVAL_S = 1.0
 
@@ -30,7 +34,7 @@ class SiteCertificate:
         """
         self.files = (certificate, key)
         self._read = self._seen = self._stamps()
-        self.context, self._starts, self.expires = _load(certificate, key)
+        self.context, self._starts, self.expires, self.end_point_hash = _load(certificate, key)
         self._error = ""
 
     def status(self) -> CertificateStatus:
@@ -53,13 +57,14 @@ class SiteCertificate:
             return False
         self._read = self._seen
         try:
-            context, starts, expires = _load(*self.files)
+            context, starts, expires, end_point_hash = _load(*self.files)
             if expires <= datetime.now(UTC) < self.expires:
                 raise CertificateUnusable(self.files[0], f"it expired at {expires:%Y-%m-%d %H:%M} UTC")
         except CertificateUnusable as error:
             self._error = str(error)
             raise
         self.context, self._starts, self.expires, self._error = context, starts, expires, ""
+        self.end_point_hash = end_point_hash
         return True
 
     async def watch(self, on_reloaded: Callable[[str], object], on_refused: Callable[[str], object]) -> None:
@@ -81,7 +86,7 @@ def _stamp_of(file: Path) -> _Stamp:
     return status.st_ino, status.st_size, status.st_ctime_ns
 
 
-def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datetime]:
+def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datetime, bytes]:
     from cryptography import x509  # imported late: it uses megabytes of memory, and only HTTPS needs it
 
     def refuse_passphrase() -> bytes:
@@ -104,7 +109,19 @@ def _load(certificate: Path, key: Path) -> tuple[ssl.SSLContext, datetime, datet
         raise CertificateUnusable(key, f"it contains no usable key for {certificate} ({detail})") from error
     except OSError as error:
         raise _unreadable(key, error) from error
-    return context, leaf.not_valid_before_utc, leaf.not_valid_after_utc
+    return context, leaf.not_valid_before_utc, leaf.not_valid_after_utc, _end_point_hash(leaf)
+
+
+def _end_point_hash(leaf: "x509.Certificate") -> bytes:
+    """Return the channel binding of RFC 5929, section 4.1. It is empty if that is undefined, as for Ed25519."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.hashes import SHA256
+
+    try:
+        used = leaf.signature_hash_algorithm
+    except UnsupportedAlgorithm:
+        return b""
+    return b"" if used is None else leaf.fingerprint(SHA256() if used.name in ("md5", "sha1") else used)
 
 
 def _unreadable(file: Path, error: OSError) -> CertificateUnusable:

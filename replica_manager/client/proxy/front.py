@@ -5,7 +5,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -24,6 +24,7 @@ from replica_manager.system.tcp import admit_connections, drop_dead_clients
 
 if TYPE_CHECKING:
     from replica_manager.client.gateway.shell import Gateway
+    from replica_manager.client.postgres.listener import PostgresListener
     from replica_manager.client.proxy.monitor import ProxyMonitor, ProxyState
 
 SWEEP_INTERVAL_S = 5.0
@@ -51,7 +52,7 @@ class CountingPort(IntakePort, Protocol):
 
 
 class Listener(Protocol):
-    """What the HTTP listener and the framed listener have in common."""
+    """What the listeners for HTTP, the framed protocol and PostgreSQL have in common."""
 
     def connection(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""
@@ -75,6 +76,16 @@ class GatewayHooks(NamedTuple):
     """Drops the process's privileges. Takes the files that the proxy would read again if they changed."""
 
 
+@dataclass(frozen=True, slots=True)
+class PostgresSettings:
+    """What makes a proxy the front of a cell that serves PostgreSQL."""
+
+    listening: socket.socket
+    key: bytes = field(repr=False)
+    """The secret `front_key`, with which the front signs its requests."""
+    idle_s: float
+
+
 class ProxyFront:
     """The base of a proxy. A subclass creates its client of the cell, calls `_listen`, and later `_serve`."""
 
@@ -86,11 +97,14 @@ class ProxyFront:
         tell: Callable[[str], None],
         hooks: GatewayHooks | None,
         monitor: "ProxyMonitor | None" = None,
+        postgres: PostgresSettings | None = None,
     ) -> None:
         """`tell` receives log lines for the operator."""
         self._hooks, self._monitor = hooks, monitor
         self._on_ordered = monitor.on_ordered if monitor and monitor.access_log else None
         self._gateway: Gateway | None = None
+        self._postgres_settings = postgres
+        self._postgres: PostgresListener | None = None
         self._failure = ""
         self._log = tell
         self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
@@ -103,6 +117,7 @@ class ProxyFront:
 
     def _listen(self, request_bytes_max: int, connections_max: int, listener_count: int = 1) -> None:
         """Create the HTTP listener for `port`. Each of `listener_count` listeners gets the same connection limit."""
+        listener_count += self._postgres_settings is not None
         self._connections_max = admit_connections(connections_max * listener_count) // listener_count
         if self._connections_max < connections_max:
             self._log(
@@ -117,6 +132,14 @@ class ProxyFront:
             self._entrance, request_bytes_max, self._connections_max, self._on_rejected, monotonic_ms, self._door
         )
         self.listener.observer = self._monitor
+        if (postgres := self._postgres_settings) is not None:
+            from replica_manager.client.postgres.database import Database
+            from replica_manager.client.postgres.listener import PostgresListener
+
+            database = Database(self.port, postgres.key, postgres.idle_s)
+            self._postgres = PostgresListener(
+                database, postgres.key, self._door.certificate, self._connections_max, self._on_rejected
+            )
 
     def _links(self) -> tuple[int, str]:
         """Return the number of connected servers, and why requests cannot be answered through them, if that is so."""
@@ -127,7 +150,8 @@ class ProxyFront:
 
         count, problem = self._links()
         problem = "the proxy is stopping" if self._ended.is_set() else problem
-        return ProxyState(problem, count, len(self.listener.connections), self._entrance.open_count)
+        connections = len(self.listener.connections) + (len(self._postgres.connections) if self._postgres else 0)
+        return ProxyState(problem, count, connections, self._entrance.open_count)
 
     @property
     def _entrance(self) -> CountingPort:
@@ -143,6 +167,8 @@ class ProxyFront:
         """Serve on bound sockets and run `work` until a signal arrives, then finish the pending requests."""
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self._on_signal)
+        if self._postgres is not None and self._postgres_settings is not None:
+            sockets = {**sockets, self._postgres: self._postgres_settings.listening}
         places = " and ".join(self._place(*one) for one in sockets.items())
         if self._monitor is not None:
             status_listener = self._monitor.attach(self._door, self._state)
@@ -177,7 +203,8 @@ class ProxyFront:
     def _place(self, listener: Listener, listening: socket.socket) -> str:
         scheme = "HTTP" if self._door.certificate is None else "HTTPS"
         host, port = listening.getsockname()[:2]
-        return f"for {scheme if listener is self.listener else 'framed clients'} on {_bracketed(host)}:{port}"
+        other = "PostgreSQL clients" if listener is self._postgres else "framed clients"
+        return f"for {scheme if listener is self.listener else other} on {_bracketed(host)}:{port}"
 
     def stop(self) -> None:
         """Make `serve` shut down."""
@@ -217,6 +244,8 @@ class ProxyFront:
             await asyncio.sleep(0.02)
 
     def _is_busy(self) -> bool:
+        if self._postgres is not None and (self._postgres.backend.is_busy or self.port.open_count):
+            return True
         return bool(self.listener.connections or (self._gateway and self._gateway.open_count))
 
     async def _sweep(self, *listeners: Listener) -> None:

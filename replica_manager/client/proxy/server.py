@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from replica_manager.client.failover_client import Dial, FailoverClient
 from replica_manager.client.failover_values import FailoverSettings
-from replica_manager.client.proxy.front import GatewayHooks, Listener, ProxyFront
+from replica_manager.client.proxy.front import GatewayHooks, Listener, PostgresSettings, ProxyFront
 from replica_manager.client.proxy.link import dial_plain
 from replica_manager.client.proxy.port import LargeUploads, ProxyPort
 from replica_manager.client.proxy.server_finder import ServerFinder
@@ -35,6 +35,7 @@ class ProxySettings:
     gateway: GatewayHooks | None = None
     dial: Dial = dial_plain
     monitor: "ProxyMonitor | None" = None
+    postgres: PostgresSettings | None = None
 
 
 class FailoverProxy(ProxyFront):
@@ -44,7 +45,7 @@ class FailoverProxy(ProxyFront):
 
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
         """Create the proxy. `tell` receives log lines for the operator."""
-        super().__init__(settings.door, tell, settings.gateway, settings.monitor)
+        super().__init__(settings.door, tell, settings.gateway, settings.monitor, settings.postgres)
         self._finder, self._server_count = settings.finder, len(settings.addresses)
         self._client = FailoverClient(
             settings.addresses,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from replica_manager.client.proxy.front import GatewayHooks, Listener, ProxyFront
+from replica_manager.client.proxy.front import GatewayHooks, Listener, PostgresSettings, ProxyFront
 from replica_manager.client.proxy.voting_ports import FramedClients, VotingPort
 from replica_manager.client.voting_client import VotingClient, client_ports, settings_of
 from replica_manager.client.voting_core import Noted
@@ -50,6 +50,7 @@ class VotingProxySettings:
     """The key directory, if it is not the cell's."""
     gateway: GatewayHooks | None = None
     monitor: "ProxyMonitor | None" = None
+    postgres: PostgresSettings | None = None
 
 
 class VotingProxy(ProxyFront):
@@ -64,7 +65,7 @@ class VotingProxy(ProxyFront):
             SigningFileError, CertificateUnusable: a key file is missing or damaged.
         """
         self._settings, config = settings, settings.config
-        super().__init__(FrontDoor.of(config), tell, settings.gateway, settings.monitor)
+        super().__init__(FrontDoor.of(config), tell, settings.gateway, settings.monitor, settings.postgres)
         voting = settings_of(config, settings.deadline_ms, settings.requests_max)
         self._client = VotingClient.of(
             config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys, self._on_ordered
