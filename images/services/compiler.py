@@ -230,6 +230,10 @@ def database_server(kind: str, database: Database, release: str = "bookworm") ->
         UsageError: the name or a setting is not allowed.
     """
     settings = {name: setting_text(value) for name, value in database.settings.items()}
+    if database.serve:
+        from exec_wrapper.adapters.sql.server import sql_server
+
+        return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release)
     return _SERVERS[kind](database.database, SERVICE_USER, settings, release=release)
 
 

@@ -152,6 +152,8 @@ class Database(Struct, frozen=True):
     database: Identifier
     settings: dict[SettingName, Setting] = {}
     """Additional server settings."""
+    serve: bool = False
+    """PostgreSQL only: the database itself is the service, for the clients of `spare proxy --postgres-listen`."""
 
 
 class Redis(Struct, frozen=True):
@@ -343,6 +345,11 @@ class ServiceDescription(Struct, frozen=True):
     outside: list[Outside] = []
     redis: Redis | None = None
     worker: list[Worker] = []
+
+    @property
+    def served_database(self) -> str | None:
+        """The name of the database and of its owner, if the service speaks PostgreSQL's protocol instead of HTTP."""
+        return self.postgresql.database if self.postgresql is not None and self.postgresql.serve else None
 
     @property
     def has_rules(self) -> bool:

@@ -54,7 +54,9 @@ def setting_text(value: Setting) -> str:
 
 
 def web_tier(service: ServiceDescription) -> WebTier:
-    """Return the web tier of a checked description, which has one of the `WEB_SECTIONS`."""
+    """Return the web tier of a checked description, which has one of the `WEB_SECTIONS` or serves a database."""
+    if service.served_database is not None:
+        return WebTier("", Barrier())
     if service.php is not None:
         return php_tier(service, service.php)
     if service.gunicorn is not None:

@@ -59,6 +59,7 @@ def init(
     front_hosts: tuple[str, ...] = (),
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
+    from replica_manager.admin.services.new_site import database_steps
     from replica_manager.hosts.cell_file import Host
     from replica_manager.hosts.errors import DeployError
     from replica_manager.hosts.new_cell import NewFront, create_cell
@@ -90,6 +91,7 @@ def init(
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")
     click.echo("\nNext, as root:" if not hosts else "\nNext (building the image needs root):")
     enter = [] if directory.samefile(".") else [f"cd {shlex.quote(str(directory))}"]
-    for step in (*enter, *steps, "spare status"):
+    connect = database_steps(service, names[0] if names else "") if service in template_names() else []
+    for step in (*enter, *steps, "spare status", *connect):
         click.echo(f"  {step}")
     return ExitCode.OK

@@ -47,7 +47,7 @@ def new(directory: Path, template: str, driver: str) -> int:
 
     DIRECTORY is created if it is missing. Existing files are never overwritten.
     """
-    from replica_manager.admin.services.new_site import create_site
+    from replica_manager.admin.services.new_site import create_site, database_steps
 
     site = create_site(directory, template, driver)
     for path in site.files:
@@ -55,8 +55,9 @@ def new(directory: Path, template: str, driver: str) -> int:
     for path in site.missing_secrets:
         click.echo(f"missing {path}: write the API key or password into this file")
     steps = [f"cd {shlex.quote(str(directory))}", "spare image build .", "spare cell up"]
-    steps += [] if site.has_gateway else [site.proxy_command]
-    click.echo("\nNext, as root:\n" + "".join(f"  {step}\n" for step in steps) + f"Then open {site.url}/")
+    connect = database_steps(template)
+    steps += connect or ([] if site.has_gateway else [site.proxy_command])
+    click.echo("\n  ".join(["\nNext, as root:", *steps]) + ("" if connect else f"\nThen open {site.url}/"))
     return ExitCode.OK
 
 

@@ -60,7 +60,7 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
 
     if not path.startswith("/"):
         raise click.UsageError(f"PATH must start with a slash, as in /{path}")
-    with _instance(settings, place, directory) as (site, instance):
+    with _instance(settings, place, directory, needs_http=True) as (site, instance):
         wrapper = instance.start().connect()
         start_log = instance.console()
         gateway, reply = CannedGateway(site), wrapper.execute(_request(path, site.description.url)).reply
@@ -87,7 +87,7 @@ def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: P
 
     With COMMAND, run that instead. Changes affect neither the image nor a cell. The image is built if necessary.
     """
-    with _instance(settings, place, directory) as (_, instance):
+    with _instance(settings, place, directory, needs_http=False) as (_, instance):
         if not no_start:
             instance.start().connect()
         stop_heartbeat()
@@ -96,14 +96,28 @@ def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: P
 
 
 @contextlib.contextmanager
-def _instance(settings: Settings, place: Path, directory: Path | None) -> Iterator[tuple["Site", "Instance"]]:
+def _instance(
+    settings: Settings, place: Path, directory: Path | None, *, needs_http: bool
+) -> Iterator[tuple["Site", "Instance"]]:
     from replica_manager.admin.services.instance import Instance
     from replica_manager.admin.services.site import open_site
 
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
+    if needs_http:
+        _require_http(site)
     with Instance(catalog, site.build(catalog, ProgressLine().show)) as instance:
         yield site, instance
+
+
+def _require_http(site: "Site") -> None:
+    from replica_manager.admin.services.errors import ServiceError
+
+    if name := site.description.served_database:
+        raise ServiceError(
+            f"This command sends HTTP requests, but the service {site.description.name} is a database (serve = true).",
+            f"To try it without a cell, run `spare service shell psql -U {name}`.",
+        )
 
 
 def _request(path: str, url: str) -> bytes:
@@ -212,6 +226,7 @@ def rehearse(
     place = Path(description) if description_path(Path(description)).exists() else description
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
+    _require_http(site)
     gateway = CannedGateway(site, read_answers(answers))
     with ExitStack() as stack:
         initial = None if state is None else InitialState.of(stack.enter_context(OpenStateFile(state)).verify())

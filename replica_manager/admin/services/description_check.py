@@ -18,7 +18,7 @@ from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from images.errors import BuildFailed
 from images.npm import read_lock
 from images.services.compiler import REDIS_COMMAND, database_server, read_prefixes, source_files, split_refusal
-from images.services.schema import DESCRIPTION_FILE, Database, File, ServiceDescription
+from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import WEB_SECTIONS
 from images.typed_text import decode_text
@@ -47,6 +47,11 @@ _NOT_STATE: Final = (
 )
 _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
 _SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
+_NOT_WITH_SERVE: Final = (
+    *WEB_SECTIONS,
+    *("mariadb", "redis", "process", "worker", "mail", "outside", "replies"),
+    *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
+)
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
 
@@ -77,7 +82,16 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     parsed = parse(text, ServiceDescription)
     report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
     service = decode_as(ServiceDescription, parsed.values, report)
-    for rule in (_check_web, _check_databases, _check_state, _check_patterns, _check_names, _check_work, _check_reads):
+    check_server = _check_web if service.served_database is None else _check_served
+    for rule in (
+        check_server,
+        _check_databases,
+        _check_state,
+        _check_patterns,
+        _check_names,
+        _check_work,
+        _check_reads,
+    ):
         rule(service, report)
     _check_redis(service, report)
     _check_workers(service, report)
@@ -101,11 +115,13 @@ def _check_cell_file(service: ServiceDescription, path: Path, report: Report) ->
 
 def _check_web(service: ServiceDescription, report: Report) -> None:
     given = [name for name in WEB_SECTIONS if getattr(service, name) is not None]
-    if not given and not report.is_partial:
+    if service.mariadb is not None and service.mariadb.serve:
+        report.error(("mariadb", "serve"), "only PostgreSQL can be served", "remove this key, or use [postgresql]")
+    elif not given and not report.is_partial:
+        hint = "add [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]"
+        hint += "; to serve the database itself, write serve = true under [postgresql]" if service.postgresql else ""
         report.error(
-            (),
-            "no section defines a server that answers HTTP requests",
-            "add [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]",
+            (), "no section defines a server that answers HTTP requests", hint, uses=(("postgresql", "serve"),)
         )
     for name in given[1:]:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
@@ -118,12 +134,25 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
         report.error(("url",), f"the port {port} is not between 1 and 65535")
 
 
+def _check_served(service: ServiceDescription, report: Report) -> None:
+    default = ServiceDescription(service.name)
+    unfit: list[KeyPath] = [(key,) for key in _NOT_WITH_SERVE if getattr(service, key) != getattr(default, key)]
+    unfit += [("periodic", index, "path") for index, one in enumerate(service.periodic) if one.path is not None]
+    for path in unfit:
+        report.error(path, "does not apply with serve = true, where the cell runs only PostgreSQL", "remove it")
+    if not {OWNER_PASSWORD, FRONT_KEY} <= set(service.secrets) and not report.is_partial:
+        hint = f'write secrets = ["{OWNER_PASSWORD}", "{FRONT_KEY}"] at the top of the file'
+        report.error(("postgresql", "serve"), "needs two secrets", hint, uses=(("secrets",),))
+
+
 def _check_databases(service: ServiceDescription, report: Report) -> None:
     for kind, database in (("mariadb", service.mariadb), ("postgresql", service.postgresql)):
         if database is None:
             continue
-        trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database)}
-        trials |= {(kind, "settings", key): Database("site", {key: value}) for key, value in database.settings.items()}
+        serve = database.serve and kind == "postgresql"
+        trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database, {}, serve)}
+        for key, value in database.settings.items():
+            trials[kind, "settings", key] = Database("site", {key: value}, serve)
         for path, trial in trials.items():
             try:
                 database_server(kind, trial, service.release)

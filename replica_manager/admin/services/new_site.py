@@ -11,12 +11,15 @@ from urllib.parse import urlsplit
 
 from images.services.compiler import source_files
 from images.services.gateway import GATEWAY_DIRECTORY_NAME, SIGNING_KEY, public_keys, secret_names
-from images.services.schema import DESCRIPTION_FILE, TEMPLATES
+from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, TEMPLATES
 from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
 from replica_manager.admin.services.description_check import CELL_FILE, load_description
 from replica_manager.admin.services.errors import ServiceError
+from replica_manager.config.byzantine_rules import POSTGRES_CLIENT, REQUEST_BYTES_LIMIT
 
 _CELL_NAME_CHARACTERS_MAX: Final = 24
+POSTGRES_PORT: Final = 6432
+"""In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
 
 _CELL: Final = """\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
@@ -51,6 +54,48 @@ request_bytes_max = 67108864
 [timeouts]
 # A replica that is this much slower than another one is suspected.
 stall_start_ms = 2000
+"""
+_DATABASE_CELL: Final = f"""\
+# A cell on this machine: two servers and a witness, which tolerate one fault.
+# docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
+[cell]
+name = "{{cell}}"
+
+[service]
+# Built from service.toml by `spare image build .`
+image = "{{image}}"
+# The proxy wraps its clients' statements in HTTP requests.
+listen = "http"
+# If correct replicas disagree on a statement, only its transaction fails.
+determinism = "best-effort"
+# Queries that a replica executes at the same time.
+lanes = 4
+# As in service.toml, for a proxy on a host that lacks the image.
+request_timeout_s = {{timeout_s}}
+
+[hypervisor]
+# "libvirt": virtual machines. "lxc": containers, faster and less isolated.
+driver = "{{driver}}"
+{{isolation}}
+[limits]
+# Large transactions and results travel in parts of up to 4 MiB.
+request_bytes_max = {REQUEST_BYTES_LIMIT}
+
+[updates]
+# A passive replica may need minutes for a bulk load or a new index.
+applied_timeout_ms = {{timeout_s}}000
+
+[timeouts]
+# A replica that is this much slower than another one is suspected. The limit grows after slow statements.
+stall_start_ms = 5000
+stall_max_ms = 300000
+# A replica that loads a snapshot builds its indexes at the end.
+state_ms = {{timeout_s}}000
+"""
+_DATABASE_CLIENTS: Final = f"""
+[byzantine]
+# `spare cell up` starts a proxy as the first client. `spare proxy --postgres-listen` is the second.
+clients = ["proxy", "{POSTGRES_CLIENT}"]
 """
 _GATEWAY: Final = """
 [gateway]
@@ -91,14 +136,22 @@ def create_site(
     source = TEMPLATES / template
     service = load_description(source / DESCRIPTION_FILE)
     isolation = 'isolation = "none"\n' if driver == "subprocess" else ""
-    cell = _CELL.format(cell=cell_name(directory, template), image=service.name, driver=driver, isolation=isolation)
+    cell = (_DATABASE_CELL if service.served_database else _CELL).format(
+        cell=cell_name(directory, template),
+        image=service.name,
+        driver=driver,
+        isolation=isolation,
+        timeout_s=service.request_timeout_s,
+    )
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
     cell = adapt(cell)
-    if url:
+    if url and not service.served_database:
         contents[directory / DESCRIPTION_FILE] = _with_url(
             contents[directory / DESCRIPTION_FILE].decode(), url
         ).encode()
-    has_gateway = service.has_rules and "kind" not in tomllib.loads(cell)["cell"]  # hosts have another default
+    given = tomllib.loads(cell)["cell"]
+    has_gateway = service.has_rules and "kind" not in given  # hosts have another default
+    cell += _DATABASE_CLIENTS if service.served_database and "mode" in given and "kind" not in given else ""
     cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
     contents[directory / CELL_FILE] = cell.encode()
     existing = [str(path) for path in contents if os.path.lexists(path)]
@@ -119,6 +172,23 @@ def create_site(
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
     return NewSite((*contents, *generated), url or service.url, missing, has_gateway)
+
+
+def database_steps(template: str, domain: str = "") -> list[str]:
+    """Return the commands that lead from a running cell to a `psql` prompt; none if `template` serves no database.
+
+    `domain` is the name of the cell's front, if it has one.
+    """
+    if (name := load_description(TEMPLATES / template / DESCRIPTION_FILE).served_database) is None:
+        return []
+    psql = f"PGPASSWORD=$(cat {SECRETS_DIRECTORY_NAME}/{OWNER_PASSWORD}) psql"
+    if domain:
+        tls = "sslmode=verify-full sslrootcert=/etc/ssl/certs/ca-certificates.crt"
+        return [f"{psql} 'host={domain} user={name} {tls}'"]
+    return [
+        f"spare proxy --postgres-listen 127.0.0.1:{POSTGRES_PORT}  # keeps running; continue in another terminal",
+        f"{psql} -h 127.0.0.1 -p {POSTGRES_PORT} -U {name}",
+    ]
 
 
 def _with_url(description: str, url: str) -> str:

@@ -5,7 +5,7 @@ in Progress".
 """
 
 import asyncio
-import os
+import secrets
 import socket
 import ssl
 import struct
@@ -171,7 +171,7 @@ class PostgresListener:
             return await reader.read_packet()
 
         verifier = Verifier.of(role, await self.backend.verifier(role), self._secret)
-        exchange = Exchange(verifier, os.urandom(_NONCE_BYTES), certificate_hash)
+        exchange = Exchange(verifier, secrets.token_hex(_NONCE_BYTES).encode(), certificate_hash)
         mechanism, _, rest = (await ask(_SASL, b"\0".join(exchange.mechanisms) + b"\0\0")).partition(b"\0")
         if int.from_bytes(rest[:4]) != len(rest) - 4:
             raise SqlError("08P01", "malformed SASL response")

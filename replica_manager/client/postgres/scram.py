@@ -47,11 +47,11 @@ class Verifier(NamedTuple):
 class Exchange:
     """One login. Call `challenge`, and then `verify`. Both raise `SqlError` if the client breaks the protocol."""
 
-    def __init__(self, verifier: Verifier, random_bytes: bytes, certificate_hash: bytes) -> None:
-        """`certificate_hash` binds the login to the TLS connection. If it is empty, no binding is offered."""
+    def __init__(self, verifier: Verifier, nonce: bytes, certificate_hash: bytes) -> None:
+        """`nonce` is random text. `certificate_hash`, unless it is empty, can bind the login to its TLS connection."""
         self.mechanisms = [MECHANISM_PLUS, MECHANISM] if certificate_hash else [MECHANISM]
         self._verifier, self._certificate_hash = verifier, certificate_hash
-        self._nonce = b64encode(random_bytes)
+        self._nonce = nonce
         self._binding = self._transcript = b""
 
     def challenge(self, mechanism: bytes, client_first: bytes) -> bytes:

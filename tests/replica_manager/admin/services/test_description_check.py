@@ -18,6 +18,7 @@ NODE = '[node]\ndirectory = "/srv"\nscript = "a.js"\n'
 READS = TOP + 'reads = ["/"]\n'
 PROCESS = '[[process]]\nname = "a"\ncommand = ["a"]\n'
 WORKER = TOP + PHP + '[redis]\n[[worker]]\nname = "a"\n'
+SECRETS, SERVED = 'name = "a"\nsecrets = ["password", "front_key"]\n', '[postgresql]\ndatabase = "a"\nserve = true\n'
 REFERENCE = Path(__file__).parents[4] / "docs" / "reference" / "service-description.md"
 
 
@@ -33,6 +34,15 @@ def written(directory: Path, text: str) -> Path:
         (TOP, 1, "no section defines a server that answers HTTP requests"),
         (TOP + PHP + '[gunicorn]\napp = "a"\ndirectory = "/a"', 5, "[php] already answers"),
         (TOP + '[http]\nsocket = "127.0.0.1:80"', 3, "no process listens"),
+        (SECRETS + SERVED + PHP, 6, "does not apply with serve = true"),
+        (SECRETS + 'state = ["/srv"]\n' + SERVED, 3, "does not apply with serve = true"),
+        (SECRETS + SERVED + '[[periodic]]\nevery_s = 5\npath = "/a"', 8, "does not apply with serve = true"),
+        (SECRETS + SERVED + PROCESS + 'ready = "/run/a/a"', 6, "does not apply with serve = true"),
+        ('name = "a"\n' + SERVED, 4, 'write secrets = ["password", "front_key"]'),
+        (SECRETS + SERVED.replace("postgresql", "mariadb"), 5, "only PostgreSQL"),
+        (SECRETS + SERVED.replace("true", "false"), 5, "write serve = true"),
+        (SECRETS + SERVED.replace("true", '"yes"'), 5, "true"),
+        (SECRETS + SERVED.replace('"a"', '"postgres"'), 4, "postgres"),
         (TOP + "[php]\n", 3, "`root` is missing"),
         (TOP + PHP + "packages = []", 5, "it belongs at the top of the file"),
         (TOP + 'pakages = ["a2"]\n' + PHP, 3, "did you mean `packages`?"),

@@ -18,6 +18,7 @@ from images.services.secrets import ensure_secrets
 from replica_manager.admin.services.errors import ServiceError
 from replica_manager.admin.services.new_site import create_site
 from replica_manager.admin.services.site import Site, open_site
+from replica_manager.cli.init import init
 from replica_manager.cli.root import spare
 from replica_manager.cli.service import service
 from replica_manager.config.loader import load
@@ -35,7 +36,7 @@ def definition_of(site: Site) -> ImageDefinition:
     return define_service(site.description, site.directory, site.secrets_directory)
 
 
-@pytest.mark.parametrize("template", template_names())
+@pytest.mark.parametrize("template", [name for name in template_names() if name != "postgresql"])
 @pytest.mark.parametrize("driver", ["libvirt", "lxc", "subprocess"])
 def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: str, driver: str) -> None:
     directory = tmp_path / "2nd Site!"
@@ -47,6 +48,26 @@ def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: s
     assert (config.cell.name, config.hypervisor.driver) == ("nd-site", driver)
     assert (config.service.determinism, config.http.forwarded_headers) == ("best-effort", True)
     assert definition_of(open_site(directory, Catalog(tmp_path))).name == config.service.image
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft"])
+def test_a_new_database_has_a_valid_cell_and_steps_that_end_in_psql(tmp_path: Path, mode: str) -> None:
+    words = [str(tmp_path), "--service", "postgresql", "--mode", mode]
+    *_, proxy, psql = CliRunner().invoke(init, words, **ROOT_SETTINGS).output.splitlines()
+    assert "spare proxy --postgres-listen 127.0.0.1:6432" in proxy
+    assert psql.endswith("$(cat secrets/password) psql -h 127.0.0.1 -p 6432 -U app")
+    config, site = load(tmp_path / "spare.toml"), open_site(tmp_path, Catalog(tmp_path))
+    assert ("postgres" in config.byzantine.clients[1:]) == (mode != "spare")
+    assert config.service.request_timeout_s == site.description.request_timeout_s
+    compiled = compile_description(site.description)
+    assert ([store.kind for store in compiled.stores], compiled.http_address) == (["sql"], "")
+
+
+@pytest.mark.parametrize("words", [["rehearse"], ["get", "--site"]])
+def test_commands_that_send_http_requests_refuse_a_database(tmp_path: Path, words: list[str]) -> None:
+    create_site(tmp_path, "postgresql", "libvirt")
+    result = CliRunner().invoke(spare, ["service", *words, str(tmp_path)])
+    assert "is a database (serve = true)" in f"{result.output}{result.exception}"
 
 
 def test_nothing_is_written_if_one_file_exists(tmp_path: Path) -> None:
