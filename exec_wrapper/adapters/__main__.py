@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Optional, Sequence
 
 from exec_wrapper.adapters import offline
-from exec_wrapper.adapters.adapter import GenericAdapter
+from exec_wrapper.adapters.adapter import start_adapter
 from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
 from exec_wrapper.errors import UpdateNotApplied, UsageError, WrapperError
 from exec_wrapper.host_link import HostLink, report_failed_start
@@ -30,7 +30,7 @@ def main(arguments: Optional[Sequence[str]] = None) -> int:
 
 def _serve(description: Description, options: argparse.Namespace) -> int:
     try:
-        started = GenericAdapter(description)
+        started = start_adapter(description)
     except UpdateNotApplied as error:
         logging.getLogger(__package__).error("the stores cannot be rebuilt: %s", error)
         report_failed_start(open_link(options.link), error)

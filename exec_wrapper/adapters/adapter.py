@@ -12,6 +12,7 @@ import time
 from collections import deque
 from contextlib import closing, contextmanager, nullcontext
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union, cast
 
@@ -639,6 +640,13 @@ def _make_stores(description: Description) -> List[Store]:
     return [*stores, OutsideStore(description)]
 
 
+def start_adapter(description: Description) -> GenericAdapter:
+    """Return the adapter for an HTTP service, or for a database that serves SQL clients."""
+    if all(spec.kind != "sql" for spec in description.stores):
+        return GenericAdapter(description)
+    return cast(GenericAdapter, import_module("exec_wrapper.adapters.sql.adapter").SqlAdapter(description))
+
+
 def create_adapter(arguments: List[str]) -> GenericAdapter:
     """The factory for `python3 -m exec_wrapper`; the optional argument is the path of the compiled description."""
-    return GenericAdapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))
+    return start_adapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))

@@ -48,6 +48,9 @@ def set_up(description: Description) -> None:
         for step in description.steps_before_start:
             service.run_step(step)
         service.start_databases()
+        for spec in description.stores:
+            if spec.kind == "sql":  # The steps' objects must already get agreed ids.
+                state.stores[spec.name].open()
         service.start_application()
         service.require_supported_server(is_running=True)
         for step in description.steps_after_start:

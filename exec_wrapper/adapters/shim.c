@@ -26,6 +26,7 @@
 #include <pthread.h>
 #include <sched.h>
 #include <semaphore.h>
+#include <setjmp.h>
 #include <signal.h>
 #include <spawn.h>
 #include <stdarg.h>
@@ -60,6 +61,7 @@
 #include "preload/page.c"
 #include "preload/strays.c"
 #include "preload/lanes.c"
+#include "preload/sql.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

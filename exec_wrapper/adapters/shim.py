@@ -34,6 +34,22 @@ class _Sleep(ctypes.Structure):
     _fields_ = (("thread", c_int64), ("due_ns", c_int64))
 
 
+class SqlFields(ctypes.Structure):
+    """The part of a page that preload/sql.c uses."""
+
+    CHANGED_SESSION, COMMITTED = 1, 2
+    """The bits of `effects`."""
+
+    _fields_ = (
+        ("next_oid", c_uint32),
+        ("has_changed_catalog", c_uint8),
+        ("forbids_commit", c_uint8),
+        ("effects", c_uint8),
+        ("isolation", c_uint8),
+        ("statement_timeout_ms", c_int32),
+    )
+
+
 class _Page(ctypes.Structure):
     """This layout must match `struct shared_page` in preload/page.c, which describes the fields."""
 
@@ -65,6 +81,7 @@ class _Page(ctypes.Structure):
         ("stores", c_char * 2048),
         ("terminators", c_uint8 * (32 * 6)),
         ("unknown_host", c_char * 272),
+        ("sql", SqlFields),
     )
 
 
@@ -141,14 +158,18 @@ class Shim:
     @contextmanager
     def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:
         """Publish a request's time and seed in the page for the duration of the block."""
-        self._memory[_PER_REQUEST] = _ZEROS
-        self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
-        self._generation += 1
-        self._page.generation = self._generation
+        self.begin(timestamp_us, seed)
         try:
             yield
         finally:
             self._page.generation = 0
+
+    def begin(self, timestamp_us: int, seed: bytes) -> None:
+        """Publish a request's time and seed until the next request."""
+        self._memory[_PER_REQUEST] = _ZEROS
+        self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
+        self._generation += 1
+        self._page.generation = self._generation
 
     @property
     def is_open(self) -> bool:
@@ -249,12 +270,13 @@ class Shim:
 
 
 class LanePage:
-    """The page of a lane as the relay of Redis uses it, in place of the shim in a database."""
+    """The page of a lane as the relay of Redis and the package `sql` use it."""
 
     def __init__(self, run_directory: Path, lane: int) -> None:
         """Map the page, which a `Shim` has created."""
         with _page_path(run_directory, lane).open("r+b") as file:
             self._page = _Page.from_buffer(mmap.mmap(file.fileno(), _PAGE_BYTES))
+        self.sql: SqlFields = self._page.sql
 
     @property
     def access(self) -> int:

@@ -74,7 +74,10 @@ static bool hook_mariadb(void) {
 
 static struct { bool *is_read_only; void **error_callbacks; int (*error_code)(void); } postgresql;
 
+#define READ_ONLY_TRANSACTION (2 | 5 << 6 | 6 << 24) /* SQLSTATE 25006 */
+
 static void on_postgresql_message(void *unused) {
+    if (serves_sql && postgresql.error_code() != READ_ONLY_TRANSACTION) return;
     int class = postgresql.error_code() & 0xfff; /* the first two characters of SQLSTATE, in six bits each */
     if (class != 0 && class != 1 << 6) note_refusal(); /* neither a notice (00) nor a warning (01) */
 }
@@ -126,6 +129,7 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
         if (next_mariadb_handler) note_refusal();
         self.lane_page = own;
     }
+    if (serves_sql) observe_sql_session();
     note_database_message(fd);
     note_write(fd);
     ssize_t result = REAL(send)(fd, data, size, flags);

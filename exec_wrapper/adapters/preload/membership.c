@@ -110,6 +110,7 @@ __attribute__((constructor)) static void start_shim(void) {
     if (!path || clock_path) return;
     struct shared_page *mapped = map_page(path);
     is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
+    serves_sql = getenv("SPARE_SHIM_SQL") && EXPORTED("ProcessUtility_hook");
     for (const char *letter = program_invocation_short_name; *letter; letter++)
         process.program_hash = (process.program_hash ^ (uint8_t)*letter) * 16777619u;
     remember_setting(0, "LD_PRELOAD");

@@ -61,11 +61,17 @@ struct shared_page {
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
     uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
+
+    /* See sql.c. Only the page of lane 0 has the first two. */
+    uint32_t next_oid;
+    uint8_t has_changed_catalog;
+    uint8_t forbids_commit, effects, isolation;
+    int32_t statement_timeout_ms;
 };
 
 static struct shared_page *process_page;
 static const volatile int64_t *given_time_us; /* if set, this is the wall clock, and there is no page */
-static bool is_database;
+static bool is_database, serves_sql;
 static char *settings[SETTING_COUNT]; /* the environment that a child needs to load the shim */
 
 static struct {
@@ -92,6 +98,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
 #define page (self.lane_page ? self.lane_page : process_page)
 
 static void join(void);
+static void observe_sql_session(void);
 static bool admit_connection(const struct sockaddr *to, socklen_t size);
 static uint64_t open_generation(void) { return page ? __atomic_load_n(&page->generation, __ATOMIC_ACQUIRE) : 0; }
 static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED); }

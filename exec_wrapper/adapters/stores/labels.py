@@ -97,6 +97,9 @@ def _describe_postgresql(record: bytes) -> Iterator[Tuple[str, bytes]]:
     kind, subject, *values = unpack_fields(record)
     if kind == b"schema":
         yield "schema", subject
+    elif kind in (b"define", b"undefine", b"empty", b"staged"):
+        for row in values:
+            yield "%s %s" % (text(kind), text(subject)), re.sub(rb"SCRAM-SHA-256\$[^\"]*", b"*", row)
     elif kind == b"sequence":
         yield "sequence " + text(subject), values[0]
     else:

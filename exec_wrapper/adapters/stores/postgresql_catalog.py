@@ -67,7 +67,7 @@ _TABLES = """
         ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class x ON x.oid = indexrelid JOIN pg_am a ON a.oid = x.relam
               WHERE indrelid = c.oid AND (num_nonnulls(indexprs, indpred) > 0 OR amname = 'gist'))
     FROM pg_class c LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary
-    WHERE c.relkind = 'r' AND c.oid >= 16384
+    WHERE c.relkind IN ('r', 'm') AND c.oid >= 16384
 """.format(plain=_PLAIN_TYPES)
 # The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
 # so both sides are cast to the base type. The text of a `tsquery` omits parentheses by which its operators compare.
@@ -162,15 +162,15 @@ class Catalog(NamedTuple):
     sequences: Dict[str, SequenceInfo]
 
 
-def read_catalog(query: Query) -> Catalog:
-    """Return the tables and sequences.
+def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
+    """Return the tables and sequences that the query `relations` lists.
 
     Raises:
         UnsupportedChange: the database has a relation that cannot be replicated.
     """
     catalog = Catalog({}, {})
     tables = _read_tables(query)
-    for oid, name, kind, is_unlogged, cache_size, fires_on_replicas in sorted(query(_RELATIONS), key=lambda r: r[1]):
+    for oid, name, kind, is_unlogged, cache_size, fires_on_replicas in sorted(query(relations), key=lambda r: r[1]):
         if kind in _UNSUPPORTED_KINDS:
             raise UnsupportedChange("%s is %s, which cannot be replicated" % (name, _UNSUPPORTED_KINDS[kind]))
         if fires_on_replicas:

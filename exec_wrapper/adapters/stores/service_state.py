@@ -69,7 +69,7 @@ __all__ = ["STATE_FORMAT", "STORE_KINDS", "RestartNeeded", "ServiceState", "chan
 
 _logger = logging.getLogger(__name__)
 
-STORE_KINDS = ("files", "mariadb", "postgresql", "redis")
+STORE_KINDS = ("files", "mariadb", "postgresql", "redis", "sql")
 COMPACTION_BYTES_MIN = 8 << 20
 """A journal with fewer bytes of updates is not compacted, however small its snapshot is."""
 JOURNAL, _NEXT_JOURNAL = "journal", "journal.next"
@@ -110,7 +110,7 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
     """
     if kind not in STORE_KINDS:
         raise StoreError("store %r has the unknown kind %r; use one of %s" % (name, kind, ", ".join(STORE_KINDS)))
-    module = importlib.import_module("exec_wrapper.adapters.stores." + kind)
+    module = importlib.import_module("exec_wrapper.adapters." + ("sql.store" if kind == "sql" else "stores." + kind))
     store: Store = module.make_store(name, options, scratch) if kind == "files" else module.make_store(name, options)
     return store
 
@@ -170,6 +170,8 @@ class ServiceState:
         self._unflushed: Set[str] = set()
         self._cursor = 0
         self._without_writers = without_writers
+        self.may_compact = True
+        """False while a store holds a change that is not yet part of the state."""
 
     # ── start and stop ──
 
@@ -477,7 +479,7 @@ class ServiceState:
         therefore taken at `cursor()` and installed by the first sync that reaches it. A rewind below it discards it.
         """
         journal = self._open_journal
-        is_due = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
+        is_due = self.may_compact and journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
         try:
             if is_due and self._next_journal is None and not self._unknown and not self._rejected:
                 with self._without_writers():

@@ -189,6 +189,8 @@ def postgresql_server(
     directory: str = "/var/lib/spare-postgresql",
     socket_directory: str = "/run/postgresql",
     release: str = OWN_RELEASE,
+    *,
+    authentication: str = "peer map=local",
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
@@ -215,7 +217,7 @@ def postgresql_server(
         [
             shlex.join(initdb) + " >/dev/null",
             _piped(statements, single_user) + " >/dev/null",
-            "echo 'local all all peer map=local' >new/pg_hba.conf",
+            "echo 'local all all %s' >new/pg_hba.conf" % authentication,
             _piped(["local /^(.*)$ \\1", 'local root "%s"' % user], ["cat"]) + " >new/pg_ident.conf",
         ]
     )

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Protocol
 
 from exec_wrapper.adapters.sql.wire import SqlError, message
-
 from replica_manager.client.postgres.scram import Exchange, Verifier
 from replica_manager.intake.front_door import peer_of
 from replica_manager.intake.site_certificate import SiteCertificate

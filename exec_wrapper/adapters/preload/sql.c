@@ -1,0 +1,87 @@
+/* A PostgreSQL that serves SQL clients (SPARE_SHIM_SQL); see the package `sql`.
+ *
+ * The server has one counter for object ids, file numbers and large values, so its position depends on a replica's
+ * history. While a client's statement defines objects, the counter is therefore exchanged for one that is part of the
+ * replicated state. The hooks also report what a statement has touched, and keep a tentative step from committing.
+ */
+
+#define FIRST_LOCAL_OID 16384
+#define FIRST_AGREED_OID 1000000000
+enum { LOGSTMT_DDL = 1, ROLE_REPLICA = 1, OAT_FUNCTION_EXECUTE = 4, XACT_EVENT_PRE_COMMIT = 5, SET_CONFIG_OID = 2078 };
+enum effect { CHANGED_SESSION = 1, COMMITTED = 2 };
+
+#define SERVER(type, name) ({ \
+    static void *found; \
+    if (!found) found = EXPORTED(name); \
+    (__typeof__(type))found; })
+
+static long (*next_utility)(EIGHT_WORDS);
+static uint32_t *oid_counter, local_oid;
+
+static void refuse_write(const char *what) {
+    *SERVER(bool *, "XactReadOnly") = true;
+    SERVER(void (*)(const char *), "PreventCommandIfReadOnly")(what);
+}
+
+static bool is_listed(const char *tag, const char *list) {
+    char quoted[64];
+    snprintf(quoted, sizeof quoted, "|%s|", tag);
+    return strstr(list, quoted);
+}
+
+static void run_with_agreed_oids(EIGHT_WORDS) {
+    sigjmp_buf on_error, **handler = SERVER(sigjmp_buf **, "PG_exception_stack"), *outer = *handler;
+    volatile bool has_failed = true;
+    local_oid = *oid_counter;
+    *oid_counter = process_page->next_oid ?: FIRST_AGREED_OID;
+    if (!sigsetjmp(on_error, 0)) {
+        *handler = &on_error;
+        next_utility(a, b, c, d, e, f, g, h);
+        has_failed = false;
+    }
+    *handler = outer;
+    process_page->next_oid = *oid_counter;
+    *oid_counter = local_oid, local_oid = 0;
+    if (has_failed) SERVER(void (*)(void), "pg_re_throw")();
+}
+
+static long on_utility(EIGHT_WORDS) {
+    if (*SERVER(int *, "SessionReplicationRole") == ROLE_REPLICA) { /* the store, which never runs beside a writer */
+        if (*oid_counter >= FIRST_AGREED_OID / 2) *oid_counter = FIRST_LOCAL_OID;
+        return next_utility(a, b, c, d, e, f, g, h);
+    }
+    const char *tag = SERVER(const char *(*)(int), "GetCommandTagName")(SERVER(int (*)(long), "CreateCommandTag")(a));
+    bool defines = SERVER(int (*)(long), "GetCommandLogLevel")(a) == LOGSTMT_DDL || is_listed(tag, "|REINDEX|");
+    if (is_listed(tag, "|SET|RESET|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|DECLARE CURSOR|LISTEN|"))
+        page->effects |= CHANGED_SESSION;
+    if (defines || is_listed(tag, "|TRUNCATE TABLE|VACUUM|")) {
+        if (is_restricted()) refuse_write(tag);
+        process_page->has_changed_catalog = 1;
+    }
+    if (!defines || local_oid) return next_utility(a, b, c, d, e, f, g, h);
+    return run_with_agreed_oids(a, b, c, d, e, f, g, h), 0;
+}
+
+static void on_object_access(int access, uint32_t class, uint32_t object) {
+    if (access == OAT_FUNCTION_EXECUTE && object == SET_CONFIG_OID) page->effects |= CHANGED_SESSION;
+}
+
+static void on_transaction(int event) {
+    if (event != XACT_EVENT_PRE_COMMIT || !SERVER(uint32_t (*)(void), "GetTopTransactionIdIfAny")()) return;
+    if (page->forbids_commit) refuse_write("COMMIT");
+    page->effects |= COMMITTED;
+}
+
+/* A backend calls this whenever it sends, so for the first time before its first statement. */
+static void observe_sql_session(void) {
+    if (!next_utility) {
+        void **hook = EXPORTED("ProcessUtility_hook");
+        oid_counter = *(uint32_t **)(EXPORTED("TransamVariables") ?: EXPORTED("ShmemVariableCache"));
+        next_utility = *hook ?: EXPORTED("standard_ProcessUtility");
+        *hook = on_utility;
+        *(void **)EXPORTED("object_access_hook") = on_object_access;
+        SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
+    }
+    page->isolation = *SERVER(int *, "XactIsoLevel");
+    page->statement_timeout_ms = *SERVER(int *, "StatementTimeout");
+}

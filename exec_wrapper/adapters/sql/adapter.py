@@ -1,0 +1,196 @@
+"""The generic adapter for a database that serves SQL clients. Management commands work as for any service."""
+
+import logging
+import os
+from contextlib import suppress
+from typing import ContextManager, Optional, Sequence
+
+from exec_wrapper.adapters import http_messages as http
+from exec_wrapper.adapters.adapter import GenericAdapter
+from exec_wrapper.adapters.description import NO_READS_VARIABLE, Description
+from exec_wrapper.adapters.operator_requests import PREFIX, SCHEDULE
+from exec_wrapper.adapters.shim import LANES_MAX
+from exec_wrapper.adapters.sql import requests
+from exec_wrapper.adapters.sql.engine import Engine, NotInLane
+from exec_wrapper.adapters.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
+from exec_wrapper.adapters.sql.results import Repeat
+from exec_wrapper.adapters.sql.store import SqlStore
+from exec_wrapper.adapters.sql.wire import CONFLICT, SqlError
+from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
+
+_logger = logging.getLogger(__name__)
+
+_NOT_THE_FRONT = http.error_reply(
+    403, "refused", "Only `spare proxy --postgres-listen` with this site's front_key is served."
+)
+_HELD = http.error_reply(503, "busy", "A large transaction is committing. Nothing was changed; try again.")
+_CRASHED = SqlError("58000", "the database has failed on this statement; nothing was changed")
+
+
+class SqlAdapter(GenericAdapter):
+    """Executes the requests of the front."""
+
+    def __init__(self, description: Description) -> None:
+        """Start the database with its durable state."""
+        super().__init__(description)
+        self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
+        self.lanes = min(self.lanes, LANES_MAX - 2)
+        self._store = next(store for store in self._state.stores.values() if isinstance(store, SqlStore))
+        self._secret, self._schema_version = self._store.secret("front_key"), self._store.schema_version
+        self._engine = Engine(description, self._store)
+
+    def close(self) -> None:
+        """See `GenericAdapter`."""
+        if hasattr(self, "_engine"):
+            self._disconnect()
+        super().close()
+
+    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        """See `ServiceAdapter`."""
+        if request.startswith(PREFIX + SCHEDULE.encode()):
+            return super().execute(request, context)
+        if request.startswith(PREFIX) and not self._store.hold:
+            self._settle()
+            return super().execute(request, context)
+        decoded = requests.decode_request(request, self._secret)
+        if decoded is None:
+            refusal = _HELD if request.startswith(PREFIX) else _NOT_THE_FRONT
+            outcome = Outcome(http.canonical_reply(refusal, b"POST", context.timestamp_us, 0), b"")
+        else:
+            outcome = self._try(decoded, context) or self._try(decoded, context) or Outcome(_failure(_CRASHED), b"")
+        if self.cursor() <= context.sequence:
+            self._state.skip(context.sequence)
+        self._state.may_compact = self._store.ahead is None
+        return outcome
+
+    def _try(self, request: Request, context: RequestContext) -> Optional[Outcome]:
+        """Return None if the server or a connection has failed, which may have happened before this request."""
+        try:
+            self._drop_outdated_connections()
+            reply = self._answer(request, context, is_alone=True)
+            update = self._state.capture(context.sequence, [self._store.name]) if self._store.is_prepared else b""
+            return Outcome(reply.encode(), update)
+        except (SqlError, Repeat, UnsupportedChange) as error:
+            if request.action == requests.COMMIT:
+                self._engine.roll_back()
+                self._discard()
+            return Outcome(_failure(error), b"")
+        except (OSError, StoreError) as error:
+            _logger.warning("undoing request %d: %s", context.sequence, error)
+            self._disconnect()
+            self._end_statements()
+            if not self._revive_databases():
+                self._discard()
+            return None
+
+    def _answer(self, request: Request, context: RequestContext, is_alone: bool) -> Reply:
+        store, action = self._store, request.action
+        if action == requests.CANCEL:
+            self._engine.cancel(request.attempt)
+        elif action == requests.STAGE:
+            store.stage(request.key, request.staged_bytes, request.tail, context.timestamp_us)
+        elif action == requests.UNSTAGE:
+            return Reply(facts={"has_more": store.unstage(request.key, context.timestamp_us)})
+        elif store.hold and not store.hold.startswith(request.attempt.hex().encode()):
+            return Reply(requests.BUSY)
+        else:
+            if store.ahead is not None and not self._engine.has_result(request):
+                self._settle()
+            if action == requests.VERIFIER:
+                return Reply(output=store.verifier(request.tail, context.timestamp_us))
+            result = self._engine.run(request, is_alone)
+            if action == requests.COMMIT and (result.output.size > PAGE_BYTES or request.part or request.page):
+                store.postpone()  # After the commit, a replica could not produce the further pages.
+            reply = result.reply(request.page)
+            return self._commit_in_parts(request, reply, context) if store.ahead or request.part else reply
+        return Reply()
+
+    def _commit_in_parts(self, request: Request, reply: Reply, context: RequestContext) -> Reply:
+        """Take the hold, stage one part of the update, or apply it."""
+        store, update = self._store, self._store.ahead
+        if update is None:
+            raise CONFLICT()
+        hold, count = (
+            (request.attempt + update.hash.digest() + reply.digest).hex().encode(),
+            -(-update.size // PART_BYTES),
+        )
+        if not request.part and not request.page:
+            store.stage(HOLD, 0, hold, context.timestamp_us)
+        if store.hold != hold or (request.part > count and not store.apply_staged(count)):
+            raise CONFLICT()
+        if 0 < request.part <= count:
+            part = update.read((request.part - 1) * PART_BYTES, PART_BYTES)
+            store.stage(HOLD, request.part, requests.pack_part(part), context.timestamp_us)
+        return Reply(digest=reply.digest) if request.part else reply._replace(facts={**reply.facts, "parts": count})
+
+    # ── reads ──
+
+    def begin_reads(self) -> None:
+        """See `ConcurrentReader`."""
+        self._drop_outdated_connections()
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """See `ConcurrentReader`."""
+        decoded = requests.decode_request(request, self._secret)
+        if decoded is None or decoded.must_be_ordered or self._store.ahead is not None:
+            return None
+        try:
+            return self._answer(decoded, context, is_alone=False).encode()
+        except (SqlError, Repeat) as error:
+            return _failure(error)
+        except (NotInLane, OSError, StoreError):
+            return None
+
+    def ready_lanes(self, wanted: int) -> int:
+        """See `ConcurrentReader`."""
+        return self.lanes
+
+    def prepare_next_request(self) -> None:
+        """Nothing runs between requests, so there is nothing to undo."""
+
+    def keep_warm(self) -> None:
+        """A database has no typical request."""
+
+    # ── state: each of these needs the database without an open transaction ──
+
+    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
+        """See `ServiceAdapter`."""
+        if updates:
+            self._settle()
+        super().apply_updates(updates, up_to)
+
+    def rewind(self, cursor: int) -> None:
+        """See `Rewindable`."""
+        self._settle()
+        super().rewind(cursor)
+
+    def _paused(self, is_needed: bool = True) -> ContextManager[None]:  # type: ignore[override]
+        """Snapshots and compactions use this."""
+        if is_needed:
+            self._settle()
+        return super()._paused(is_needed=False)
+
+    def _settle(self) -> None:
+        self._disconnect()
+        if self._store.ahead is not None:
+            self._discard()
+        self._state.may_compact = True
+
+    def _disconnect(self) -> None:
+        with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
+            self._engine.roll_back()
+        self._engine.disconnect()
+
+    def _drop_outdated_connections(self) -> None:
+        if self._schema_version != self._store.schema_version:
+            self._schema_version = self._store.schema_version
+            self._engine.disconnect()
+
+
+def _failure(error: Exception) -> bytes:
+    if isinstance(error, Repeat):
+        return Reply(error.args[0]).encode()
+    return Reply(
+        requests.FAILED, (error if isinstance(error, SqlError) else SqlError("0A000", str(error))).encode()
+    ).encode()

@@ -1,0 +1,266 @@
+"""One connection to the domain's PostgreSQL, which executes steps for any client whose session is in the same state."""
+
+import hashlib
+import json
+import os
+import select
+import signal
+import socket
+import struct
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Callable, Deque, Dict, Iterable, NamedTuple, Set, Tuple
+
+from exec_wrapper.adapters.shim import Shim, SqlFields
+from exec_wrapper.adapters.sql import requests, wire
+from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
+from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
+
+WAIT_S = 0.05
+"""How often `on_wait` is called while the server is silent."""
+_EXIT_S = 60
+_BUFFER_BYTES = 1 << 16
+_LAST_REPLIES = {b"P": b"1", b"B": b"2", b"C": b"3", b"D": b"Tn", b"E": b"CIs", b"S": b"Z", b"Q": b"Z"}
+
+
+class Lane(NamedTuple):
+    """The shim's page of one connection."""
+
+    number: int
+    shim: Shim
+    sql: SqlFields
+
+
+class Backend:
+    """Methods raise `OSError` if the connection breaks. After any exception, only `close` may be called."""
+
+    def __init__(self, lane: Lane, socket_directory: str) -> None:
+        self.lane = lane
+        self.session = b""
+        self.process_id = 0
+        self.on_wait: Callable[[], None] = lambda: None
+        self._directory = socket_directory
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._context_file, self._context = -1, b""
+        self._unsent, self._unread = bytearray(), bytearray()
+        self._awaited: Deque[Tuple[bytes, bool, bytes]] = deque()
+        """Each message without a complete reply: its kind, whether the client gets the reply, and its SQL text."""
+        self._result = Result(frozenset(), frozenset(), True)
+        self._is_skipping = False
+        """After an error, the server ignores all messages until a Sync."""
+        self._parameters: Dict[bytes, bytes] = {}
+        self._portals: Dict[bytes, bytes] = {}
+        self._parsed = self._description = self._parameter_types = b""
+        self._statement_index = 0
+        self._unchanged: Set[int] = set()
+        """The hash of each `REPARSE` whose signature was checked. A schema change closes the connection."""
+
+    def connect(self, session: bytes, database: str) -> None:
+        """Log in, and restore a session. Raises `SqlError` if the server refuses that."""
+        parameters, setup = json.loads(session)
+        if parameters["database"] != database:
+            raise SqlError("3D000", 'database "%s" does not exist; use "%s"' % (parameters["database"], database))
+        self._socket.bind("\0spare-lane-%d-%s" % (self.lane.number, os.urandom(8).hex()))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(WAIT_S * 1e6)))
+        self._socket.connect(self._directory + "/.s.PGSQL.5432")
+        pairs = "".join("%s\0%s\0" % pair for pair in parameters.items()).encode(errors="surrogateescape")
+        self._unsent += struct.pack(">IHH", len(pairs) + 9, 3, 0) + pairs + b"\0"
+        self._awaited.append((b"S", False, b""))
+        self._exchange()
+        self._context_file = os.open(self._context_path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+        if setup:
+            self.call("restore_session", setup)
+        self.session = session
+
+    def close(self) -> None:
+        """Return when the server's process has exited, and has thus rolled back its transaction."""
+        with self._socket, suppress(OSError):
+            self._socket.settimeout(_EXIT_S)
+            if self._awaited and self.process_id:
+                os.kill(self.process_id, signal.SIGTERM)
+            else:
+                self._socket.sendall(message(b"X"))
+            while self._socket.recv(_BUFFER_BYTES):
+                pass
+        if self._context_file >= 0:
+            os.close(self._context_file)
+            self._context_path.unlink(missing_ok=True)
+
+    def call(self, function: str, argument: Any) -> Any:
+        """Call a function of `install.sql` between transactions. JSON in hexadecimal is valid in every encoding."""
+        statement = "SELECT pg_catalog.spare_%s('%s')" % (function, json.dumps(argument).encode().hex())
+        return json.loads(bytes.fromhex(self.query(statement.encode()).decode()))
+
+    def query(self, statement: bytes) -> bytes:
+        """Execute a statement of the adapter, and return its one value, if it has any."""
+        result = self.run([(b"Q", statement + b"\0")], Result(frozenset(), frozenset(), True))
+        replies = dict(wire.read_messages(result.output.pages()))
+        if b"E" in replies:
+            raise wire.decode_error(replies[b"E"])
+        return replies.get(b"D", b"")[6:]
+
+    def fetch_all(self, cursor: str, declaration: bytes, result: Result) -> None:
+        """Add the remaining rows of a cursor to a result."""
+        self._result = result
+        self._send(b"Q", b'FETCH ALL "%s"\0' % cursor.replace('"', '""').encode(), text=declaration)
+        self._exchange()
+
+    def run(self, step: Iterable[Tuple[bytes, bytes]], result: Result) -> Result:
+        """Execute the messages of a step, and return `result` with the replies."""
+        self._result = result
+        for kind, body in step:
+            if kind == requests.STEP:
+                self.lane.shim.begin(int.from_bytes(body[:8], "big"), body[8:])
+            elif kind == requests.CONTEXT:
+                if body != self._context:
+                    os.pwrite(self._context_file, body + b"\n", 0)
+                    self._context = body
+            elif kind == requests.GREET:
+                result.output.write(b"".join(sorted(self._parameters.values())))
+            else:
+                self._forward(kind, body)
+        self._exchange()
+        return result
+
+    @property
+    def _context_path(self) -> Path:
+        return Path(self._directory, "context-%d" % self.process_id)
+
+    # ── sending ──
+
+    def _forward(self, kind: bytes, body: bytes) -> None:
+        if kind == b"Q":
+            self._send(kind, body, text=body[:-1])
+        elif kind == b"E":
+            portal = body.partition(b"\0")[0]
+            if not self._unsent.endswith(message(b"D", b"P%s\0" % portal)):
+                self._send(b"D", b"P%s\0" % portal, is_visible=False)
+            self._send(kind, body, text=self._portals.get(portal, b""))
+        elif kind == requests.INSPECT:
+            if signature := self._inspect():
+                self._result.facts.setdefault("inspected", []).append([self._parameter_types.hex(), signature])
+        elif kind == requests.REPARSE:
+            expected, _, parse = body.partition(b"\0")
+            self._send(b"P", parse, is_visible=False)
+            if expected and hash(body) not in self._unchanged:
+                self._check_signature(expected.decode(), hash(body))
+        elif kind == requests.RAISE:
+            for hidden in ((b"P", b"\0%s\0\0\0" % body), (b"B", bytes(8)), (b"E", bytes(5))):
+                self._send(*hidden, is_visible=False)
+        else:
+            self._send(kind, body)
+
+    def _check_signature(self, expected: str, key: int) -> None:
+        if self._inspect() == expected:
+            self._unchanged = {key} if len(self._unchanged) > 10_000 else self._unchanged | {key}
+        else:
+            self._forward(requests.RAISE, CHANGED_RESULT.statement())
+
+    def _inspect(self) -> str:
+        """Return a digest of the unnamed statement's result type; nothing after an error."""
+        self._send(b"D", b"S\0", is_visible=False)
+        self._send(b"H", b"")
+        self._exchange()
+        types = [(column.name, column.type, column.modifier) for column in wire.columns(self._description)]
+        return "" if self._is_skipping else hashlib.sha256(repr(types).encode()).hexdigest()[:12]
+
+    def _send(self, kind: bytes, body: bytes, is_visible: bool = True, text: bytes = b"") -> None:
+        if self._is_skipping and kind != b"S":
+            return
+        self._is_skipping = False
+        if kind == b"P":
+            name, self._parsed, _ = body.split(b"\0", 2)
+            if name:  # for DEALLOCATE, which may fail
+                self.lane.sql.effects |= SqlFields.CHANGED_SESSION
+        elif kind == b"B":
+            portal, statement, _ = body.split(b"\0", 2)
+            self._portals[portal] = b"" if statement else self._parsed
+        if kind in _LAST_REPLIES:
+            self._awaited.append((kind, is_visible, text))
+        self._unsent += message(kind, body)
+        if len(self._unsent) > _BUFFER_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        """The server may stop reading until its replies are read."""
+        while self._unsent:
+            try:
+                del self._unsent[: self._socket.send(self._unsent, socket.MSG_DONTWAIT)]
+            except BlockingIOError:
+                if select.select([self._socket], [self._socket], [], WAIT_S)[0]:
+                    self._receive()
+                self.on_wait()
+
+    # ── receiving ──
+
+    def _exchange(self) -> None:
+        self._flush()
+        while self._awaited and self._result.status != requests.COPYING:
+            self._receive()
+
+    def _receive(self) -> None:
+        try:
+            data = self._socket.recv(_BUFFER_BYTES)
+        except BlockingIOError:
+            self.on_wait()
+            return
+        if not data:
+            self._awaited.clear()
+            raise ConnectionResetError("PostgreSQL has closed the connection")
+        unread, start = self._unread, 0
+        unread += data
+        while start + HEAD.size <= len(unread):
+            kind, length = HEAD.unpack_from(unread, start)
+            if start + length >= len(unread):
+                break
+            whole, start = bytes(unread[start : start + 1 + length]), start + 1 + length
+            if kind in b"Dd":
+                self._result.add_row(whole)
+            elif kind in b"ENSKA":
+                self._on_unrequested(kind, whole)
+            else:
+                self._on_reply(kind, whole)
+        del unread[:start]
+        if self._awaited:
+            self.on_wait()
+
+    def _on_unrequested(self, kind: bytes, whole: bytes) -> None:
+        body = whole[HEAD.size :]
+        if kind == b"S":
+            self._parameters[body.partition(b"\0")[0]] = whole
+            self._result.output.write(whole)
+        elif kind == b"K":
+            self.process_id = int.from_bytes(body[:4], "big")
+        elif kind == b"E" and wire.report_fields(body).get(b"V") != b"ERROR":
+            error: SqlError = wire.decode_error(body)
+            raise ConnectionResetError(error.text) if error.code.startswith(("57", "25")) else error
+        elif kind != b"A":
+            self._result.add_report(kind, body)
+            if kind == b"E" and self._awaited and self._awaited[0][0] != b"Q":
+                while self._awaited and self._awaited[0][0] != b"S":
+                    self._awaited.popleft()
+                self._is_skipping = not self._awaited
+
+    def _on_reply(self, kind: bytes, whole: bytes) -> None:
+        sent, is_visible, text = self._awaited[0]
+        result = self._result
+        if kind in _LAST_REPLIES[sent]:
+            self._awaited.popleft()
+        if kind == b"Z":
+            result.status, self._statement_index = whole[HEAD.size :], 0
+            if result.status == requests.IDLE:
+                self._portals.clear()
+            return
+        if kind in b"Ccs":
+            result.end_rows(text, self._statement_index, self._description)
+            self._statement_index += sent == b"Q" and kind == b"C"
+        elif kind in b"Tn":
+            self._description = whole[HEAD.size :]
+        elif kind == b"t":
+            self._parameter_types = whole[HEAD.size :]
+        elif kind == b"G":  # The server ignores a Sync that precedes the data.
+            result.status, self._awaited = requests.COPYING, deque([self._awaited[0]])
+        if is_visible:
+            result.output.write(whole)
+            result.done_count += kind in b"13CIs"

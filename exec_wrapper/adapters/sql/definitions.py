@@ -1,0 +1,153 @@
+"""Reads and writes the definitions of a database as the rows of its system catalogs.
+
+Unlike the output of `pg_dump`, these rows keep object ids, column numbers, roles and privileges, and the difference
+between two sets of them is a schema change. A row is a JSON array of texts, without the columns that describe one
+replica's files. Such rows fit only one major version of PostgreSQL.
+"""
+
+# ruff: noqa: S608 - the statements are put together from the names of system catalogs
+
+import json
+from collections import Counter
+from typing import Dict, Iterable, List, NamedTuple, Set, Tuple
+
+from exec_wrapper.adapters.stores.postgresql_session import Session
+from exec_wrapper.adapters.stores.store import StoreError
+
+FIRST_OID = 1_000_000_000
+"""The objects of clients get ids from here on; see preload/sql.c."""
+Rows = Counter[Tuple[str, str]]
+"""Each row with the name of its catalog."""
+LOCAL_COLUMNS = {
+    "pg_class": {
+        "relfilenode": "0",
+        "relpages": "0",
+        "reltuples": "-1",
+        "relallvisible": "0",
+        "relfrozenxid": "0",
+        "relminmxid": "0",
+    },
+    "pg_index": {"indcheckxmin": "f"},
+    "pg_database": {"datfrozenxid": "", "datminmxid": "", "datname": "", "datcollversion": ""},
+}
+"""With the value for a new row."""
+# Clients can also change the database and the schema `public`.
+_OF_CLIENTS = "({0} >= %d OR {0} IN (5, 2200))" % FIRST_OID
+_FILTERS = {
+    "pg_depend": _OF_CLIENTS.format("objid"),
+    "pg_shdepend": _OF_CLIENTS.format("objid"),
+    "pg_auth_members": "greatest(roleid, member) >= %d" % FIRST_OID,
+    "pg_db_role_setting": "setrole <> 'root'::regrole",
+}
+_COLUMNS = """
+    SELECT relname, array_agg(ARRAY[attname::text, format_type(atttypid, NULL)] ORDER BY attnum)
+    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 WHERE relnamespace = 11 AND relkind = 'r'
+    AND relname !~ '^pg_(statistic$|statistic_ext_data|largeobject|replication|subscription|tablespace)'
+    GROUP BY 1 ORDER BY relname <> 'pg_authid', 1
+"""
+_PRINTED = {"regproc": "%s::oid::text", "anyarray": "spare_capture.from_anyarray(%s)::text"}
+_PARSED = {"pg_node_tree": "spare_capture.to_pg_node_tree(%s)", "anyarray": "spare_capture.to_anyarray(%s::bytea)"}
+# What the rows assume about an image. `initdb` numbers collations and some views, and may do so differently later.
+_REQUIRED = "required"
+_REQUIREMENTS = """
+    SELECT 'required', 'PostgreSQL ' || current_setting('server_version_num')::int / 10000
+    UNION SELECT 'required', concat(pg_describe_object(refclassid, refobjid, 0), ' with the id ', refobjid)
+    FROM pg_depend WHERE objid >= {0} AND refobjid BETWEEN 12000 AND {0} - 1
+""".format(FIRST_OID)
+_FILES = "SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= %d AND relfilenode <> 0" % FIRST_OID
+# An update of its row in `pg_class` makes the server forget what it has cached about a relation.
+_ADJUST = """
+    UPDATE pg_class SET relfilenode = CASE WHEN relfilenode = 0 AND relkind IN ('r', 'm', 't', 'S', 'i')
+        THEN spare_capture.displaced(oid) ELSE relfilenode END WHERE oid >= %(first)s;
+    DELETE FROM pg_statistic WHERE starelid = ANY (%(changed)s::oid[]);
+    DELETE FROM pg_statistic_ext_data WHERE stxoid NOT IN (
+        SELECT oid FROM pg_statistic_ext WHERE stxrelid <> ALL (%(changed)s::oid[]));
+    SELECT spare_capture.remove_file(file) FROM unnest(%(removed)s::oid[]) file;
+    SELECT spare_capture.create_file(c) FROM pg_class c WHERE oid = ANY (%(emptied)s::oid[]);
+    SELECT indrelid, indexrelid::regclass::text FROM pg_index JOIN pg_class ON oid = indexrelid
+    WHERE relkind = 'i' AND (relfilenode = spare_capture.displaced(oid) OR indrelid = ANY (%(emptied)s::oid[]))
+    ORDER BY relnamespace <> 99, num_nonnulls(indexprs, indpred)
+"""
+
+
+class Definitions(NamedTuple):
+    """The definitions at one moment."""
+
+    rows: Rows
+    files: Dict[int, int]
+    """The file of each table and sequence. It changes when the content is replaced, which no trigger reports."""
+
+
+class Catalogs:
+    """The system catalogs, as one connection of the store sees them."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._statements: Dict[str, Tuple[str, str]] = {}
+        selects = []
+        for name, listed in session.query(_COLUMNS):
+            types, local = dict(listed), LOCAL_COLUMNS.get(name, {})
+            shared = [column for column in types if column not in local]
+            image = "to_json(ARRAY[%s])::text" % ",".join(_PRINTED.get(types[one], "%s::text") % one for one in shared)
+            rows = "FROM %s WHERE %s" % (name, _FILTERS.get(name) or _OF_CLIENTS.format(shared[0]))
+            written = [*shared, *local]
+            values = (
+                _PARSED.get(types[one], "%s::" + types[one]) % ("(r->>%d)" % at) for at, one in enumerate(written)
+            )
+            returned = ",".join(one + "::text" for one in (shared[0], *local))
+            selects.append("SELECT '%s', %s %s" % (name, image, rows))
+            self._statements[name] = (
+                "DELETE %s AND %s = ANY (%%s) RETURNING %s" % (rows, image, returned),
+                "INSERT INTO %s (%s) SELECT %s FROM jsonb_array_elements(%%s) r"
+                % (name, ",".join(written), ",".join(values)),
+            )
+        session.query("PREPARE definitions AS (%s) UNION ALL %s" % (_REQUIREMENTS, " UNION ALL ".join(selects)))
+
+    def read(self) -> Definitions:
+        """Return the current definitions."""
+        files = {oid: file for oid, file, is_index in self._session.query(_FILES) if not is_index}
+        return Definitions(Counter(self._session.query("EXECUTE definitions")), files)
+
+    def write(self, current: Rows, wanted: Rows, emptied: List[int]) -> List[Tuple[int, str]]:
+        """Within a transaction, change the definitions, and give the `emptied` relations new files.
+
+        Return the indexes that must be built before their tables are used, each after the OID of its table.
+        """
+        for name, row in wanted - current:
+            if name == _REQUIRED and row.startswith("PostgreSQL "):
+                require(current, wanted)
+        changed: Dict[str, List[str]] = {}
+        for name, row in difference(current, wanted):
+            changed.setdefault(name, []).append(row)
+        remaining = {int(json.loads(row)[0]) for name, row in wanted if name == "pg_class"}.difference(emptied)
+        removed = [file for oid, file, _ in self._session.query(_FILES) if oid not in remaining]
+        # Privileges name their roles, so those are removed last and added first.
+        names = [name for name in self._statements if name in changed]
+        saved = {name: self._session.query(self._statements[name][0], [changed[name]]) for name in reversed(names)}
+        for name in names:
+            local, initial = {key: rest for key, *rest in saved[name]}, [*LOCAL_COLUMNS.get(name, {}).values()]
+            rows = [json.loads(row) for row in sorted(changed[name]) for _ in range(wanted[name, row])]
+            self._session.query(
+                self._statements[name][1], [json.dumps([row + local.get(row[0], initial) for row in rows])]
+            )
+        values = {"changed": [*reshaped(difference(current, wanted)), *emptied], "removed": removed, "emptied": emptied}
+        return self._session.query(_ADJUST, {"first": FIRST_OID, **values})  # type: ignore[arg-type]
+
+
+def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:
+    """Return the rows that the two do not have equally often."""
+    return {row for row, _ in first.items() ^ second.items()}
+
+
+def reshaped(rows: Iterable[Tuple[str, str]]) -> Set[int]:
+    """Return the relations whose columns or indexes these rows describe."""
+    return {int(json.loads(row)[name == "pg_index"]) for name, row in rows if name in ("pg_attribute", "pg_index")}
+
+
+def require(found: Rows, wanted: Rows) -> None:
+    """Raise `StoreError` unless the database has the wanted definitions."""
+    for name, row in wanted - found:
+        if name == _REQUIRED:
+            raise StoreError("the state needs %s, which this image lacks; move the database with pg_dump" % row)
+    for name, _ in difference(found, wanted):
+        raise StoreError("the system catalog %s differs from what was written to it" % name)

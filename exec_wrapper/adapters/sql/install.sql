@@ -1,0 +1,243 @@
+-- What the store adds to a database that serves SQL clients. No part of it is in a snapshot or a dump.
+
+CREATE TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text, precedes_truncation boolean);
+CREATE TABLE spare_capture.history (mark bigint, relation oid, is_new boolean, image text);
+-- The contents of these two are replicated like those of a client's table and sequence.
+CREATE TABLE spare_capture.staged (key text, start bigint, staged_s bigint, data text, PRIMARY KEY (key, start));
+ALTER TABLE spare_capture.staged ALTER data SET STORAGE EXTERNAL;
+CREATE SEQUENCE spare_capture.next_oid START 1000000001;
+
+-- The owner's role is the first object with an agreed id.
+UPDATE pg_authid SET oid = 1000000000 WHERE rolname = current_database();
+UPDATE pg_database SET datdba = 1000000000 WHERE oid = 5;
+UPDATE pg_shdepend SET refobjid = 1000000000 WHERE objid = 5;
+
+-- The first temporary object of a connection would otherwise create these schemas, on only some replicas.
+INSERT INTO pg_namespace SELECT 7500 + 2 * n + is_toast, concat('pg_', repeat('toast_', is_toast), 'temp_', n), 10
+FROM generate_series(0, 47) n, generate_series(0, 1) is_toast;
+
+-- ── Sessions. Arguments and results are hexadecimal; see `Backend.call`. ──
+
+SET LOCAL search_path = pg_catalog;
+CREATE FUNCTION spare_decode(text) RETURNS text RETURN convert_from(decode($1, 'hex'), 'UTF8');
+CREATE FUNCTION spare_encode(jsonb) RETURNS text RETURN encode(convert_to($1::text, 'UTF8'), 'hex');
+
+CREATE PROCEDURE spare_raise(code text, reason text) LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE USING ERRCODE = code, MESSAGE = pg_catalog.spare_decode(reason);
+END $$;
+
+CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN spare_encode(jsonb_build_object(
+    'settings', ARRAY(
+        SELECT format('SELECT pg_catalog.set_config(%L, %L, false)', name, setting) FROM (
+            SELECT name, setting FROM pg_settings WHERE source = 'session' AND name !~ '^transaction_'
+            UNION SELECT 'role', current_setting('role') WHERE current_setting('role') <> 'none'
+            UNION SELECT lower(name), current_setting(name, true) FROM (
+                SELECT jsonb_array_elements_text(spare_decode(dotted_names)::jsonb)
+                UNION SELECT (regexp_matches(prosrc, '(?:set_config\W+|set\s+(?:session\s+)?"?)(\w+(?:\.\w+)+)', 'gi'))[1]
+                FROM pg_proc WHERE oid >= 1000000000
+            ) candidates (name)
+        ) settings WHERE setting IS NOT NULL ORDER BY name = 'role', name COLLATE "C"
+    ),
+    'prepared', ARRAY(SELECT ARRAY[name, statement] FROM pg_prepared_statements WHERE from_sql ORDER BY name),
+    'cursors', ARRAY(SELECT ARRAY[name, statement] FROM pg_cursors WHERE is_holdable ORDER BY name),
+    'has_temporary_objects', EXISTS (SELECT FROM pg_class WHERE oid >= 1000000000 AND relnamespace = pg_my_temp_schema())
+));
+
+-- A prepared statement whose table is gone is skipped. A setting that fails, such as a role, ends the session.
+CREATE FUNCTION spare_restore_session(setup text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE statement text;
+BEGIN
+    FOREACH statement IN ARRAY ARRAY(SELECT jsonb_array_elements_text(spare_decode(setup)::jsonb)) LOOP
+        BEGIN
+            EXECUTE statement;
+        EXCEPTION WHEN OTHERS THEN
+            IF statement LIKE 'SELECT%' THEN RAISE; END IF;
+        END;
+    END LOOP;
+    RETURN spare_encode('null');
+END $$;
+
+-- Returns `currval` by the OID of each sequence that the session has used, and the OID for `lastval` as "last".
+CREATE FUNCTION spare_take_sequence_values(moved text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $$
+DECLARE used jsonb := '{}'; sequence oid;
+BEGIN
+    FOR sequence IN SELECT jsonb_array_elements_text(spare_decode(moved)::jsonb) LOOP
+        BEGIN
+            used := used || jsonb_build_object(sequence, real_currval(sequence));
+            IF real_lastval() = real_currval(sequence) THEN used := used || jsonb_build_object('last', sequence); END IF;
+        EXCEPTION WHEN object_not_in_prerequisite_state THEN
+        END;
+    END LOOP;
+    DISCARD SEQUENCES;
+    RETURN spare_encode(used);
+END $$;
+
+-- The front's state of the session: `pid`, `sequences` as above, its `own` advisory locks and those of `others`.
+CREATE FUNCTION spare_context() RETURNS jsonb SECURITY DEFINER RETURN coalesce(split_part(pg_read_file(
+    current_setting('unix_socket_directories') || '/context-' || pg_backend_pid(), 0, 100000000, true
+), E'\n', 1), '{}')::jsonb;
+
+-- The front keeps the advisory locks, and learns of each call from a notice. A lock is its key and "s" or "x".
+CREATE FUNCTION spare_lock(function text, key text) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    lock text := key || CASE WHEN function LIKE '%shared' THEN 's' ELSE 'x' END;
+    context jsonb := spare_context();
+BEGIN
+    IF function LIKE '%unlock%' THEN
+        IF key <> '' AND (context -> 'own' ? lock) IS NOT TRUE AND NOT EXISTS (
+            SELECT FROM pg_locks WHERE pid = real_pg_backend_pid() AND objsubid = 2 AND objid = hashtext(lock)::oid
+        ) THEN
+            RAISE WARNING 'you don''t own a lock of type %Lock', CASE WHEN lock ~ 's' THEN 'Share' ELSE 'Exclusive' END;
+            RETURN false;
+        END IF;
+    ELSIF context -> 'others' ? (key || 'x') OR lock ~ 'x' AND context -> 'others' ? (key || 's') THEN
+        IF function NOT LIKE '%try%' THEN RAISE INFO SQLSTATE '55SP1'; END IF;
+        RETURN false;
+    ELSE
+        PERFORM real_pg_advisory_xact_lock_shared(0, hashtext(lock));  -- for an unlock in the same step
+    END IF;
+    RAISE INFO '% %', function, lock USING ERRCODE = '01SP1';
+    RETURN true;
+END $$;
+
+-- ── Functions to which the objects of clients refer. Their OIDs are in stored states, and must never change. ──
+
+CREATE PROCEDURE spare_capture.define(id int, name text, arguments text, definition text) LANGUAGE plpgsql AS $$
+DECLARE signature text := format('%s(%s)', name, arguments); created oid;
+BEGIN
+    IF to_regprocedure(signature) IS NOT NULL THEN
+        EXECUTE format('ALTER FUNCTION %s RENAME TO real_%s', signature, name);
+    END IF;
+    EXECUTE format('CREATE FUNCTION %s %s', signature, definition);
+    created := signature::regprocedure;
+    DELETE FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = created;
+    DELETE FROM pg_shdepend WHERE classid = 'pg_proc'::regclass AND objid = created;
+    UPDATE pg_proc SET oid = id WHERE oid = created;
+END $$;
+
+DO $do$
+DECLARE
+    -- Every name is qualified, because the first variant runs with the client's search path.
+    log_row text := $f$ RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
+        IF TG_OP OPERATOR(pg_catalog.<>) 'INSERT' THEN
+            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, pg_catalog.textin(pg_catalog.record_out(OLD)));
+        END IF;
+        IF TG_OP OPERATOR(pg_catalog.<>) 'DELETE' THEN
+            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, pg_catalog.textin(pg_catalog.record_out(NEW)));
+        END IF;
+        RETURN NULL;
+    END $$ $f$;
+    name text; n int; kind text;
+BEGIN
+    -- The settings make the text of a row independent of the session, and cost more than all the rest.
+    CALL spare_capture.define(7001, 'spare_log_plain_row', '', log_row);
+    CALL spare_capture.define(7002, 'spare_log_row', '', log_row || $f$ {text_settings} $f$);
+    -- The built-in generator is seeded once for each connection. This one draws from the stream of the step.
+    CALL spare_capture.define(7003, 'random', '', $f$ RETURNS float8
+        RETURN ('x' || right(gen_random_uuid()::text, 12))::bit(48)::bigint::float8 / 281474976710656 $f$);
+    CALL spare_capture.define(7004, 'pg_backend_pid', '', $f$ RETURNS int STABLE
+        RETURN coalesce((spare_context() ->> 'pid')::int, real_pg_backend_pid()) $f$);
+    CALL spare_capture.define(7005, 'currval', 'regclass', $f$ RETURNS bigint STRICT LANGUAGE plpgsql AS $$ BEGIN
+        RETURN real_currval($1);
+    EXCEPTION WHEN object_not_in_prerequisite_state THEN
+        RETURN coalesce((spare_context() -> 'sequences' ->> $1::oid::text)::bigint, real_currval($1));
+    END $$ $f$);
+    CALL spare_capture.define(7006, 'lastval', '', $f$ RETURNS bigint LANGUAGE plpgsql AS $$
+    DECLARE last oid := (SELECT oid FROM pg_class WHERE oid = (spare_context() -> 'sequences' ->> 'last')::oid);
+    BEGIN
+        RETURN real_lastval();
+    EXCEPTION WHEN object_not_in_prerequisite_state THEN
+        RETURN coalesce(currval(last), real_lastval());
+    END $$ $f$);
+    CALL spare_capture.define(7007, 'pg_advisory_unlock_all', '',
+        $f$ RETURNS void RETURN pg_sleep(0 * spare_lock('unlock_all', '')::int) $f$);
+    FOR name, n IN SELECT * FROM unnest('{advisory_lock, advisory_lock_shared, advisory_xact_lock,
+        advisory_xact_lock_shared, try_advisory_lock, try_advisory_lock_shared, try_advisory_xact_lock,
+        try_advisory_xact_lock_shared, advisory_unlock, advisory_unlock_shared}'::text[]) WITH ORDINALITY
+    LOOP
+        kind := CASE WHEN n <= 4 THEN 'RETURNS void STRICT RETURN pg_sleep(0 * spare_lock(%L, %s)::int)'
+            ELSE 'RETURNS boolean STRICT RETURN spare_lock(%L, %s)' END;
+        CALL spare_capture.define(7010 + n, 'pg_' || name, 'bigint', format(kind, name, '$1::text'));
+        CALL spare_capture.define(7020 + n, 'pg_' || name, 'int, int', format(kind, name, $$concat($1, ',', $2)$$));
+    END LOOP;
+    FOR name, kind, n IN SELECT * FROM unnest(
+        '{table, indexes, total_relation, relation, relation, database, database}'::text[],
+        '{regclass, regclass, regclass, regclass, "regclass, text", name, oid}'::text[]
+    ) WITH ORDINALITY LOOP
+        CALL spare_capture.define(7030 + n, format('pg_%s_size', name), kind, 'RETURNS bigint RETURN NULL::bigint');
+    END LOOP;
+END $do$;
+
+-- Large objects have no triggers. With the second statement, pg_dump takes these privileges for the initial ones.
+REVOKE EXECUTE ON FUNCTION lo_creat, lo_create, lo_from_bytea, spare_log_plain_row, spare_log_row FROM PUBLIC;
+INSERT INTO pg_init_privs SELECT oid, tableoid, 0, 'i', proacl FROM pg_proc
+WHERE proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'spare_log_plain_row', 'spare_log_row');
+
+-- ── Definitions; see `definitions.py`. ──
+
+-- These types have no text input, so their bytes are copied.
+CREATE FUNCTION spare_capture.to_pg_node_tree(text) RETURNS pg_node_tree LANGUAGE internal STRICT AS 'byteasend';
+CREATE FUNCTION spare_capture.from_anyarray(anyarray) RETURNS bytea LANGUAGE internal STRICT AS 'byteasend';
+CREATE FUNCTION spare_capture.to_anyarray(bytea) RETURNS bytea LANGUAGE internal STRICT AS 'byteasend';
+UPDATE pg_proc SET prorettype = 'anyarray'::regtype WHERE oid = 'spare_capture.to_anyarray'::regproc;
+
+-- Only a command can create or remove a file, so a short-lived relation gives or takes it. A relation without a
+-- file has its displaced OID as the number of one that does not exist.
+CREATE FUNCTION spare_capture.create_file(relation pg_class) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE kind text := CASE relation.relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END;
+BEGIN
+    EXECUTE format('CREATE %s %s spare_capture.carrier %s',
+        CASE relation.relpersistence WHEN 'u' THEN 'UNLOGGED' END, kind, CASE kind WHEN 'TABLE' THEN '()' END);
+    UPDATE pg_class SET (relfilenode, relpages, reltuples, relallvisible, relfrozenxid, relminmxid) = (
+        SELECT relfilenode, relpages, reltuples, relallvisible, relfrozenxid, relminmxid
+        FROM pg_class WHERE oid = to_regclass('spare_capture.carrier')
+    ) WHERE oid = relation.oid;
+    UPDATE pg_class SET relfilenode = spare_capture.displaced(oid) WHERE oid = to_regclass('spare_capture.carrier');
+    EXECUTE format('DROP %s spare_capture.carrier', kind);
+END $$;
+
+CREATE FUNCTION spare_capture.remove_file(file oid) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    CREATE VIEW spare_capture.carrier AS SELECT;
+    UPDATE pg_class SET relkind = 'm', relam = 2, relfilenode = file WHERE oid = to_regclass('spare_capture.carrier');
+    DROP MATERIALIZED VIEW spare_capture.carrier;
+END $$;
+
+-- Runs after a client has changed the catalogs. Gives each table a hidden trigger, which has the table's own OID.
+CREATE FUNCTION spare_capture.normalize() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE unfinished regclass;
+BEGIN
+    FOR unfinished IN SELECT oid FROM pg_index JOIN pg_class ON oid = indexrelid WHERE relkind = 'i' AND NOT indisvalid LOOP
+        EXECUTE 'DROP INDEX ' || unfinished;
+    END LOOP;
+    WITH added AS (
+        INSERT INTO pg_trigger SELECT oid, oid, 0, 'spare_capture', 7002, 29, 'O', true, 0, 0, 0, false, false, 0, '', ''
+        FROM pg_class WHERE oid >= 1000000000 AND relkind IN ('r', 'm') AND oid NOT IN (SELECT oid FROM pg_trigger)
+        RETURNING oid
+    ) INSERT INTO pg_depend SELECT 'pg_trigger'::regclass, oid, 0, 'pg_class'::regclass, oid, 0, 'i' FROM added;
+    UPDATE pg_trigger SET tgfoid = 14003 - tgfoid::int WHERE oid = tgrelid AND (tgfoid = 7002) <> EXISTS (
+        SELECT FROM pg_attribute WHERE attrelid = tgrelid AND attnum > 0 AND NOT attisdropped
+        AND atttypid <> ALL ('{bool, int2, int4, int8, numeric, text, varchar, bpchar, uuid, json, jsonb}'::regtype[])
+    );
+    -- The server clears these hints only when it vacuums, and sets the first even in a transaction that rolls back.
+    UPDATE pg_class c SET (relhasindex, relhastriggers, relhasrules, relhassubclass) = (i, t, r, s) FROM (
+        SELECT oid, oid IN (SELECT indrelid FROM pg_index) i, oid IN (SELECT tgrelid FROM pg_trigger) t,
+            oid IN (SELECT ev_class FROM pg_rewrite) r, oid IN (SELECT inhparent FROM pg_inherits) s
+        FROM pg_class WHERE oid >= 1000000000
+    ) exact WHERE c.oid = exact.oid AND (relhasindex, relhastriggers, relhasrules, relhassubclass) <> (i, t, r, s);
+END $$;
+
+-- pg_dump omits the members of a built-in extension.
+INSERT INTO pg_depend SELECT own.*, 0, e.tableoid, e.oid, 0, 'e' FROM pg_extension e, (
+    SELECT classid, objid FROM pg_depend WHERE refobjid = 'spare_capture'::regnamespace
+    UNION SELECT 'pg_namespace'::regclass, 'spare_capture'::regnamespace
+) own WHERE extname = 'plpgsql';
+
+-- The OID that initdb gives this language depends on the number of collations in the image.
+UPDATE pg_proc SET prolang = 7000 FROM pg_language l WHERE prolang = l.oid AND lanname = 'plpgsql';
+UPDATE pg_description SET objoid = 7000 FROM pg_language l WHERE objoid = l.oid AND lanname = 'plpgsql';
+UPDATE pg_depend SET objid = 7000 FROM pg_language l WHERE objid = l.oid AND lanname = 'plpgsql';
+DELETE FROM pg_depend WHERE refclassid = 'pg_language'::regclass;
+UPDATE pg_language SET oid = 7000 WHERE lanname = 'plpgsql';

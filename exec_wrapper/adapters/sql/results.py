@@ -1,0 +1,169 @@
+"""Collects the server's messages for one step, and removes what differs between correct replicas."""
+
+import hashlib
+import re
+import struct
+import tempfile
+from functools import lru_cache
+from itertools import chain, islice
+from typing import IO, Any, Dict, FrozenSet, Iterator, Optional
+
+from exec_wrapper.adapters.sql import requests, row_order, wire
+from exec_wrapper.adapters.sql.requests import PAGE_BYTES, Reply
+from exec_wrapper.adapters.sql.wire import SqlError
+
+_FLOAT4, _TABLEOID, _BINARY_HEADER_BYTES = 700, -6, 19
+_OWN_CONTEXT = re.compile(rb"(?:^|\n)(?:PL/pgSQL function|SQL function) \"?(?:spare_\w+|currval|lastval)\b.*")
+_TEMPORARY_SCHEMA = re.compile(rb"\bpg_temp_\d+")
+_HEADER = re.compile(rb"\bstdout\b.*\bheader\b(?!\s+'?(?:false|off|0))", re.IGNORECASE | re.DOTALL)
+_LOCK_CALL, _LOCK_CONFLICT = b"01SP1", b"55SP1"
+
+
+class Repeat(Exception):  # noqa: N818 - it is no error
+    """Ends a step without effect. Its argument is the status of the reply."""
+
+
+class Spool:
+    """Bytes that move to a temporary file once they exceed a page."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.hash = hashlib.blake2b(digest_size=requests.DIGEST_BYTES)
+        self._buffer = bytearray()
+        self._file: Optional[IO[bytes]] = None
+
+    def __del__(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+    def write(self, data: bytes) -> None:
+        """Append data."""
+        self.size += len(data)
+        self.hash.update(data)
+        self._buffer += data
+        if len(self._buffer) > PAGE_BYTES:
+            self._flush()
+
+    def read(self, start: int, size: int) -> bytes:
+        """Return at most `size` bytes."""
+        if self._file is None:
+            return bytes(self._buffer[start : start + size])
+        self._flush().seek(start)
+        return self._file.read(size)
+
+    def pages(self, start: int = 0, end: Optional[int] = None) -> Iterator[bytes]:
+        """Yield the bytes from `start` to `end`."""
+        end = self.size if end is None else end
+        return (self.read(at, min(PAGE_BYTES, end - at)) for at in range(start, end, PAGE_BYTES))
+
+    def _flush(self) -> IO[bytes]:
+        self._file = self._file or tempfile.TemporaryFile(dir="/var/tmp")  # noqa: SIM115 - /tmp may be in memory
+        self._file.seek(0, 2)
+        self._file.write(self._buffer)
+        self._buffer.clear()
+        return self._file
+
+
+class Result:
+    """The result of one step."""
+
+    def __init__(self, ordered_views: FrozenSet[bytes], local_columns: FrozenSet[int], has_turn: bool) -> None:
+        """See `SqlStore` for the first two arguments."""
+        self.status = requests.UNSYNCED
+        self.output = Spool()
+        self.facts: Dict[str, Any] = {}
+        self.done_count = 0
+        self._ordered_views, self._local_columns, self._has_turn = ordered_views, local_columns, has_turn
+        self._first_row = b""
+        self._more_rows: Optional[Spool] = None
+        self._row_count = 0
+
+    def reply(self, page: int) -> Reply:
+        """Return one page."""
+        if self.output.size > PAGE_BYTES:
+            self._require_turn()
+            self.facts["pages"] = -(-self.output.size // PAGE_BYTES)
+        output = self.output.read(page * PAGE_BYTES, PAGE_BYTES)
+        return Reply(self.status, output, self.output.hash.digest(), self.facts)
+
+    def add_row(self, message: bytes) -> None:
+        """Keep a DataRow or CopyData until `end_rows`."""
+        self._row_count += 1
+        if self._row_count == 1:
+            self._first_row, self._more_rows = message, None
+            return
+        self._more_rows = self._more_rows or Spool()
+        self._more_rows.write(message)
+        if self._more_rows.size > PAGE_BYTES:
+            self._require_turn()
+
+    def end_rows(self, text: bytes, index: int, description: bytes) -> None:
+        """Write the rows of the statement that is at `index` in `text`."""
+        count, self._row_count, kind = self._row_count, 0, self._first_row[:1]
+        if not count:
+            return
+        description = description if kind == b"D" else b""
+        masks = _masks(description, self._local_columns)
+        if count == 1 and not masks:
+            self.output.write(self._first_row)
+            return
+        pages = chain([self._first_row], self._more_rows.pages() if self._more_rows else ())
+        rows: Iterator[bytes] = (body for _, body in wire.read_messages(pages))
+        if masks:
+            rows = (
+                wire.encode_row([one and masks.get(at, one) for at, one in enumerate(wire.values(row))]) for row in rows
+            )
+        fixed = row_order.sort_columns(text, index, description, self._ordered_views)
+        if fixed is not None:
+            rows = row_order.in_canonical_order(rows, description, fixed) if description else _sort_copy(rows, text)
+        for row in rows:
+            self.output.write(wire.message(kind, row))
+
+    def add_report(self, kind: bytes, body: bytes) -> None:
+        """Add an error or a notice, without its place in the server's source code."""
+        fields = wire.report_fields(_TEMPORARY_SCHEMA.sub(b"pg_temp", body))
+        if fields[b"C"] in (_LOCK_CALL, _LOCK_CONFLICT):
+            self._require_turn()
+            if fields[b"C"] == _LOCK_CONFLICT:
+                raise Repeat(requests.LOCKED)
+            self.facts.setdefault("locks", []).append(fields[b"M"].decode(errors="replace"))
+        elif fields[b"V"] not in (b"DEBUG", b"LOG"):
+            if kind == b"E":  # Which rows precede an error depends on their order.
+                self._row_count, self.facts["failed_at"] = 0, self.done_count
+            fields.update({b"F": b"", b"L": b"", b"W": _OWN_CONTEXT.sub(b"", fields.get(b"W", b"")).strip()})
+            if fields[b"M"] == CHANGED_RESULT.text.encode():
+                fields[b"R"] = b"RevalidateCachedQuery"  # By this, drivers know to prepare the statement again.
+            kept = b"".join(name + value + b"\0" for name, value in fields.items() if value or name == b"M")
+            self.output.write(wire.message(kind, kept + b"\0"))
+
+    def _require_turn(self) -> None:
+        if not self._has_turn:
+            raise Repeat(requests.NEEDS_TURN)
+
+
+CHANGED_RESULT = SqlError("0A000", "cached plan must not change result type")
+
+
+@lru_cache(256)
+def _masks(description: bytes, local_columns: FrozenSet[int]) -> Dict[int, bytes]:
+    """Return the constant for each column that describes the files of one replica."""
+    masks = {}
+    for at, column in enumerate(wire.columns(description)):
+        if _TABLEOID < column.number < 0:
+            raise SqlError(
+                "0A000", "system columns are not supported in a result, because they differ between replicas"
+            )
+        if column.table << 16 | column.number in local_columns:
+            unknown = (b"-1", struct.pack(">f", -1)) if column.type == _FLOAT4 else (b"0", bytes(column.size))
+            masks[at] = unknown[column.is_binary]
+    return masks
+
+
+def _sort_copy(lines: Iterator[bytes], text: bytes) -> Iterator[bytes]:
+    """The header stays first. In binary format, it is part of the first message, and the trailer sorts last."""
+    yield from islice(lines, bool(_HEADER.search(text[-4096:])))
+    first = next(lines)
+    size = _BINARY_HEADER_BYTES if first.startswith(b"PGCOPY\n\xff") else 0
+    ordered = row_order.in_canonical_order(chain([first[size:]], lines), b"", [])
+    yield first[:size] + next(ordered)
+    yield from ordered

@@ -1,0 +1,43 @@
+"""How a PostgreSQL that serves SQL clients is started."""
+
+from dataclasses import replace
+from typing import Any, Mapping, Optional, Tuple
+
+from exec_wrapper.adapters.description import Description, Process, StoreSpec
+from exec_wrapper.adapters.stores.sql_servers import postgresql_server
+from exec_wrapper.errors import UsageError
+
+_DEFAULTS = {
+    "max_locks_per_transaction": "2048",
+    "max_wal_size": "256MB",
+    "log_min_messages": "log",  # Omits the errors of clients, which quote their data.
+    "update_process_title": "off",
+}
+_REQUIRED = {
+    # The store vacuums between requests. A worker could otherwise use a file that an update removes.
+    "autovacuum": "off",
+    "max_parallel_maintenance_workers": "0",
+    # These are the adapter's connections, and not those of clients. Each needs a schema; see `install.sql`.
+    "max_connections": "24",
+    "restart_after_crash": "off",
+}
+
+
+def sql_server(
+    database: str,
+    secrets_directory: str,
+    settings: Optional[Mapping[str, str]] = None,
+    run_directory: str = Description.run_directory,
+    **places: Any,
+) -> Tuple[Process, StoreSpec]:
+    """Like `postgresql_server`, which also takes `places`. The owner has the name of the database.
+
+    Raises:
+        UsageError: the name or a setting is not allowed.
+    """
+    for name in _REQUIRED.keys() & (settings or {}).keys():
+        raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
+    merged = {**_DEFAULTS, **(settings or {}), **_REQUIRED}
+    process, store = postgresql_server(database, database, merged, authentication="trust", **places)
+    options = {**store.options, "secrets_directory": secrets_directory, "run_directory": run_directory}
+    return replace(process, environment={"SPARE_SHIM_SQL": "1"}), StoreSpec("sql", store.name, options)

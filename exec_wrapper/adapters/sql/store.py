@@ -1,0 +1,401 @@
+"""A PostgreSQL database as a store whose replicas also agree on their system catalogs.
+
+Rows and sequences have the records of `stores.postgresql`. These records precede them, in place of `schema`:
+
+    undefine  CATALOG  ROW...   removes rows of a system catalog; see `definitions`
+    define    CATALOG  ROW...   adds such rows
+    empty     files    OID...   gives tables and sequences new, empty files; their whole content follows
+
+An update that exceeds one part is staged by several requests, and the last one's update is the record `staged`. The
+executing replicas are *ahead* meanwhile: their databases have the change, but the state does not.
+"""
+
+# ruff: noqa: S608 - names are quoted by the server
+
+import re
+from collections import Counter
+from contextlib import suppress
+from itertools import chain, groupby
+from pathlib import Path
+from typing import Any, Callable, Dict, FrozenSet, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+
+import psycopg2
+
+from exec_wrapper.adapters.dumps.postgresql import load_dump
+from exec_wrapper.adapters.shim import LanePage, SqlFields
+from exec_wrapper.adapters.sql import definitions
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
+from exec_wrapper.adapters.sql.requests import HOLD, PART_BYTES, unpack_part
+from exec_wrapper.adapters.sql.results import Spool
+from exec_wrapper.adapters.sql.store_session import NEXT_OID, STAGED, SqlSession
+from exec_wrapper.adapters.sql.wire import SqlError
+from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
+from exec_wrapper.adapters.stores.postgresql import PostgreSqlStore, _row_records, _sequence_records
+from exec_wrapper.adapters.stores.postgresql_history import History
+from exec_wrapper.adapters.stores.postgresql_session import pin_settings
+from exec_wrapper.adapters.stores.sql_records import spooled
+from exec_wrapper.adapters.stores.store import Change, UnsupportedChange
+
+REORDERED_BYTES_MAX = 64 * 1024 * 1024
+STAGED_S_MAX = 24 * 3600
+"""After this time without a new part, a transcript counts as abandoned by a front that has crashed."""
+_APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
+_WORD = re.compile(rb"[\w$\x80-\xff]+")
+_UNSTAGED = """
+    SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
+        SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
+        WHERE key = %s OR key IN (SELECT key FROM spare_capture.staged GROUP BY 1 HAVING max(staged_s) < %s)
+    ) sizes USING (key, start) WHERE total <= %s ORDER BY key, start
+"""
+
+
+def make_store(name: str, options: Mapping[str, Any]) -> "SqlStore":
+    """Return the store that `server.sql_server` describes."""
+    return SqlStore(name, options)
+
+
+class SqlStore(PostgreSqlStore):
+    """See `Store`. The methods that `Store` lacks may run while a client's transaction is open, unless they say so."""
+
+    _session: SqlSession
+
+    def __init__(self, name: str, options: Mapping[str, Any]) -> None:
+        super().__init__(name, options["socket_directory"], options["database"], options["user"])
+        self.socket_directory, self.database, self._options = self._socket_directory, self._database, options
+        self.ahead: Optional[Spool] = None
+        """The update that is being staged, on a replica that has executed it."""
+        self.hold = b""
+        """Identifies the update that is being staged, on every replica."""
+        self.schema_version = 0
+        self.ordered_views: FrozenSet[bytes] = frozenset()
+        self.local_columns: FrozenSet[int] = frozenset()
+        """The columns that describe one replica's files, each as its table's OID and its number in 16 more bits."""
+        self._sequence_words: Set[bytes] = set()
+        self._prepared: Optional[Change] = None
+        self._definitions = Definitions(Counter(), {})
+        self._page = SqlFields()
+
+    def secret(self, name: str) -> bytes:
+        """Return a secret of the site."""
+        return Path(self._options["secrets_directory"], name).read_bytes().strip()
+
+    # ── Store ──
+
+    def open(self) -> None:
+        """See `Store`."""
+        with self._errors():
+            self._connect()
+            self._history.clear()
+            self._save_next_oid()
+            self._start_capture()
+
+    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+        """See `ResumableStore`."""
+        super().resume(mark, keep)
+        with self._errors():
+            self._free_oids()
+
+    def mark(self) -> Optional[str]:
+        """See `ResumableStore`."""
+        return None if self.ahead else super().mark()
+
+    def begin_request(self, seed: bytes) -> None:
+        """Results are sorted instead of tables."""
+
+    def capture(self) -> Change:
+        """See `Store`."""
+        if self._prepared is None and self.ahead is None:
+            self.prepare()
+        change, self._prepared = self._prepared, None
+        if change is None:
+            raise UnsupportedChange("only a client of the front can change more than %d MiB" % (PART_BYTES >> 20))
+        return change
+
+    def apply(self, update: bytes) -> None:
+        """See `Store`."""
+        with self._errors():
+            if update == _APPLY_STAGED:
+                parts = (unpack_part(self._staged(HOLD, start)) for start in self._starts(HOLD)[1:])
+                self._replace(read_fields(parts), self._definitions.rows)
+                self._end_hold()
+            elif update and unpack_fields(unpack_fields(update)[0])[0] in (b"undefine", b"define", b"empty"):
+                self._replace(unpack_fields(update), self._definitions.rows)
+            else:
+                super().apply(update)
+                self._load_next_oid()
+                if STAGED.encode() in update:
+                    self.hold = self._staged(HOLD, 0)
+            self._session.maintain()
+
+    def snapshot_records(self) -> Generator[bytes, None, None]:
+        """See `Store`."""
+        with self._errors():
+            found = self._session.catalogs.read()
+            yield from _definition_records(Counter(), found.rows, found.files)
+            for name in self._session.tables:
+                yield from _row_records(b"rows", name, self._session.read_rows(name))
+            yield from _sequence_records(self._session.sequences())
+
+    def take_state(self, records: Iterator[bytes]) -> None:
+        """See `Store`."""
+        self.ahead = self._prepared = None
+        with self._errors():
+            self._replace(records, None)
+            self._session.maintain()
+
+    def load(self, path: Path) -> None:
+        """See `Store`. The roles stay, and the database's owner owns all objects."""
+        with self._errors():
+            for (role,) in self._session.query("SELECT oid::regrole::text FROM pg_authid WHERE oid >= %d" % FIRST_OID):
+                self._session.query("DROP OWNED BY %s CASCADE" % role)
+            self._session.query('GRANT ALL ON DATABASE "{0}" TO "{0}"'.format(self._database))
+            load_dump(path, self._socket_directory, self._database, self._user)
+        self.open()
+
+    # ── transactions ──
+
+    @property
+    def has_changed_catalog(self) -> bool:
+        """Whether a client may have changed definitions or replaced files since the last capture."""
+        return bool(self._page.has_changed_catalog)
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether a change waits for `capture`."""
+        return self._prepared is not None
+
+    def prepare(self) -> List[int]:
+        """Between transactions, read the change for the next `capture`. Return the sequences that have moved."""
+        with self._errors():
+            session, old, before = self._session, self._definitions, self._sequences
+            if self.has_changed_catalog:
+                self._save_next_oid()
+                self._read_definitions()
+            self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
+            if old is self._definitions and session.logged_bytes() <= PART_BYTES:
+                self._prepared, self.ahead = self._read_change(), None
+            else:
+                self._history.clear()
+                self._sequences = session.sequences()
+                self._prepare_large(self._large_change(old, before))
+            session.maintain()
+        moved = [name for name, value in self._sequences.items() if before.get(name) != value and name != NEXT_OID]
+        return [session.catalog.sequences[name].oid for name in moved]
+
+    def postpone(self) -> None:
+        """Treat the prepared change like one that is too large for a request."""
+        if self._prepared is not None and self._prepared.update:
+            self._history.clear()
+            self.ahead = Spool()
+            self.ahead.write(self._prepared.update)
+            self._prepared = None
+
+    def revert_counters(self) -> None:
+        """Between transactions, undo what survives a rollback."""
+        with self._errors():
+            for name, value in self._session.sequences().items():
+                if value != self._sequences[name]:
+                    self._session.set_sequence(name, self._sequences[name])
+            self._load_next_oid()
+
+    def reorder(self, text: bytes) -> None:
+        """Between transactions, rewrite the tables that `text` may name in canonical order, and analyze them."""
+        words = set(_WORD.findall(text.lower()))
+        with self._errors():
+            for name, table in list(self._session.tables.items()):
+                if table.oid < FIRST_OID or not words.issuperset(_WORD.findall(name.encode().lower())[1:]):
+                    continue
+                select = "SELECT real_pg_table_size(oid), array_remove(ARRAY[oid, reltoastrelid], 0::oid)"
+                size, files = self._session.query(select + " FROM pg_class WHERE oid = %d" % table.oid)[0]
+                if size <= REORDERED_BYTES_MAX:
+                    with spooled(_row_records(b"rows", name, self._session.read_rows(name))) as rows:
+                        emptying = _definition_records(Counter(), Counter(), files)
+                        self._replace(chain(emptying, rows), self._definitions.rows)
+                    with suppress(psycopg2.DatabaseError):
+                        self._session.query("ANALYZE " + name)
+
+    def may_read_sequence(self, text: bytes) -> bool:
+        """Return whether SQL text may name a sequence, or a view of them."""
+        return not self._sequence_words.isdisjoint(_WORD.findall(text.lower()))
+
+    def is_blocked(self, process_id: int) -> bool:
+        """Return whether a connection waits for a lock."""
+        with self._errors():
+            return bool(self._session.query("SELECT pg_blocking_pids(%d)" % process_id)[0][0])
+
+    def verifier(self, role: bytes, timestamp_us: int) -> bytes:
+        """Return the password's verifier of a role that may log in, or nothing."""
+        select = (
+            "SELECT rolpassword FROM pg_authid WHERE convert_to(rolname, 'UTF8') = %s AND rolcanlogin AND NOT rolsuper"
+            " AND rolpassword LIKE 'SCRAM%%' AND coalesce(rolvaliduntil > to_timestamp(%s), true)"
+        )
+        with self._errors():
+            return b"".join(row[0].encode() for row in self._session.query(select, [role, timestamp_us / 1e6]))
+
+    # ── staging ──
+
+    def stage(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> None:
+        """Prepare the change that adds a part, unless it is there."""
+        row = b"(%s,%d,%d,%s)" % (key.hex().encode(), start, timestamp_us // 1_000_000, text)
+        self._change_staged([], [] if self._staged(key, start) else [row])
+
+    def unstage(self, key: bytes, timestamp_us: int) -> bool:
+        """Prepare a change that removes parts of `key` and abandoned ones. Return whether more of `key` remain."""
+        arguments = [key.hex(), timestamp_us // 1_000_000 - STAGED_S_MAX, PART_BYTES * 3 // 2]
+        with self._errors():
+            self._change_staged([row.encode() for (row,) in self._session.query(_UNSTAGED, arguments)], [])
+        return bool(self._starts(key))
+
+    def read_staged(self, key: bytes, start: int, end: int) -> Iterator[bytes]:
+        """Yield a range of a transcript."""
+        select = "SELECT start, data FROM spare_capture.staged WHERE key = %s AND start <= %s ORDER BY 1 DESC LIMIT 1"
+        while start < end:
+            with self._errors():
+                found = self._session.query(select, [key.hex(), start])
+            data = b"".join(unpack_part(text)[start - first : end - first] for first, text in found)
+            if not data:
+                raise SqlError("40001", "the transaction has expired; retry it")
+            yield data
+            start += len(data)
+
+    def apply_staged(self, part_count: int) -> bool:
+        """On a replica that is ahead, prepare the change that catches up. Return False if a part is missing."""
+        if self._starts(HOLD) != list(range(part_count + 1)):
+            return False
+        with self._errors():
+            self._end_hold()
+        self._prepared, self.ahead = Change(_APPLY_STAGED, None), None
+        return True
+
+    def _end_hold(self) -> None:
+        self._session.query("DELETE FROM spare_capture.staged WHERE key = %s", [HOLD.hex()])
+        self.hold = b""
+
+    def _starts(self, key: bytes) -> List[int]:
+        with self._errors():
+            rows = self._session.query("SELECT start FROM spare_capture.staged WHERE key = %s", [key.hex()])
+        return sorted(start for (start,) in rows)
+
+    def _staged(self, key: bytes, start: int) -> bytes:
+        select = "SELECT data FROM spare_capture.staged WHERE key = %s AND start = %s"
+        with self._errors():
+            return b"".join(data.encode() for (data,) in self._session.query(select, [key.hex(), start]))
+
+    def _change_staged(self, gone: List[bytes], new: List[bytes]) -> None:
+        self._prepared = Change(*map(pack_fields, self._row_changes([(STAGED, gone, new)])))
+        super().apply(self._prepared.update)
+        self.hold = self._staged(HOLD, 0)
+
+    # ── internals ──
+
+    def _connect(self) -> None:
+        self.close()
+        pin_settings(self._socket_directory)
+        session = SqlSession(self._socket_directory, self._database, self.secret("password").decode())
+        self._connected, self._definitions = (session, History(session)), Definitions(Counter(), {})
+        self._page = LanePage(Path(self._options["run_directory"]), 0).sql
+        self.ahead = self._prepared = None
+
+    def _start_capture(self) -> None:
+        self._read_definitions()
+        self._session.query("TRUNCATE spare_capture.changed_rows")
+        self._sequences, self.hold = self._session.sequences(), self._staged(HOLD, 0)
+        self._load_next_oid()
+
+    def _read_definitions(self) -> None:
+        session, found = self._session, self._session.catalogs.read()
+        if found != self._definitions:
+            session.read_catalog()
+            self._definitions, self._fingerprint = found, session.fingerprint(found)
+            self.ordered_views, self.local_columns = session.ordered_views(), session.local_columns()
+            names = [*session.catalog.sequences, "pg_sequences", "pg_sequence_last_value"]
+            self._sequence_words = {word for name in names for word in _WORD.findall(name.encode().lower())[-1:]}
+            self.schema_version += 1
+
+    def _save_next_oid(self) -> None:
+        save = "SELECT setval('{0}', greatest(last_value, {1}), false), spare_capture.normalize() FROM {0}"
+        self._session.query(save.format(NEXT_OID, self._page.next_oid))
+        self._page.has_changed_catalog = False
+
+    def _load_next_oid(self) -> None:
+        used, self._page.next_oid = self._page.next_oid, int(self._sequences[NEXT_OID].partition(",")[0])
+        if used > self._page.next_oid or self.has_changed_catalog:
+            self._free_oids()
+
+    def _free_oids(self) -> None:
+        """Remove the traces of objects that were rolled back. Only this replica would skip their ids."""
+        self._page.has_changed_catalog = False
+        self._session.vacuum_catalogs()
+        for file in Path(self._options["data_directory"], "base", "5").iterdir():  # A crash leaves their files.
+            if (number := re.match(r"\d+", file.name)) and int(number[0]) >= self._page.next_oid:
+                file.unlink()
+
+    def _row_changes(self, effects: Iterable[Tuple[str, List[bytes], List[bytes]]]) -> Tuple[List[bytes], List[bytes]]:
+        listed = list(effects)
+        for name, gone, new in listed:
+            self._session.count_changes(name, len(gone) + len(new))
+        return super()._row_changes(listed)
+
+    def _large_change(self, old: Definitions, sequences: Dict[str, str]) -> Iterator[bytes]:
+        session, new = self._session, self._definitions
+        changed = definitions.difference(old.rows, new.rows)
+        emptied = {oid for oid, file in new.files.items() if old.files.get(oid) != file}
+        reshaped, logged = definitions.reshaped(changed), session.logged_tables()
+        for oid, (toast, depends_on_definitions) in logged.items():
+            if oid in reshaped or (changed and depends_on_definitions):  # The logged rows may have an earlier form.
+                emptied.update(filter(None, (oid, toast)))
+        yield from _definition_records(old.rows, new.rows, emptied)
+        for name, table in session.tables.items():
+            if table.oid in emptied:
+                yield from _row_records(b"rows", name, session.read_rows(name))
+            elif table.oid in logged:
+                yield from _row_records(b"delete", name, session.read_log(table.oid, is_new=False))
+                yield from _row_records(b"rows", name, session.read_log(table.oid, is_new=True))
+        session.query("TRUNCATE spare_capture.changed_rows")
+        # Sequences may have exchanged their names.
+        yield from _sequence_records({k: v for k, v in self._sequences.items() if old is not new or sequences[k] != v})
+
+    def _prepare_large(self, records: Iterable[bytes]) -> None:
+        update = Spool()
+        for record in records:
+            update.write(pack_fields([record]))
+        for kind, name, *rows in map(unpack_fields, read_fields(update.pages())):
+            if kind in (b"rows", b"delete"):
+                self._session.count_changes(name.decode(), len(rows))
+                if not self._session.reads_back(name.decode(), rows):
+                    raise UnsupportedChange("table %s has a value that PostgreSQL cannot read back" % name.decode())
+        if update.size > PART_BYTES:
+            self.ahead = update
+        else:
+            self._prepared, self.ahead = Change(update.read(0, update.size), None), None
+
+    def _replace(self, records: Iterable[bytes], base: Optional[Rows]) -> None:
+        """Apply records that change the definitions from `base` on, or without a base, a snapshot."""
+        session, fields = self._session, map(unpack_fields, records)
+        wanted, emptied = Counter(base), []
+        for kind, name, *rows in fields:
+            if kind == b"empty":
+                emptied = [int(oid) for oid in rows]
+                break
+            (wanted.update if kind == b"define" else wanted.subtract)((name.decode(), row.decode()) for row in rows)
+        self._history.clear()
+        with session.transaction():
+            if base is None:
+                session.query("TRUNCATE " + STAGED)
+            unbuilt = session.catalogs.write(base or session.catalogs.read().rows, +wanted, emptied)
+            definitions.require(session.catalogs.read().rows, +wanted)
+            session.read_catalog()
+            with session.suspended(session.tables):
+                for _, index in unbuilt:
+                    session.query("REINDEX INDEX " + index)
+                for one in fields:
+                    self._write([one])
+                session.rebuild_indexes_of(emptied)
+        self._start_capture()
+
+
+def _definition_records(old: Rows, new: Rows, emptied: Iterable[int]) -> Iterator[bytes]:
+    for kind, rows in ((b"undefine", old - new), (b"define", new - old)):
+        for name, group in groupby(sorted(rows.elements()), lambda row: row[0]):
+            yield from _row_records(kind, name, (row.encode() for _, row in group))
+    yield pack_fields([b"empty", b"files", *(b"%d" % oid for oid in sorted(emptied))])

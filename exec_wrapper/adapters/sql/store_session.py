@@ -1,0 +1,177 @@
+"""The store's own connection to a PostgreSQL that serves SQL clients: its queries, and the vacuuming."""
+
+# ruff: noqa: S608 - names are quoted by the server
+
+import hashlib
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Container, Dict, FrozenSet, Iterator, List, Set, Tuple
+
+import psycopg2
+
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions
+from exec_wrapper.adapters.stores import postgresql_session
+from exec_wrapper.adapters.stores.postgresql_catalog import read_catalog
+from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session
+
+STAGED, NEXT_OID = "spare_capture.staged", "spare_capture.next_oid"
+_OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
+_VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
+"""A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
+_RELATIONS = """
+    SELECT oid, oid::regclass::text, translate(relkind::text, 'm', 'r'), false, 1, false FROM pg_class
+    WHERE relkind IN ('r', 'm', 'S') AND (oid >= %d OR oid IN ('%s'::regclass, '%s'::regclass))
+""" % (FIRST_OID, STAGED, NEXT_OID)
+# Only a table takes rows, and some triggers and rules fire even on a replica.
+_SUSPENSIONS = """
+    SELECT oid::regclass::text, relispopulated, format(statement, 'r', false, false, oid),
+        format(statement, relkind, relhasrules, relhastriggers, oid)
+    FROM pg_class,
+        concat('UPDATE pg_class SET relkind = %L, relhasrules = %L, relhastriggers = %L WHERE oid = %s;') statement
+    WHERE relkind = 'm' OR relkind = 'r' AND oid IN (
+        SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R')
+        UNION SELECT ev_class FROM pg_rewrite WHERE ev_enabled IN ('A', 'R'))
+"""
+_LOGGED_TABLES = """
+    SELECT c.oid, reltoastrelid, EXISTS (
+        SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+        WHERE attrelid = c.oid AND (t.oid >= 16384 OR typname ~ '^_?(reg|aclitem)')
+    ) FROM pg_class c WHERE c.oid IN (SELECT DISTINCT relation FROM spare_capture.changed_rows)
+"""
+_NET_EFFECT = """
+    DECLARE log CURSOR FOR SELECT image COLLATE "C", sum(CASE is_new WHEN %s THEN 1 ELSE -1 END)
+    FROM spare_capture.changed_rows WHERE relation = %s GROUP BY 1
+    HAVING sum(CASE is_new WHEN %s THEN 1 ELSE -1 END) > 0 ORDER BY 1
+"""
+_ORDERED_VIEWS = (
+    """
+    WITH RECURSIVE ordered (oid) AS (
+        SELECT ev_class FROM pg_rewrite WHERE oid >= %d AND ev_action::text LIKE '%%:sortClause (%%'
+        UNION SELECT ev_class FROM ordered JOIN pg_depend ON refclassid = 1259 AND refobjid = ordered.oid
+        JOIN pg_rewrite r ON r.oid = objid
+    ) SELECT relname FROM ordered JOIN pg_class USING (oid) WHERE relkind = 'v'
+"""
+    % FIRST_OID
+)
+_LOCAL_COLUMNS = """
+    SELECT attrelid::bigint << 16 | attnum FROM pg_attribute
+    WHERE attrelid IN (1259, 1262) AND attname = ANY (%s) AND attlen = 4
+    UNION ALL SELECT seqrelid::bigint << 16 | 2 FROM pg_sequence
+"""
+
+
+class SqlSession(Session):
+    """Installs `install.sql` in a new database."""
+
+    def __init__(self, socket_directory: str, database: str, password: str) -> None:
+        """`password` is for the owner of a new database."""
+        super().__init__(socket_directory, database)
+        if self.query("SELECT to_regnamespace('spare_capture')")[0][0] is None:
+            suspension = Path(postgresql_session.__file__).with_name("postgresql_suspension.sql")
+            script = "".join(file.read_text("utf-8") for file in (suspension, Path(__file__).with_name("install.sql")))
+            self.query("CREATE SCHEMA spare_capture;" + script.replace("{text_settings}", " ".join(_TEXT_SETTINGS)))
+            self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
+        self.query(
+            "PREPARE logged_bytes AS SELECT coalesce(sum(octet_length(image) + 32), 0) FROM spare_capture.changed_rows"
+        )
+        self.query("PREPARE sequences AS SELECT")
+        self.catalogs = Catalogs(self)
+        self._unpopulated: Set[str] = set()
+        self._changes: Counter[str] = Counter()
+        self._due: Dict[str, float] = {"": _VACUUM_ALL_ROWS}
+
+    def read_catalog(self) -> None:
+        """See `Session`. A materialized view counts as a table, and no sequence needs its cached values discarded."""
+        self.catalog = read_catalog(self.query, _RELATIONS)
+        tables, self._unpopulated = self.catalog.tables, set()
+        tables.update({name: table._replace(restored_columns=table.columns) for name, table in tables.items()})
+        for name, is_populated, suspend, restore in self.query(_SUSPENSIONS):
+            tables[name] = tables[name]._replace(suspensions={**tables[name].suspensions, suspend: restore})
+            self._unpopulated.update([] if is_populated else [name])
+        reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
+        self.query("DEALLOCATE sequences; PREPARE sequences AS SELECT ARRAY[%s]" % reads)
+        self._changes[""] += _VACUUM_ROWS_MIN
+
+    def sequences(self) -> Dict[str, str]:
+        """See `Session`."""
+        values = self.query("EXECUTE sequences")[0][0]
+        return {name: values[index] for index, name in enumerate(self.catalog.sequences)}
+
+    def schema_changes(self) -> Tuple[List[str], str]:
+        """See `Session`."""
+        return [], self.fingerprint(self.catalogs.read())
+
+    def fingerprint(self, found: Definitions) -> str:
+        """Return a text that changes with the definitions."""
+        return hashlib.sha256(repr([sorted(found.rows.items()), sorted(found.files.items())]).encode()).hexdigest()
+
+    def ordered_views(self) -> FrozenSet[bytes]:
+        """Return the names of the views that may sort their rows."""
+        return frozenset(name.encode() for (name,) in self.query(_ORDERED_VIEWS))
+
+    def local_columns(self) -> FrozenSet[int]:
+        """See `SqlStore.local_columns`."""
+        names = [name for columns in LOCAL_COLUMNS.values() for name in columns]
+        return frozenset(number for (number,) in self.query(_LOCAL_COLUMNS, [names]))
+
+    # ── rows ──
+
+    def read_rows(self, name: str) -> Iterator[bytes]:
+        """See `Session`."""
+        return iter(()) if name in self._unpopulated else super().read_rows(name)
+
+    def logged_bytes(self) -> int:
+        """Return about how much memory the log of changed rows would take."""
+        return int(self.query("EXECUTE logged_bytes")[0][0])
+
+    def logged_tables(self) -> Dict[int, Tuple[int, bool]]:
+        """Return the tables in the log, each with its TOAST table and whether other objects affect its rows' text."""
+        return {oid: (toast, is_affected) for oid, toast, is_affected in self.query(_LOGGED_TABLES)}
+
+    def read_log(self, table: int, is_new: bool) -> Iterator[bytes]:
+        """Yield one half of `net_effect` for a table, without holding the log in memory."""
+        with self.transaction():
+            self.query(_NET_EFFECT, [is_new, table, is_new])
+            while rows := self.query("FETCH 200 log"):
+                yield from (image.encode() for image, count in rows for _ in range(count))
+
+    def insert(self, name: str, rows: List[bytes]) -> None:
+        """See `Session`."""
+        super().insert(name, rows)
+        self.count_changes(name, len(rows))
+
+    def delete(self, name: str, rows: List[bytes]) -> None:
+        """See `Session`."""
+        super().delete(name, rows)
+        self.count_changes(name, len(rows))
+
+    def rebuild_indexes_of(self, tables: Container[int]) -> None:
+        """Like `rebuild_indexes`, for some tables."""
+        for name, table in self.tables.items():
+            if table.calls_functions and table.oid in tables:
+                self._attempt("REINDEX TABLE " + name)
+
+    # ── vacuuming ──
+
+    def count_changes(self, name: str, count: int) -> None:
+        """Note that rows of a table have changed."""
+        for subject in (name, _OWN_TABLES, ""):
+            self._changes[subject] += count * (20 if subject == STAGED else 1)
+
+    def maintain(self) -> None:
+        """Between transactions, vacuum and analyze what is due. Replicas with the same history do so together."""
+        for name in [name for name, count in self._changes.items() if count >= self._due.get(name, _VACUUM_ROWS_MIN)]:
+            del self._changes[name]
+            with suppress(psycopg2.DatabaseError):  # The table may be gone, or an index's expression may fail.
+                self.query("VACUUM (ANALYZE %s) %s" % (name in self.tables, name))
+                if name in self.tables:
+                    rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
+                    self._due[name] = _VACUUM_ROWS_MIN + _VACUUM_SHARE * rows
+
+    def vacuum_catalogs(self) -> None:
+        """Remove the dead rows of the system catalogs, and the files of dropped relations."""
+        select = "SELECT string_agg(relname, ','), spare_capture.normalize() FROM pg_class"
+        names = self.query(select + " WHERE relnamespace = 11 AND relkind = 'r'")[0][0]
+        self.query("VACUUM (FREEZE, INDEX_CLEANUP ON, TRUNCATE false) " + names)
+        self.query("CHECKPOINT")

@@ -1,0 +1,101 @@
+"""The framing of PostgreSQL's protocol, version 3. No I/O."""
+
+import struct
+from functools import partial
+from typing import Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
+
+HEAD = struct.Struct(">cI")
+"""A message's kind, and its length without the kind."""
+_COLUMN = struct.Struct(">IhIhih")
+_LENGTH = struct.Struct(">i")
+
+
+class SqlError(Exception):
+    """An error that the client gets as an ErrorResponse."""
+
+    def __init__(self, code: str, text: str) -> None:
+        """`code` is the SQLSTATE."""
+        super().__init__(text)
+        self.code, self.text = code, text
+
+    def encode(self, severity: str = "ERROR") -> bytes:
+        """Return the message."""
+        fields = "S{0}\0V{0}\0C{1}\0M{2}\0\0".format(severity, self.code, self.text.replace("\0", ""))
+        return message(b"N" if severity == "WARNING" else b"E", fields.encode(errors="replace"))
+
+    def statement(self) -> bytes:
+        """Return a statement that raises this error, so that the server aborts the transaction as for any other."""
+        return b"CALL pg_catalog.spare_raise('%s', '%s')" % (self.code.encode(), self.text.encode().hex().encode())
+
+
+CONFLICT = partial(SqlError, "40001", "could not serialize access: the results of this transaction have changed")
+CANCELED = partial(SqlError, "57014", "canceling statement due to user request")
+
+
+class Column(NamedTuple):
+    """One entry of a RowDescription."""
+
+    name: bytes
+    table: int
+    number: int
+    type: int
+    size: int
+    modifier: int
+    is_binary: int
+
+
+def message(kind: bytes, body: bytes = b"") -> bytes:
+    """Frame a message."""
+    return HEAD.pack(kind, len(body) + 4) + body
+
+
+def read_messages(parts: Iterable[bytes]) -> Iterator[Tuple[bytes, bytes]]:
+    """Yield the kind and the body of each complete message in data that was cut at arbitrary positions."""
+    data = b""
+    for part in parts:
+        data, start = data + part, 0
+        while start + HEAD.size <= len(data):
+            kind, length = HEAD.unpack_from(data, start)
+            if start + length >= len(data):
+                break
+            yield kind, data[start + HEAD.size : start + 1 + length]
+            start += 1 + length
+        data = data[start:]
+
+
+def columns(description: bytes) -> List[Column]:
+    """Parse the body of a RowDescription."""
+    found, start = [], 2
+    while start < len(description):
+        end = description.index(0, start)
+        found.append(Column(description[start:end], *_COLUMN.unpack_from(description, end + 1)))
+        start = end + 1 + _COLUMN.size
+    return found
+
+
+def values(row: bytes) -> List[Optional[bytes]]:
+    """Parse the body of a DataRow."""
+    found: List[Optional[bytes]] = []
+    start = 2
+    while start < len(row):
+        length = _LENGTH.unpack_from(row, start)[0]
+        found.append(None if length < 0 else row[start + 4 : start + 4 + length])
+        start += 4 + max(length, 0)
+    return found
+
+
+def encode_row(row: List[Optional[bytes]]) -> bytes:
+    """Reverse `values`."""
+    encoded = (_LENGTH.pack(-1) if value is None else _LENGTH.pack(len(value)) + value for value in row)
+    return len(row).to_bytes(2, "big") + b"".join(encoded)
+
+
+def report_fields(body: bytes) -> Dict[bytes, bytes]:
+    """Parse the body of an ErrorResponse or a NoticeResponse."""
+    return {field[:1]: field[1:] for field in body.split(b"\0") if field}
+
+
+def decode_error(body: bytes) -> SqlError:
+    """Return the error in the body of an ErrorResponse."""
+    fields = report_fields(body)
+    return SqlError(fields[b"C"].decode(), fields[b"M"].decode(errors="replace"))

@@ -1,0 +1,116 @@
+"""Serves the connections that have logged in: reads their messages, and writes the answers."""
+
+import asyncio
+import itertools
+import os
+from collections.abc import Iterable
+
+from exec_wrapper.adapters.sql import requests
+from exec_wrapper.adapters.sql.requests import Request
+from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
+from replica_manager.client.postgres.cell import Cell
+from replica_manager.client.postgres.session import Session
+from replica_manager.client.postgres.steps import MESSAGE_BYTES_MAX, Step, Steps
+from replica_manager.client.postgres.waiting import AdvisoryLocks, Turn
+from replica_manager.intake.port import IntakePort
+
+_BUFFER_BYTES = 1 << 16
+
+
+class Database:
+    """See `listener.Backend`."""
+
+    def __init__(self, port: IntakePort, key: bytes, idle_s: float) -> None:
+        """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
+        self._cell, self._turn, self._locks, self._idle_s = Cell(port, key), Turn(), AdvisoryLocks(), idle_s
+        self._sessions: dict[bytes, Session] = {}
+        self._numbers = itertools.count()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a transaction is open."""
+        return self._turn.holder is not None
+
+    async def verifier(self, role: str) -> str | None:
+        """Return the role's password as in `pg_authid`, or None if it cannot log in."""
+        reply, _ = await self._cell.execute(Request(requests.VERIFIER, tail=role.encode()))
+        return reply.output.decode() or None
+
+    def cancel(self, key: bytes) -> None:
+        """Cancel the statement of the session with this key, if there is one."""
+        if key in self._sessions:
+            self._sessions[key].cancel()
+
+    async def serve(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, parameters: dict[str, str]
+    ) -> None:
+        """Serve a client until it leaves."""
+        process_id = 1 + next(self._numbers) % (2**31 - 1)
+        key = process_id.to_bytes(4) + os.urandom(4)
+        session = Session(self._cell, self._turn, self._locks, self._idle_s, process_id, parameters)
+        self._sessions[key] = session
+        try:
+            await _Connection(reader, writer, session).serve(key)
+        finally:
+            self._sessions.pop(key).close()
+
+
+class _Connection:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session) -> None:
+        self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
+        self._unread = bytearray()
+
+    async def serve(self, key: bytes) -> None:
+        await self._write([await self._session.greet(), message(b"K", key)], is_ready=True)
+        while (received := await self._read())[0] != b"X":
+            for step in self._steps.feed(*received):
+                reply, output = await self._session.run(step)
+                while reply.status == requests.COPYING:
+                    await self._write(output, is_ready=False)
+                    self._steps.finish(step, reply)
+                    await self._copy(step)
+                    reply, output = await self._session.run(step)
+                self._steps.finish(step, reply)
+                await self._write(output, is_ready=step.is_final and reply.status != requests.UNSYNCED)
+
+    async def _copy(self, step: Step) -> None:
+        """Read the data of COPY FROM STDIN. In the extended protocol, the Sync after it is a step of its own."""
+        data = bytearray()
+        step.undo, step.inspected = [], []
+        while (received := await self._read())[0] in b"dHS":
+            data += received[1]
+            if len(data) > _BUFFER_BYTES or not self._unread:
+                await self._session.copy(message(b"d", bytes(data)))
+                data.clear()
+        if received[0] not in b"cf":
+            raise SqlError("08P01", f"unexpected message type {received[0][0]} during COPY from stdin")
+        await self._session.copy(message(b"d", bytes(data)) + message(*received))
+        if step.last_kind != b"Q":
+            step.last_kind, step.is_final = b"H", False
+            await self._session.copy(message(b"H"))
+
+    async def _read(self) -> tuple[bytes, bytes]:
+        unread = self._unread
+        while True:
+            if len(unread) >= HEAD.size:
+                kind, length = HEAD.unpack_from(unread)
+                if not 4 <= length <= MESSAGE_BYTES_MAX:
+                    raise SqlError("08P01", f"invalid message length; the limit is {MESSAGE_BYTES_MAX >> 20} MiB")
+                if length < len(unread):
+                    body = bytes(unread[HEAD.size : 1 + length])
+                    del unread[: 1 + length]
+                    return kind, body
+            if not (data := await self._reader.read(_BUFFER_BYTES)):
+                raise ConnectionResetError
+            unread += data
+
+    async def _write(self, output: Iterable[bytes], *, is_ready: bool) -> None:
+        pending = bytearray()
+        for data in itertools.chain(output, [message(b"Z", self._session.status) if is_ready else b"", None]):
+            pending += data or b""
+            if len(pending) > (0 if data is None else _BUFFER_BYTES):
+                if self._writer.is_closing():
+                    raise ConnectionResetError
+                self._writer.write(pending)
+                pending = bytearray()
+                await self._writer.drain()

@@ -1,0 +1,80 @@
+"""What the front must know about a statement before it sends it. No I/O."""
+
+import re
+from typing import NamedTuple
+
+from exec_wrapper.adapters.sql.statements import shape
+from exec_wrapper.adapters.sql.wire import SqlError
+
+_QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
+_HARMLESS = frozenset(
+    b"begin start commit end rollback abort savepoint release set reset prepare execute deallocate discard declare"
+    b" fetch move close explain lock unlisten copy".split()
+)
+_SIGNS_OF_WRITING = frozenset([b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only"])
+_DIFFERS = "is not supported, because its result differs between replicas"
+_COMMANDS = {
+    rb"listen ": "LISTEN is not supported; poll a table instead",
+    rb"(prepare transaction '|(commit|rollback) prepared )": "two-phase commit is not supported",
+    rb"(commit|end|rollback|abort) (\w+ )?and chain ": "AND CHAIN is not supported; send BEGIN instead",
+    rb"(create|drop) (database|tablespace) ": "a cell has one database and one tablespace; use schemas instead",
+    rb"(create|alter) (publication|subscription) ": "logical replication is not supported",
+    rb"(create|alter) (role|user|database) .*connection limit \d": "CONNECTION LIMIT is not supported",
+    rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
+    rb"(vacuum|analy[sz]e|cluster|reindex) .*\bverbose ": f"VERBOSE {_DIFFERS}",
+    rb"set transaction snapshot ": "snapshots cannot be shared; run pg_dump without --jobs",
+}
+_COMMAND = re.compile(b"|".join(b"(?P<n%d>%s)" % pair for pair in enumerate(_COMMANDS)))
+_NAME = re.compile(
+    rb" (?:(pg_stat(?:io)?_\w+|pg_stats(?:_\w+)?|pg_locks) "
+    rb"|(txid_(?:current\w*|status)|pg_current_(?:xact_id|snapshot|wal)\w*|pg_postmaster_start_time|pg_conf_load_time"
+    rb"|pg_(?:export_snapshot|cancel_backend|terminate_backend|relation_file\w+)|setseed) \("
+    rb"|(lo_(?:create?|from_bytea|import)) \()"
+)
+_TEMPORARY = re.compile(rb"create (or replace )?((global|local) )?temp(orary)? (?!.* on commit drop )")
+_MODE = rb"(isolation level (serializable|repeatable read|read (un)?committed)|read (only|write)|(not )?deferrable) "
+_BEGIN = re.compile(rb"(begin (work |transaction )?|start transaction )(%s((, )?%s){0,3})?" % (_MODE, _MODE))
+NO_TEMPORARY_OBJECTS = "temporary objects cannot outlive a transaction; create and use them between BEGIN and COMMIT"
+
+
+class Traits(NamedTuple):
+    """The properties of one statement."""
+
+    head: list[bytes]
+    """The first tokens."""
+    is_query: bool = False
+    may_write: bool = False
+    """Only a hint: a domain refuses the writes of a statement that was sent as a read."""
+    begins: bool = False
+    is_valid_begin: bool = False
+    ends: bool = False
+    is_temporary: bool = False
+    refusal: SqlError | None = None
+
+
+NO_STATEMENT = Traits([b""], is_query=True)
+
+
+def traits_of(tokens: list[bytes]) -> Traits:
+    """Examine the tokens of a statement."""
+    first, outline, reason = tokens[0], shape(tokens), ""
+    if found := _COMMAND.match(outline):
+        reason = list(_COMMANDS.values())[int(str(found.lastgroup)[1:])]
+    elif found := _NAME.search(outline):
+        reason = (
+            "large objects are not supported; use bytea"
+            if found[3]
+            else f"{(found[1] or found[2])[:63].decode()} {_DIFFERS}"
+        )
+    if reason:
+        return Traits([b""], refusal=SqlError("0A000", reason))
+    is_query, begins = first in _QUERIES, first in (b"begin", b"start")
+    return Traits(
+        tokens[:6],
+        is_query,
+        may_write=not (is_query or first in _HARMLESS) or not _SIGNS_OF_WRITING.isdisjoint(tokens),
+        begins=begins,
+        is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
+        ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
+        is_temporary=first == b"create" and _TEMPORARY.match(outline) is not None,
+    )

@@ -1,0 +1,1 @@
+"""A cell that serves PostgreSQL clients."""

@@ -1,0 +1,208 @@
+"""A real front and real databases, with a stand-in for the cell that tolerates no difference between its replicas.
+
+`python -m tests.postgres.replicas` serves until Ctrl-C, for trying a client without an image.
+"""
+
+import asyncio
+import os
+import subprocess
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+
+import psycopg
+
+from exec_wrapper.adapter_contract import state_parts
+from exec_wrapper.adapters.description import Command, Description
+from exec_wrapper.adapters.shim import compile_command
+from exec_wrapper.adapters.sql import requests
+from exec_wrapper.adapters.sql.adapter import SqlAdapter
+from exec_wrapper.adapters.sql.server import sql_server
+from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
+from replica_manager.client.postgres.database import Database
+from replica_manager.client.postgres.listener import PostgresListener
+from replica_manager.protocol.requests import Outcome
+
+KEY, PASSWORD = b"the key of the front", "the-password"
+
+
+class Replicas:
+    """Two active replicas and a passive one, as an `IntakePort`. Only the thread `worker` may use them."""
+
+    def __init__(self, root: Path, shim: str) -> None:
+        self.worker = ThreadPoolExecutor(1)
+        self.differences: list[object] = []
+        self.log: list[tuple[requests.Request, bool]] = []
+        """Each request, and whether it was ordered."""
+        self.before_request = lambda _request: None
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever)
+        self._fronts = []
+        (root / "front_key").write_bytes(KEY)
+        (root / "password").write_text(PASSWORD)
+        self.descriptions = [_describe(root, number, shim) for number in range(3)]
+        self.adapters: list[SqlAdapter] = []
+
+    def start(self) -> None:
+        self._thread.start()
+        self.adapters += self.worker.map(SqlAdapter, self.descriptions)
+        self._initial = self.do(state_parts, self.adapters[0])
+        self.reset()
+        self.port = self.add_front()
+
+    def close(self) -> None:
+        async def stop():
+            for listener, server in self._fronts:
+                server.close()
+                listener.close()
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+
+        asyncio.run_coroutine_threadsafe(stop(), self._loop).result()
+        list(self.worker.map(SqlAdapter.close, self.adapters))
+        self.worker.shutdown()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def add_front(self, idle_s: float = 10) -> int:
+        """Return the port of a new front."""
+
+        async def listen():
+            listener = PostgresListener(Database(self, KEY, idle_s), KEY, None, 100, print)
+            self._fronts.append((listener, await self._loop.create_server(listener.connection, "127.0.0.1", 0)))
+            return self._fronts[-1][1].sockets[0].getsockname()[1]
+
+        return asyncio.run_coroutine_threadsafe(listen(), self._loop).result()
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables of libpq."""
+        return {
+            "PGHOST": "127.0.0.1",
+            "PGPORT": str(self.port),
+            "PGUSER": "app",
+            "PGDATABASE": "app",
+            "PGPASSWORD": PASSWORD,
+        }
+
+    def connect(self, **options) -> psycopg.Connection:
+        usual = {"host": "127.0.0.1", "port": self.port, "user": "app", "dbname": "app", "password": PASSWORD}
+        return psycopg.connect(**usual | {"autocommit": True} | options)
+
+    def do(self, function, *arguments):
+        """Call a function between two requests."""
+        return self.worker.submit(function, *arguments).result()
+
+    def reset(self) -> None:
+        """Return to the empty database."""
+        self.do(lambda: [one.set_state(1, 1, iter(self._initial)) for one in self.adapters])
+        self.differences, self.log, self.before_request = [], [], lambda _request: None
+
+    def rotate(self, _request=None) -> None:
+        """Activate the passive replica, which has no open transaction, in place of an active one."""
+        self.adapters.append(self.adapters.pop(0))
+        self.descriptions.append(self.descriptions.pop(0))
+
+    def reload(self) -> None:
+        """Load a snapshot into an active replica, so that its files no longer resemble those of the other."""
+        self.adapters[1].set_state(self.adapters[0].cursor(), 1, iter(state_parts(self.adapters[0])))
+
+    def restart(self, _request=None) -> None:
+        """Crash an active replica just after a sync, and start it again."""
+        self.adapters[0].sync()
+        self.adapters[0]._service.kill_databases()
+        self.adapters[0].close()
+        self.adapters[0] = SqlAdapter(self.descriptions[0])
+
+    def assert_equal(self) -> None:
+        """The replicas have never differed, and have the same state."""
+        first, *others = self.do(lambda: [dict(one._state.describe_state(state_parts(one))) for one in self.adapters])
+        assert not self.differences, self.differences[:2]
+        for other in others:
+            assert first == other, sorted(first.items() ^ other.items())[:4]
+
+    # ── IntakePort ──
+
+    def open_client(self, sink, token) -> None:
+        self._loop.call_soon(sink.client_opened, token, b"client")
+
+    def submit(self, sink, submission) -> None:
+        client, number, payload = submission
+        request = requests.decode_request(payload, KEY)
+        if request.action == requests.CANCEL:  # in another lane
+            replies = [one.read(1, payload, RequestContext(0, 0, b"")) for one in self.adapters[:2]]
+            self._loop.call_soon(
+                sink.replied, client, number, Outcome.ANSWERED, replies[0] or requests.Reply().encode()
+            )
+            return
+
+        def answer():
+            try:
+                result = self._vote(request, payload)
+            except Exception:  # noqa: BLE001 - it would have stopped a domain
+                traceback.print_exc()
+                self.differences.append(traceback.format_exc())
+                result = Outcome.UNDECIDED, b""
+            self._loop.call_soon_threadsafe(sink.replied, client, number, *result)
+
+        self.worker.submit(answer)
+
+    def _vote(self, request, payload) -> tuple[Outcome, bytes]:
+        self.before_request(request)
+        *active, passive = self.adapters
+        context = RequestContext(sequence := passive.cursor(), time.time_ns() // 1000, os.urandom(32))
+        first, second = (one.begin_reads() or one.read(0, payload, context) for one in active)
+        self.log.append((request, is_ordered := first is None or first != second))
+        if not is_ordered:
+            return Outcome.ANSWERED, first
+        first, second = (one.execute(payload, context) for one in active)
+        if first != second:
+            self.differences.append(
+                (request.tail[-500:], *(_excerpts(*pair) for pair in zip(first, second, strict=True)))
+            )
+            print("the replicas differ:", self.differences[-1], flush=True)
+        if first.update != second.update:
+            for one in active:
+                one.rewind(sequence)
+            return Outcome.VOID, b""
+        passive.apply_updates([SequencedUpdate(sequence, first.update)] if first.update else [], sequence)
+        return (Outcome.ANSWERED, first.reply) if first == second else (Outcome.DISPUTED, b"")
+
+
+def _excerpts(first: bytes, second: bytes) -> list[bytes]:
+    at = next((at for at, (a, b) in enumerate(zip(first[64:], second[64:], strict=False)) if a != b), 0)
+    return [] if first == second else [first[at : at + 200], second[at : at + 200]]
+
+
+def _describe(root: Path, number: int, shim: str) -> Description:
+    own = f"{root}/{number}"
+    server, store = sql_server(
+        "app", str(root), None, f"{own}/run", directory=f"{own}/db", socket_directory=f"{own}/sockets"
+    )
+    psql = Command("psql", ["psql", "-XAt", f"--host={own}/sockets", "app", "app", "-c"])
+    places = {"state_directory": f"{own}/state", "run_directory": f"{own}/run", "shim_path": shim}
+    return Description(
+        "postgresql", "", processes=[server], stores=[store], commands=[psql], request_timeout_ms=600_000, **places
+    )
+
+
+@contextmanager
+def running_replicas() -> Iterator[Replicas]:
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-")))
+        root.chmod(0o755)
+        subprocess.run([*compile_command(f"{root}/shim.so"), "-Wall", "-Werror"], check=True)
+        replicas = stack.enter_context(closing(Replicas(root, f"{root}/shim.so")))
+        replicas.start()
+        yield replicas
+
+
+if __name__ == "__main__":
+    with running_replicas() as running, suppress(KeyboardInterrupt):
+        print("export", *(f"{name}={value}" for name, value in running.environment.items()), flush=True)
+        threading.Event().wait()
