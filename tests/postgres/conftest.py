@@ -1,5 +1,7 @@
 from collections.abc import Iterator
+from contextlib import closing
 
+import psycopg
 import pytest
 
 from tests.postgres.replicas import Replicas, running_replicas
@@ -19,3 +21,24 @@ def replicas(_running: Replicas) -> Iterator[Replicas]:
         _running.assert_equal()
     finally:
         _running.reset()
+
+
+@pytest.fixture
+def db(replicas: Replicas) -> Iterator[psycopg.Connection]:
+    """A connection in autocommit mode."""
+    with closing(replicas.connect()) as connection:
+        yield connection
+
+
+def rows(connection: psycopg.Connection, query: str, *parameters) -> list[tuple]:
+    return connection.execute(query, parameters or None).fetchall()
+
+
+def value(connection: psycopg.Connection, query: str, *parameters):
+    return rows(connection, query, *parameters)[0][0]
+
+
+def sqlstate(connection: psycopg.Connection, query: str) -> str | None:
+    with pytest.raises(psycopg.Error) as caught:
+        connection.execute(query)
+    return caught.value.sqlstate

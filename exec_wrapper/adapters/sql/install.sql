@@ -93,7 +93,10 @@ BEGIN
             RETURN false;
         END IF;
     ELSIF context -> 'others' ? (key || 'x') OR lock ~ 'x' AND context -> 'others' ? (key || 's') THEN
-        IF function NOT LIKE '%try%' THEN RAISE INFO SQLSTATE '55SP1'; END IF;
+        IF function NOT LIKE '%try%' THEN
+            RAISE INFO SQLSTATE '55SP1';
+            PERFORM pg_sleep('infinity');  -- until the adapter closes the connection
+        END IF;
         RETURN false;
     ELSE
         PERFORM real_pg_advisory_xact_lock_shared(0, hashtext(lock));  -- for an unlock in the same step

@@ -16,6 +16,7 @@ _TOKEN = re.compile(
 _COMMENT_MARK = re.compile(rb"/\*|\*/")
 _NEEDS_CARE = re.compile(rb"""['"$;]|--|/\*""")
 _PLAIN_TOKEN = re.compile(rb"[\w\x80-\xff]+|\S")
+WORD = re.compile(rb"[\w$\x80-\xff]+")
 NESTING = {b"(": 1, b"[": 1, b")": -1, b"]": -1}
 
 

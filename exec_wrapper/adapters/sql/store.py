@@ -27,6 +27,7 @@ from exec_wrapper.adapters.sql import definitions
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
 from exec_wrapper.adapters.sql.requests import HOLD, PART_BYTES, unpack_part
 from exec_wrapper.adapters.sql.results import Spool
+from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.sql.store_session import NEXT_OID, STAGED, SqlSession
 from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
@@ -40,7 +41,6 @@ REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
 """After this time without a new part, a transcript counts as abandoned by a front that has crashed."""
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
-_WORD = re.compile(rb"[\w$\x80-\xff]+")
 _UNSTAGED = """
     SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
         SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
@@ -200,10 +200,10 @@ class SqlStore(PostgreSqlStore):
 
     def reorder(self, text: bytes) -> None:
         """Between transactions, rewrite the tables that `text` may name in canonical order, and analyze them."""
-        words = set(_WORD.findall(text.lower()))
+        words = set(WORD.findall(text.lower()))
         with self._errors():
             for name, table in list(self._session.tables.items()):
-                if table.oid < FIRST_OID or not words.issuperset(_WORD.findall(name.encode().lower())[1:]):
+                if table.oid < FIRST_OID or not words.issuperset(WORD.findall(name.encode().lower())[1:]):
                     continue
                 select = "SELECT real_pg_table_size(oid), array_remove(ARRAY[oid, reltoastrelid], 0::oid)"
                 size, files = self._session.query(select + " FROM pg_class WHERE oid = %d" % table.oid)[0]
@@ -216,7 +216,7 @@ class SqlStore(PostgreSqlStore):
 
     def may_read_sequence(self, text: bytes) -> bool:
         """Return whether SQL text may name a sequence, or a view of them."""
-        return not self._sequence_words.isdisjoint(_WORD.findall(text.lower()))
+        return not self._sequence_words.isdisjoint(WORD.findall(text.lower()))
 
     def is_blocked(self, process_id: int) -> bool:
         """Return whether a connection waits for a lock."""
@@ -309,7 +309,7 @@ class SqlStore(PostgreSqlStore):
             self._definitions, self._fingerprint = found, session.fingerprint(found)
             self.ordered_views, self.local_columns = session.ordered_views(), session.local_columns()
             names = [*session.catalog.sequences, "pg_sequences", "pg_sequence_last_value"]
-            self._sequence_words = {word for name in names for word in _WORD.findall(name.encode().lower())[-1:]}
+            self._sequence_words = {word for name in names for word in WORD.findall(name.encode().lower())[-1:]}
             self.schema_version += 1
 
     def _save_next_oid(self) -> None:

@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from exec_wrapper.adapters.sql.statements import shape
+from exec_wrapper.adapters.sql.statements import WORD, shape
 from exec_wrapper.adapters.sql.wire import SqlError
 
 _QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
@@ -12,6 +12,8 @@ _HARMLESS = frozenset(
     b" fetch move close explain lock unlisten copy".split()
 )
 _SIGNS_OF_WRITING = frozenset([b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only"])
+_LOCKING = (b"alter", b"drop", b"truncate", b"lock", b"cluster", b"refresh")
+_KEYWORDS = frozenset(b"exists only public in on to set not null with".split())
 _DIFFERS = "is not supported, because its result differs between replicas"
 _COMMANDS = {
     rb"listen ": "LISTEN is not supported; poll a table instead",
@@ -49,6 +51,8 @@ class Traits(NamedTuple):
     is_valid_begin: bool = False
     ends: bool = False
     is_temporary: bool = False
+    locked: frozenset[bytes] = frozenset()
+    """Words that may name a table which others cannot read until the transaction ends."""
     refusal: SqlError | None = None
 
 
@@ -77,4 +81,5 @@ def traits_of(tokens: list[bytes]) -> Traits:
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
         is_temporary=first == b"create" and _TEMPORARY.match(outline) is not None,
+        locked=frozenset(WORD.findall(b" ".join(tokens[:9]).lower())) - _KEYWORDS if first in _LOCKING else frozenset(),
     )

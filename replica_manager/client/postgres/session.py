@@ -10,6 +10,7 @@ from itertools import chain
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, READ, TRY, Reply, Request
 from exec_wrapper.adapters.sql.results import Spool
+from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.sql.wire import CANCELED, SqlError, message
 from replica_manager.client.postgres import local_replies
 from replica_manager.client.postgres.cell import Cell, Disagreement, UnknownOutcome
@@ -166,6 +167,8 @@ class Session:
         may_end = step.last_kind != b"H" and not stays_in_block
         writes = transcript.writes or any(one.may_write for one in statements)
         needs_turn, reorders = writes or not may_end or self.status != IDLE, False
+        if self._turn.locked and not needs_turn:
+            needs_turn = not self._turn.locked.isdisjoint(WORD.findall(bytes(step.data).lower()))
         while True:
             if needs_turn:
                 await self._take_turn(step)
@@ -185,13 +188,26 @@ class Session:
                 return reply, output
             writes, needs_turn, transcript.attempt = writes or reply.status == requests.WRITES, True, os.urandom(8)
             if reply.status == requests.LOCKED:
-                self._turn.release(self)
-                await self._locks.change_after(self._context[0])
+                await self._await_unlock(step)
+                transcript = self._transcript
+
+    async def _await_unlock(self, step: Step) -> None:
+        """Give way until the advisory locks change."""
+        version = self._context[0]
+        if self.status == requests.COPYING or not self._transcript.drop_step():
+            raise SqlError("55P03", "a large statement cannot wait for an advisory lock; take the lock before it")
+        if self._transcript.essential is not None:
+            self._restart(bytes(self._transcript.essential))
+        self._transcript.begin_step(self._current_context(), step.data)
+        self._turn.release(self)
+        await self._locks.change_after(version)
 
     async def _take_turn(self, step: Step) -> None:
         """The step gets its time and its view of the locks after the wait."""
         must_wait = self._turn.holder not in (None, self)
         await self._turn.take(self)
+        for one in step.executed:
+            self._turn.locked |= one.locked
         is_outdated = self._context[0] != self._locks.version
         if (
             (must_wait or is_outdated)

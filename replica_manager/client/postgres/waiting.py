@@ -25,6 +25,8 @@ class Turn:
 
     def __init__(self) -> None:
         self.holder: Holder | None = None
+        self.locked: set[bytes] = set()
+        """A query with one of these words waits too. Otherwise the domains would roll the holder back to answer it."""
         self._waiting: dict[Holder, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
         self._is_checking = False
@@ -43,7 +45,7 @@ class Turn:
     def release(self, session: Holder) -> None:
         """Pass the turn on, if the session has it."""
         if self.holder is session:
-            self.holder = None
+            self.holder, self.locked = None, set()
         while self.holder is None and self._waiting:
             following = next(iter(self._waiting))
             if not (given := self._waiting.pop(following)).done():

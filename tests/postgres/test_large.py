@@ -1,0 +1,74 @@
+"""Data, results and updates that exceed one request."""
+
+import hashlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
+import pytest
+
+from exec_wrapper.adapters.sql import requests, row_order
+from tests.postgres.conftest import rows, value
+
+pytestmark = pytest.mark.db
+ROWS = [(number, hashlib.shake_128(b"%d" % number).hexdigest(5000)) for number in range(300)]
+
+
+def load(db):
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, a text)")
+    with db.cursor().copy("COPY t FROM STDIN") as copy:
+        for row in reversed(ROWS):
+            copy.write_row(row)
+
+
+def test_data_goes_in_and_out_in_parts_and_a_new_column_copies_no_row(replicas, db, monkeypatch):
+    monkeypatch.setattr(row_order, "RUN_BYTES", 1_000_000)
+    load(db)
+    assert [request.part for request, _ in replicas.log if request.part] == [1, 2, 3]
+    replicas.before_request = replicas.rotate
+    assert rows(db, "TABLE t") == ROWS
+    replicas.log.clear()
+    db.execute("ALTER TABLE t ADD b int DEFAULT 7; CREATE INDEX ON t (b)")
+    assert not any(request.part for request, _ in replicas.log)
+    assert value(db, "SELECT count(*) FROM t WHERE b = 7") == len(ROWS)
+
+
+@pytest.mark.long
+def test_a_replica_that_is_activated_during_a_large_commit_completes_it(replicas, db):
+    load(db)
+    replicas.before_request = lambda request: request.part == 2 and replicas.rotate()
+    assert rows(db, "UPDATE t SET a = a || '!' RETURNING *") == [(number, a + "!") for number, a in ROWS]
+    replicas.before_request = lambda request: request.part == 3 and replicas.restart()
+    db.execute("ALTER TABLE t ALTER id TYPE bigint")
+    assert value(db, "SELECT count(*) FROM t WHERE a ~ '[^!]!$'") == len(ROWS)
+
+
+@pytest.mark.long
+def test_queries_wait_for_a_large_commit_without_undoing_it(replicas, db, caplog):
+    load(db)
+    is_done = threading.Event()
+
+    def count():
+        with replicas.connect() as other:
+            return {value(other, "SELECT count(*) FROM t WHERE id < 0") for _ in iter(is_done.is_set, True)}
+
+    with ThreadPoolExecutor(1) as thread:
+        counts = thread.submit(count)
+        try:
+            db.execute("UPDATE t SET id = -1 - id")
+        finally:
+            is_done.set()
+    assert counts.result() <= {0, len(ROWS)}
+    assert "rebuilding" not in caplog.text
+
+
+@pytest.mark.long
+def test_an_abandoned_large_commit_has_no_effect(replicas, db):
+    load(db)
+    replicas.before_request = lambda request: request.part == 2 and 1 / 0
+    with pytest.raises(psycopg.OperationalError, match="not serving"):
+        db.execute("DELETE FROM t")
+    replicas.differences.clear()
+    assert value(db, "SELECT count(*) FROM t") == len(ROWS)
+    assert requests.UNSTAGE in [request.action for request, _ in replicas.log[-3:]]
+    assert replicas.do(replicas.adapters[2]._store._session.query, "SELECT key FROM spare_capture.staged") == []

@@ -1,0 +1,90 @@
+"""Replicas that have executed a schema change, applied its update or loaded a snapshot give the same answers."""
+
+import pytest
+
+from exec_wrapper.adapter_contract import state_parts
+from exec_wrapper.adapters.sql import requests
+from exec_wrapper.adapters.stores.store import StoreError
+from tests.postgres.conftest import rows, sqlstate, value
+
+pytestmark = pytest.mark.db
+CHANGES = [
+    "ALTER TABLE t ADD later mood DEFAULT 'sad', ADD long text, DROP gone",
+    "UPDATE t SET m = 'ok' WHERE id = 1; ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'",
+    "UPDATE t SET long = (SELECT string_agg(md5(n::text), '') FROM generate_series(1, 300) n) WHERE id = 2",
+    "DELETE FROM t WHERE id = 3; CREATE UNIQUE INDEX ON t (m)",
+    "ALTER TABLE t ALTER id TYPE bigint",
+    "CREATE MATERIALIZED VIEW v AS SELECT id FROM t WITH NO DATA; CREATE UNIQUE INDEX ON v (id)",
+    "REFRESH MATERIALIZED VIEW v; UPDATE t SET id = 7 WHERE id = 2",
+    "REFRESH MATERIALIZED VIEW CONCURRENTLY v",
+    "CREATE TABLE u (LIKE t INCLUDING ALL); INSERT INTO u TABLE t",
+    "ALTER TABLE t RENAME TO x; ALTER TABLE u RENAME TO t; ALTER TABLE x RENAME TO u",
+    "CREATE EXTENSION pg_trgm; CREATE INDEX ON t USING gin (long gin_trgm_ops)",
+    "CREATE INDEX CONCURRENTLY ON t (length(long))",
+    "REINDEX TABLE CONCURRENTLY t",
+    "ALTER TABLE t SET UNLOGGED",
+    "VACUUM FULL t",
+    "CREATE ROLE r; GRANT ALL ON t TO r; GRANT r TO app; ALTER DATABASE app SET work_mem = 999",
+    "ALTER ROLE r RENAME TO s; GRANT CREATE ON DATABASE app TO s; COMMENT ON DATABASE app IS 'mine'",
+    "CREATE RULE twice AS ON INSERT TO u DO UPDATE t SET id = id + 10; ALTER TABLE u ENABLE ALWAYS RULE twice",
+    "INSERT INTO u (id) VALUES (9)",
+    "TRUNCATE u RESTART IDENTITY",
+    "DROP SCHEMA public CASCADE; CREATE SCHEMA public; CREATE TABLE t AS SELECT 1 id UNION SELECT 2",
+]
+
+
+@pytest.mark.parametrize("count", [4, pytest.param(len(CHANGES), marks=pytest.mark.long)])
+def test_catalogs_and_rows_agree_after_each_change(replicas, db, count):
+    db.execute("CREATE TYPE mood AS ENUM ('sad', 'ok'); CREATE TABLE t (id serial PRIMARY KEY, gone int, m mood)")
+    db.execute("INSERT INTO t (m) SELECT 'sad' FROM generate_series(1, 3)")
+    db.prepare_threshold = None
+    for number, change in enumerate(CHANGES[:count]):
+        db.execute(change)
+        replicas.assert_equal()
+        replicas.do(replicas.reload if number % 4 == 3 else replicas.rotate)
+        assert len(rows(db, "SELECT * FROM t WHERE id > 0")) >= 2
+        assert rows(db, "SELECT * FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE oid > 1000000000")
+
+
+def test_objects_get_the_same_ids_when_their_transaction_is_replayed(replicas, db):
+    with db.transaction():
+        db.execute("CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE t (m mood PRIMARY KEY, a text)")
+        seen = rows(db, query := "SELECT oid, relname, 'sad'::mood FROM pg_class WHERE oid > 1000000000")
+        replicas.assert_equal()  # A snapshot rolls the transaction back.
+        replicas.do(replicas.rotate)
+    assert rows(db, query) == seen
+
+
+@pytest.mark.long
+def test_a_failed_concurrent_build_leaves_no_index(db):
+    db.execute("CREATE TABLE t AS SELECT 1 a FROM generate_series(1, 2)")
+    assert sqlstate(db, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (a)") == "23505"
+    assert value(db, "SELECT to_regclass('i')") is None
+
+
+@pytest.mark.long
+def test_a_value_that_cannot_be_read_back_is_not_acknowledged(db):
+    db.execute("CREATE TABLE t (a regproc)")
+    assert sqlstate(db, "INSERT INTO t VALUES ('abs(int)'::regprocedure)") == "0A000"
+    assert rows(db, "TABLE t") == []
+
+
+def test_a_state_of_another_major_version_is_refused(replicas):
+    adapter = replicas.adapters[0]
+    state = b"".join(replicas.do(state_parts, adapter))
+    with pytest.raises(StoreError, match=r"needs PostgreSQL 9\d, which this image lacks"):
+        replicas.do(adapter.set_state, 1, 1, iter([state.replace(b"PostgreSQL 1", b"PostgreSQL 9")]))
+    replicas.reset()
+
+
+def test_replicas_whose_rows_are_stored_in_different_orders_answer_alike(replicas, db):
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, kind int); CREATE VIEW newest AS TABLE t ORDER BY id DESC")
+    assert rows(db, "INSERT INTO t VALUES (10, 0), (2, 1), (9, 0) RETURNING id") == [(10,), (2,), (9,)]
+    replicas.do(replicas.reload)
+    assert rows(db, "SELECT id FROM t") == [(2,), (9,), (10,)]
+    assert rows(db, "SELECT t.id, t.kind FROM t ORDER BY t.kind") == [(9, 0), (10, 0), (2, 1)]
+    assert rows(db, "SELECT id FROM newest") == [(10,), (9,), (2,)]
+    assert not replicas.differences
+    assert value(db, "SELECT array_agg(id) FROM t") == [2, 9, 10]
+    assert [request.action for request, _ in replicas.log if request.reorders] == [requests.READ]
+    replicas.differences.pop()
