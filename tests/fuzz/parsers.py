@@ -17,6 +17,7 @@ from agreement.changes import decode_batch
 from agreement.errors import MalformedMessage
 from agreement.identifiers import MemberId
 from agreement.paxos.messages import Accept, LogPart, Promise, decode_message
+from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.errors import LinkClosed, WrapperError
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.protocol.framing import FrameDecoder, decode_from_wrapper, decode_to_wrapper
@@ -37,7 +38,7 @@ from replica_manager.server.domains.wrapper_session import WrapperLimits, Wrappe
 from replica_manager.server.peers.errors import LinkRefused
 from replica_manager.server.peers.hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
 from replica_manager.server.peers.link import PeerLink, split_frames
-from tests.fuzz import corpus
+from tests.fuzz import corpus, postgres
 from tests.fuzz.corpus import EPOCH, FRAME_BYTES_MAX
 from tests.fuzz.mutations import Mutator
 from tests.replica_manager.records.state_files.memory_file import Bytes
@@ -289,6 +290,8 @@ def make_parsers(stack: ExitStack) -> list[Parser]:
         Parser("control-lines", corpus.control_lines(), _control_line(), (GarbageRequest, RequestRefused)),
         Parser("admin-requests", corpus.admin_requests(), parse_admin, ()),
         Parser("state-files", corpus.state_files(), parse_state_file, (StateFileError,)),
+        Parser("postgres-startup", postgres.STARTUPS, postgres.parse_startup_packet, (SqlError,)),
+        Parser("postgres-messages", postgres.STREAMS, postgres.parse_messages, (SqlError,)),
     ]
 
 

@@ -42,6 +42,8 @@ NAMES = [
     "control-lines",
     "admin-requests",
     "state-files",
+    "postgres-startup",
+    "postgres-messages",
 ]
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.postgres.replicas import Replicas, running_replicas
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="session")
 def _running() -> Iterator[Replicas]:
     with running_replicas() as running:
         yield running

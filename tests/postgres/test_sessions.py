@@ -36,7 +36,12 @@ def test_roles_and_privileges_are_part_of_the_state(replicas, db):
     replicas.do(replicas.rotate)
     with replicas.connect(user="reader", password="r") as reader:
         assert value(reader, "TABLE t") == 1
-        for statement in ("DELETE FROM t", "SET ROLE app", "SET SESSION AUTHORIZATION root", "TABLE spare_capture.staged"):
+        for statement in (
+            "DELETE FROM t",
+            "SET ROLE app",
+            "SET SESSION AUTHORIZATION root",
+            "TABLE spare_capture.staged",
+        ):
             assert sqlstate(reader, statement) == "42501"
     db.execute("ALTER ROLE reader VALID UNTIL '2001-01-01'")
     for options in ({"user": "reader", "password": "r"}, {"user": "root"}, {"dbname": "template1"}):

@@ -10,7 +10,7 @@ import struct
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Callable, Deque, Dict, Iterable, NamedTuple, Set, Tuple
+from typing import Any, Callable, Deque, Dict, Iterable, List, NamedTuple, Set, Tuple
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql import requests, wire
@@ -20,6 +20,7 @@ from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
 WAIT_S = 0.05
 """How often `on_wait` is called while the server is silent."""
 _EXIT_S = 60
+_UNCHANGED_MAX = 100_000
 _BUFFER_BYTES = 1 << 16
 _LAST_REPLIES = {b"P": b"1", b"B": b"2", b"C": b"3", b"D": b"Tn", b"E": b"CIs", b"S": b"Z", b"Q": b"Z"}
 
@@ -72,6 +73,12 @@ class Backend:
         if setup:
             self.call("restore_session", setup)
         self.session = session
+
+    def reset(self, setup: List[str]) -> None:
+        """Between transactions, make the session equal to that of a new connection with these statements."""
+        self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; DISCARD TEMP")
+        self.call("restore_session", setup)
+        self.session, self._unchanged = json.dumps([json.loads(self.session)[0], setup]).encode(), set()
 
     def close(self) -> None:
         """Return when the server's process has exited, and has thus rolled back its transaction."""
@@ -153,7 +160,8 @@ class Backend:
 
     def _check_signature(self, expected: str, key: int) -> None:
         if self._inspect() == expected:
-            self._unchanged = {key} if len(self._unchanged) > 10_000 else self._unchanged | {key}
+            if len(self._unchanged) < _UNCHANGED_MAX:
+                self._unchanged.add(key)
         else:
             self._forward(requests.RAISE, CHANGED_RESULT.statement())
 

@@ -218,11 +218,7 @@ class Engine:
             result.facts["warning"] = "temporary objects cannot outlive their transaction, and were dropped"
         prepared = [_statement_about(b"prepare", name, text).decode() for name, text in found["prepared"]]
         result.facts["setup"] = found["settings"] + prepared
-        if may_have_defined:
-            backend.query(b"DISCARD TEMP")
-        # A custom setting cannot be removed from a connection, so one that has changed its session is not used again.
-        if backend.lane.sql.effects & SqlFields.CHANGED_SESSION:
-            backend.session = b""
+        backend.reset(result.facts["setup"])
 
     # ── the pool ──
 
@@ -247,9 +243,6 @@ class Engine:
         return backend
 
     def _release(self, backend: Backend) -> None:
-        if not backend.session:
-            self._close(backend)
-            return
         with self._pool_lock:
             self._idle.append(backend)
 

@@ -13,7 +13,7 @@ UPDATE pg_database SET datdba = 1000000000 WHERE oid = 5;
 UPDATE pg_shdepend SET refobjid = 1000000000 WHERE objid = 5;
 
 -- The first temporary object of a connection would otherwise create these schemas, on only some replicas.
-INSERT INTO pg_namespace SELECT 7500 + 2 * n + is_toast, concat('pg_', repeat('toast_', is_toast), 'temp_', n), 10
+INSERT INTO pg_namespace SELECT 999999000 + 2 * n + is_toast, concat('pg_', repeat('toast_', is_toast), 'temp_', n), 10
 FROM generate_series(0, 47) n, generate_series(0, 1) is_toast;
 
 -- ── Sessions. Arguments and results are hexadecimal; see `Backend.call`. ──

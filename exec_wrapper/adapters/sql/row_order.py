@@ -40,7 +40,7 @@ def sort_columns(text: bytes, index: int, description: bytes, ordered_views: Fro
 @lru_cache(256)
 def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
     tokens = next((one.tokens for one in split(text)[index:]), [b""])
-    if tokens[0] == b"declare":
+    if tokens[0] == b"declare" and b"for" in tokens[:-1]:
         tokens = tokens[tokens.index(b"for") + 1 :]
     if tokens[0] not in (b"select", b"with", b"table", b"update", b"delete", b"copy"):
         return None

@@ -16,6 +16,8 @@ _DEFAULTS = {
 _REQUIRED = {
     # The store vacuums between requests. A worker could otherwise use a file that an update removes.
     "autovacuum": "off",
+    # The server warns if it has statistics for a new object's id, as it would after a rewind.
+    "track_counts": "off",
     "max_parallel_maintenance_workers": "0",
     # These are the adapter's connections, and not those of clients. Each needs a schema; see `install.sql`.
     "max_connections": "24",

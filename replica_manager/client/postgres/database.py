@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Request
-from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
+from exec_wrapper.adapters.sql.wire import SqlError, message
 from replica_manager.client.postgres.cell import Cell
 from replica_manager.client.postgres.session import Session
-from replica_manager.client.postgres.steps import MESSAGE_BYTES_MAX, Step, Steps
+from replica_manager.client.postgres.steps import Step, Steps, take_message
 from replica_manager.client.postgres.waiting import AdvisoryLocks, Turn
 from replica_manager.intake.port import IntakePort
 
@@ -90,19 +90,11 @@ class _Connection:
             await self._session.copy(message(b"H"))
 
     async def _read(self) -> tuple[bytes, bytes]:
-        unread = self._unread
-        while True:
-            if len(unread) >= HEAD.size:
-                kind, length = HEAD.unpack_from(unread)
-                if not 4 <= length <= MESSAGE_BYTES_MAX:
-                    raise SqlError("08P01", f"invalid message length; the limit is {MESSAGE_BYTES_MAX >> 20} MiB")
-                if length < len(unread):
-                    body = bytes(unread[HEAD.size : 1 + length])
-                    del unread[: 1 + length]
-                    return kind, body
+        while (received := take_message(self._unread)) is None:
             if not (data := await self._reader.read(_BUFFER_BYTES)):
                 raise ConnectionResetError
-            unread += data
+            self._unread += data
+        return received
 
     async def _write(self, output: Iterable[bytes], *, is_ready: bool) -> None:
         pending = bytearray()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Reply
 from exec_wrapper.adapters.sql.statements import name_of, split
-from exec_wrapper.adapters.sql.wire import SqlError, message
+from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
 from replica_manager.client.postgres.dialect import NO_STATEMENT, NO_TEMPORARY_OBJECTS, Traits, traits_of
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
@@ -214,6 +214,20 @@ class Steps:
         if prepared is not None:
             self._prepared[name] = prepared
             self._prepared_bytes += len(prepared.text)
+
+
+def take_message(unread: bytearray) -> tuple[bytes, bytes] | None:
+    """Remove the first message, if it is complete, and return its kind and its body. Raises `SqlError`."""
+    if len(unread) < HEAD.size:
+        return None
+    kind, length = HEAD.unpack_from(unread)
+    if not 4 <= length <= MESSAGE_BYTES_MAX:
+        raise SqlError("08P01", f"invalid message length; the limit is {MESSAGE_BYTES_MAX >> 20} MiB")
+    if length >= len(unread):
+        return None
+    body = bytes(unread[HEAD.size : 1 + length])
+    del unread[: 1 + length]
+    return kind, body
 
 
 def _strings(body: bytes, count: int) -> list[bytes]:
