@@ -215,11 +215,10 @@ BEGIN
     FOR unfinished IN SELECT oid FROM pg_index JOIN pg_class ON oid = indexrelid WHERE relkind = 'i' AND NOT indisvalid LOOP
         EXECUTE 'DROP INDEX ' || unfinished;
     END LOOP;
-    WITH added AS (
-        INSERT INTO pg_trigger SELECT oid, oid, 0, 'spare_capture', 7002, 29, 'O', true, 0, 0, 0, false, false, 0, '', ''
-        FROM pg_class WHERE oid >= 1000000000 AND relkind IN ('r', 'm') AND oid NOT IN (SELECT oid FROM pg_trigger)
-        RETURNING oid
-    ) INSERT INTO pg_depend SELECT 'pg_trigger'::regclass, oid, 0, 'pg_class'::regclass, oid, 0, 'i' FROM added;
+    -- The trigger does not depend on its table, because the server refuses to drop one from a materialized view.
+    DELETE FROM pg_trigger WHERE oid = tgrelid AND oid NOT IN (SELECT oid FROM pg_class);
+    INSERT INTO pg_trigger SELECT oid, oid, 0, 'spare_capture', 7002, 29, 'O', true, 0, 0, 0, false, false, 0, '', ''
+    FROM pg_class WHERE oid >= 1000000000 AND relkind IN ('r', 'm') AND oid NOT IN (SELECT oid FROM pg_trigger);
     UPDATE pg_trigger SET tgfoid = 14003 - tgfoid::int WHERE oid = tgrelid AND (tgfoid = 7002) <> EXISTS (
         SELECT FROM pg_attribute WHERE attrelid = tgrelid AND attnum > 0 AND NOT attisdropped
         AND atttypid <> ALL ('{bool, int2, int4, int8, numeric, text, varchar, bpchar, uuid, json, jsonb}'::regtype[])
