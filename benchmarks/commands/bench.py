@@ -571,3 +571,34 @@ def _measure_cells(
     document = run_in_cell(list(dict.fromkeys(names)), settings, progress())
     show(document, output, figure_lines([Figure(**one) for one in document["figures"]]), settings.directory)
     return ExitCode.OK
+
+
+# -- PostgreSQL ------------------------------------------------------------------------------------------------
+
+
+@bench.command("sql")
+@output_option
+@directory_option("bench/sql")
+@images_option
+@choice_option("--driver", ["lxc", "libvirt", "subprocess"], default="lxc")
+@choice_option("--mode", ["spare", "rebft", "pbft"], default="spare")
+@number_option("--scale", click.IntRange(1, 100), default=10, help="Accounts, in units of 100,000.")
+@choices_option("--load", "loads", ["select-only", "tpcb-like"], "Script of pgbench; repeatable.  [default: both]")
+@click.option("--clients", type=click.IntRange(1, 64), multiple=True, help="Repeatable.  [default: 1, 8]")
+@choice_option("--protocol", ["simple", "extended", "prepared"], default="simple")
+@judged_rounds_option
+@number_option("--duration-s", click.IntRange(1, 600), default=5, help="Length of one measurement.")
+def sql_command(directory: Path, images: Path, output: str, **options: Any) -> int:
+    """Compare a PostgreSQL cell with a primary and a synchronous standby.
+
+    Both take turns under pgbench, and ratios are taken within each round. Needs root and the Debian package postgresql.
+    The exit code is 1 if a target is missed, or if the cell has raised an alarm.
+    """
+    from benchmarks.evaluation.figure import Figure, figure_lines
+    from benchmarks.sql.run import SqlSettings, run_sql_benchmark
+
+    document = run_sql_benchmark(SqlSettings(directory.absolute(), images.absolute(), **_chosen(options)), progress())
+    figures = [Figure(**one) for one in document["figures"]]
+    alarms = sorted({f"the cell was disturbed: {event['kind']}" for event in document["alarms"]})
+    show(document, output, [*figure_lines(figures), *alarms], directory)
+    return ExitCode.ERROR if alarms or any(one.reached is False for one in figures) else ExitCode.OK

@@ -1,0 +1,7 @@
+"""`spare bench sql`: a cell that serves PostgreSQL clients, beside PostgreSQL with one synchronous standby.
+
+In:     a mode, a driver and a scale of pgbench.
+Out:    throughput, latency and CPU time of both systems, and their ratios (`run`).
+Owns:   both systems (`cell`, `standby`), and how PostgreSQL's own programs reach them (`client`).
+Never:  connects to a database that it has not started, whatever the variables of libpq say.
+"""

@@ -1,0 +1,61 @@
+"""The cell that `spare init --service postgresql` creates, its front, and a way to tamper with one of its replicas."""
+
+import subprocess
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.sql.client import OWNER, PSQL, Endpoint, run_program
+from images.services.schema import FRONT_KEY, OWNER_PASSWORD
+from replica_manager.admin.services.description_check import CELL_FILE
+from replica_manager.admin.services.site import Site
+from replica_manager.hosts.new_cell import create_cell
+from replica_manager.lab.cell import LocalCell, spare_command, wait_until
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.addresses import parse_address
+
+SERVICE: Final = "postgresql"
+
+
+def cell_document(name: str, mode: str, driver: str, image: str, images: Path) -> dict[str, Any]:
+    """Return the configuration that `spare init` writes, for `config_text`."""
+    with tempfile.TemporaryDirectory() as scratch:
+        create_cell(Path(scratch), SERVICE, driver, (), mode=mode)
+        document = tomllib.loads(Path(scratch, CELL_FILE).read_text())
+    document["cell"] |= {"name": name, "state_dir": "cell"}
+    document["service"]["image"], document["hypervisor"]["image_dir"] = image, images
+    return document
+
+
+@contextmanager
+def running_front(cell: LocalCell, site: Site, *options: str, listen: str = "", number: int = 1) -> Iterator[Endpoint]:
+    """Run `spare proxy` with further `options`. Fronts that run at the same time need different numbers.
+
+    Raises:
+        LoadFailed, NotInTime: it does not start.
+    """
+    address, log = parse_address(listen or f"127.0.0.1:{free_port()}"), cell.file.with_name(f"front-{number}.log")
+    command = spare_command("proxy", "-c", str(cell.file), "--state-dir", str(cell.paths.state("proxy", number)))
+    command += ["--postgres-listen", address.text, "--postgres-key", str(site.secrets_directory / FRONT_KEY), *options]
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as proxy:
+        try:
+            wait_until(lambda: proxy.poll() is not None or "listening for" in log.read_text(), "the proxy listens")
+            if proxy.returncode is not None:
+                raise LoadFailed(f"the proxy has not started: {log.read_text().strip()}")
+            yield Endpoint(address, site.secret(OWNER_PASSWORD), proxy.pid)
+        finally:
+            proxy.terminate()
+
+
+def tamper(cell: LocalCell, domain: str, script: str) -> str:
+    """Run SQL directly in the database of a container or child process, and return its rows.
+
+    The triggers that capture changes are off, so the replica itself does not notice.
+    """
+    spaces = ["--all", "--root", "--wd"] if cell.config.hypervisor.driver == "lxc" else ["--mount", "--net"]
+    command = ["nsenter", *spaces, f"--target={cell.domain_pid(domain)}", *PSQL, OWNER, "root"]
+    return run_program(command, f"SET session_replication_role = replica; {script}")
