@@ -16,6 +16,7 @@ and of InnoDB's table ids, which `TRUNCATE` changes.
 """
 
 import os
+import re
 from typing import Dict, Iterator, List, NamedTuple, Optional, Tuple
 
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
@@ -30,6 +31,8 @@ from exec_wrapper.adapters.stores.store import CannotResume
 _TABLE = b"mysql.spare_history"
 _COLUMNS = b"id bigint AUTO_INCREMENT PRIMARY KEY, kind char(16), log_position bigint, content longblob"
 _MARK, _UPDATE, _FINGERPRINT = b"mark", b"update", b"fingerprint"
+_SETS_COUNTER = re.compile(rb"ALTER TABLE (`[^`]*`)+ AUTO_INCREMENT = \d+(, ALGORITHM=NOCOPY)?")
+"""How the store sets a counter. If a crash interrupts that, the server's recovery logs it in spite of `sql_log_bin`."""
 
 
 class Past(NamedTuple):
@@ -134,6 +137,8 @@ def row_versions(events: List[Event], schema: Schema, keys: ForeignKeys) -> Iter
     by_table: Dict[Tuple[bytes, bytes], List[Rows]] = {}
     for event in events:
         if not isinstance(event, Rows):
+            if _SETS_COUNTER.fullmatch(event):
+                continue
             raise CannotResume("MariaDB has logged a schema change since the last sync")
         table = schema.tables.get(event.table)
         is_plain = table and table.primary_key and not any(column.expression for column in table.columns)

@@ -265,6 +265,17 @@ def test_a_power_cut_at_any_moment_leaves_a_synced_state(domain: Domain, seed: i
     assert parts == states[cursor]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("shared", ["mariadb"], indirect=True)
+def test_a_crash_while_the_store_sets_a_counter_causes_no_rebuild(domain: Domain) -> None:
+    """The server's recovery completes the statement, and writes it to the binary log."""
+    synced, store = domain.content, domain.state.stores[domain.kind]
+    with store._connection.using(b"sql_log_bin = 1"):
+        store._tracker._content.write(b"counter", [b"t", b"100"])
+    assert domain.restart()
+    assert domain.content == synced
+
+
 def test_a_crash_while_catching_up_keeps_no_part_of_an_applied_update(domain: Domain) -> None:
     """MariaDB's binary log survives, and shows the applied row as the old one."""
     synced = domain.content
