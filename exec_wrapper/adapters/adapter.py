@@ -133,6 +133,7 @@ class GenericAdapter:
         """See `Rewindable`."""
         self._result_bytes_max = self._keeper.result_bytes_max = bytes_max
         self._exits.limit_items(bytes_max)
+        self._state.limit_updates(bytes_max)
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """See `ServiceAdapter`."""

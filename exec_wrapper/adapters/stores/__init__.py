@@ -19,6 +19,7 @@ read of it. A write through a memory mapping is captured only when the file is c
 An update is a request's sorted net effect, because row order depends on query plans. MariaDB uses its binary log,
 which omits cascaded rows, so undoing such a request rebuilds the store. PostgreSQL uses triggers, because logical
 decoding omits schema changes. A schema change travels as content, since a replayed statement may read the clock.
+A large PostgreSQL database omits the rows that a replica can derive from its own (`postgresql_migration`).
 Small tables are rewritten in key order, because PostgreSQL's physical order differs between replicas.
 
 A defect in applying updates or loading snapshots would make every journal useless at once. The live stores are

@@ -95,11 +95,13 @@ def _describe_mariadb(record: bytes) -> Iterator[Tuple[str, bytes]]:
 
 def _describe_postgresql(record: bytes) -> Iterator[Tuple[str, bytes]]:
     kind, subject, *values = unpack_fields(record)
-    if kind == b"schema":
+    if kind in (b"schema", b"migration"):
         yield "schema", subject
     elif kind in (b"define", b"undefine", b"empty", b"staged"):
         for row in values:
             yield "%s %s" % (text(kind), text(subject)), re.sub(rb"SCRAM-SHA-256\$[^\"]*", b"*", row)
+    elif kind == b"derive":
+        yield "table %s, derived rows" % text(subject), b" ".join(values)
     elif kind == b"sequence":
         yield "sequence " + text(subject), values[0]
     else:

@@ -48,8 +48,9 @@ from exec_wrapper.adapters.stores.mariadb_generated import completed, recomputed
 from exec_wrapper.adapters.stores.mariadb_history import History, row_versions
 from exec_wrapper.adapters.stores.mariadb_watch import TableWatch
 from exec_wrapper.adapters.stores.sql_dumps import output_of
-from exec_wrapper.adapters.stores.sql_records import batches, limit_schema_change, text
+from exec_wrapper.adapters.stores.sql_records import SCHEMA_CHANGE_BYTES_MAX, batches, limit_schema_change, text
 from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
 
 _MARKED_LOG_BYTES_MAX = 128 << 20
 """Marks that need more of the binary log are dropped. That bounds the log, and the memory for reading it."""
@@ -79,6 +80,11 @@ class MariaDbStore:
         self._user = user
         self._opened: Optional[Tuple[Connection, TableWatch, History]] = None
         self._tracked: Optional[_Tracker] = None
+        self._update_bytes_max = FRAME_BYTES_MAX
+
+    def limit_updates(self, bytes_max: int) -> None:
+        """See `LimitedStore`."""
+        self._update_bytes_max = max(bytes_max, SCHEMA_CHANGE_BYTES_MAX)
 
     def open(self) -> None:
         """See `Store`."""
@@ -134,7 +140,7 @@ class MariaDbStore:
     def capture(self) -> Change:
         """See `Store`. A transaction that is still open is rolled back and raises `UnsupportedChange`."""
         with self._errors():
-            return self._tracker.capture()
+            return self._tracker.capture(self._update_bytes_max)
 
     def apply(self, update: bytes) -> None:
         """See `Store`."""
@@ -249,7 +255,7 @@ class _Tracker:
         self._read_catalog()
         self._note_changed(self._schema.supported().tables)
 
-    def capture(self) -> Change:
+    def capture(self, bytes_max: int) -> Change:
         connection_count, statement_count = self._connection.activity()
         if statement_count == self._statement_count:
             return Change(b"", b"")
@@ -257,7 +263,7 @@ class _Tracker:
         if was_left_open:
             self._connection.disconnect_service()  # Waits for the rollback.
         before = self._status
-        change = self._read_change()
+        change = self._read_change(bytes_max)
         self._persist_counters(before)
         if was_left_open:
             self._refuse(
@@ -271,11 +277,14 @@ class _Tracker:
     def apply(self, update: bytes) -> None:
         records = [unpack_fields(record) for record in unpack_fields(update)]
         events = [decode_mariadb_rows(fields) for kind, *fields in records if kind == b"events"]
+        replaces_tables = any(record[0] == b"schema" for record in records)
+        if replaces_tables:
+            self._history.clear()  # Spares it a copy of the tables.
         if events:
             self._history.add_update(self._log.position, update)
             self._applier.apply(events)
             self._note_events(events)
-        if any(record[0] == b"schema" for record in records):
+        if replaces_tables:
             self._replace_tables(records)
         self._set_counters({fields[0]: fields[1] for kind, *fields in records if kind == b"counter"})
 
@@ -347,7 +356,7 @@ class _Tracker:
 
     # ── capturing ──
 
-    def _read_change(self) -> Change:
+    def _read_change(self, bytes_max: int) -> Change:
         file = self._log.path
         events = list(map(self._completed, self._log.read()))
         if self._log.path != file:
@@ -356,7 +365,7 @@ class _Tracker:
         before, self._status = self._status, self._catalog.status()
         opaque = self._opaque_tables(rows, before)
         if opaque or len(rows) < len(events) or self._watch.has_noticed():
-            change = self._read_schema_change(events, opaque, before)
+            change = self._read_schema_change(events, opaque, before, bytes_max)
             if change is not None:
                 return change
         self._note_events(rows)
@@ -388,7 +397,9 @@ class _Tracker:
                 opaque.update(name for name in tables if tables[name].engine in (b"MyISAM", MERGE))
         return opaque | {name for name, count in self._status.row_counts.items() if count != counts[name]}
 
-    def _read_schema_change(self, events: List[Event], opaque: Set[bytes], before: Status) -> Optional[Change]:
+    def _read_schema_change(
+        self, events: List[Event], opaque: Set[bytes], before: Status, bytes_max: int
+    ) -> Optional[Change]:
         """Return None if the row events are the whole change after all."""
         old, old_keys = self._schema, self._keys
         rows = [event for event in events if isinstance(event, Rows)]
@@ -417,10 +428,10 @@ class _Tracker:
         with self._refusing(undo):
             try:
                 replaced = affected | _tables_of_release_0_2(new, events, old_keys, self._keys)
-                content = self._read_tables(replaced) if replaced or old != new else []
+                content = self._read_tables(replaced, SCHEMA_CHANGE_BYTES_MAX) if replaced or old != new else []
             except UnsupportedChange:
                 replaced = affected
-                content = self._read_tables(replaced) if replaced or old != new else []
+                content = self._read_tables(replaced, bytes_max) if replaced or old != new else []
         kept = new.tables.keys() - replaced
         kept_rows = [event for event in rows if event.table in kept]
         self._note_events(kept_rows)
@@ -429,15 +440,15 @@ class _Tracker:
         if content:
             drops = _drop_records((old.tables.keys() | replaced) - kept)
             with self._refusing(None if replaced & old.tables.keys() else undo):
-                self._recreate(drops, content, replaced)
+                self._recreate(drops, content, replaced, bytes_max)
             records += drops + content
         return Change(pack_fields(records), undo if records else b"")
 
-    def _read_tables(self, tables: Set[bytes]) -> List[bytes]:
+    def _read_tables(self, tables: Set[bytes], bytes_max: int) -> List[bytes]:
         with closing(self._content.records(self._schema, tables)) as records:
-            return limit_schema_change(records, "tables " + ", ".join(map(text, sorted(tables))))
+            return limit_schema_change(records, "tables " + ", ".join(map(text, sorted(tables))), bytes_max)
 
-    def _recreate(self, drops: List[bytes], content: List[bytes], tables: Set[bytes]) -> None:
+    def _recreate(self, drops: List[bytes], content: List[bytes], tables: Set[bytes], bytes_max: int) -> None:
         """Do what the other replicas will do, and check that a snapshot of the result loads as the same content.
 
         An altered table can differ in hidden ways from one that is created from its definition. The server may also
@@ -445,7 +456,7 @@ class _Tracker:
         """
         for _ in range(2):
             self._replace_tables([unpack_fields(record) for record in drops + content])
-            written, content = content, self._read_tables(tables)
+            written, content = content, self._read_tables(tables, bytes_max)
             if content == written:
                 return
             if list(filter(_is_of_rows, content)) != list(filter(_is_of_rows, written)):

@@ -7,8 +7,9 @@ A snapshot is a `schema` record followed by `rows` and `sequence` records. An up
     rows      NAME  ROW...     inserts rows
     sequence  NAME  VALUE      sets a sequence
 
-An update is the net effect of a request, so swapping `delete` and `rows` yields the undo. After a schema change the
-update is the whole state, and there is no undo. Rows are written without being judged again; see `postgresql_catalog`.
+An update is the net effect of a request, so swapping `delete` and `rows` yields the undo. A schema change has no
+undo. Its update is the whole state if that is small, and otherwise a `postgresql_migration`. Rows are written without
+being judged again; see `postgresql_catalog`.
 Before it returns an update, `capture` reads back whatever might not load: a new schema, and values of unusual types.
 
 A query without a complete ORDER BY returns rows in their physical order, which depends on the table's history: it
@@ -16,6 +17,7 @@ differs between a replica that executed requests, one that applied updates, and 
 table is therefore rewritten in key order before the next request, unless it is larger than `REORDERED_TABLE_BYTES_MAX`.
 """
 
+import tempfile
 from contextlib import closing, contextmanager
 from itertools import chain, groupby
 from pathlib import Path
@@ -25,8 +27,11 @@ import psycopg2
 
 from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
+from exec_wrapper.adapters.stores.journal import JournalError
 from exec_wrapper.adapters.stores.labels import describe_postgresql
+from exec_wrapper.adapters.stores.postgresql_catalog import Table
 from exec_wrapper.adapters.stores.postgresql_history import History
+from exec_wrapper.adapters.stores.postgresql_migration import Migration, guess_plan, is_migration, migrate
 from exec_wrapper.adapters.stores.postgresql_schema import (
     print_dump,
     print_schema,
@@ -35,13 +40,18 @@ from exec_wrapper.adapters.stores.postgresql_schema import (
 )
 from exec_wrapper.adapters.stores.postgresql_session import Session, pin_settings
 from exec_wrapper.adapters.stores.sql_records import (
+    SCHEMA_CHANGE_BYTES_MAX,
+    Records,
+    Spool,
     batches,
     limit_schema_change,
     net_effect,
+    require_fit,
     spooled,
 )
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UnsupportedChange
+from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
 
 _SURVIVES_CRASH = """
     SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean
@@ -72,6 +82,22 @@ class PostgreSqlStore:
         self._restored_schema: Optional[bytes] = None
         self._printed_schema: Dict[bytes, bytes] = {}
         self._unordered: Set[str] = set()
+        self._watched_tables: Dict[str, Table] = {}
+        self._journal: Optional[Records] = None
+        self._spool_directory: Optional[Path] = None
+        self._update_bytes_max = FRAME_BYTES_MAX
+
+    def use_journal(self, records: Records, directory: Path) -> None:
+        """See `MigratingStore`."""
+        self._journal, self._spool_directory = records, directory
+
+    def is_migration(self, update: bytes) -> bool:
+        """See `MigratingStore`."""
+        return is_migration(update)
+
+    def limit_updates(self, bytes_max: int) -> None:
+        """See `LimitedStore`."""
+        self._update_bytes_max = bytes_max
 
     def open(self) -> None:
         """See `Store`."""
@@ -157,6 +183,10 @@ class PostgreSqlStore:
         records = unpack_fields(update)
         if records and unpack_fields(records[0])[0] == b"schema":
             self.take_state(iter(records))
+            return
+        if is_migration(update):
+            with self._errors(), self._spool() as spool, closing(self.snapshot_records()) as snapshot:
+                self.take_state(spool.add(migrate(snapshot, records))())
             return
         fields = [unpack_fields(record) for record in records]
         tables = [subject.decode() for kind, subject, *_ in fields if kind in (b"rows", b"delete")]
@@ -271,6 +301,11 @@ class PostgreSqlStore:
             message = type(error).__name__ if isinstance(error, psycopg2.DataError) else str(error).split("\n")[0]
             raise StoreError("PostgreSQL database %s: %s" % (self._database, message)) from error
 
+    @contextmanager
+    def _spool(self) -> Iterator[Spool]:
+        with tempfile.TemporaryFile(dir=self._spool_directory) as file:
+            yield Spool(file)
+
     def _poll(self) -> Tuple[bool, str]:
         try:
             return self._session.poll()
@@ -292,6 +327,7 @@ class PostgreSqlStore:
 
     def _start_capture(self) -> None:
         self._session.watch_tables()
+        self._watched_tables = self._session.tables
         self._sequences = self._session.sequences()
         self._position = ""
         self._fingerprint = self._session.schema_changes()[1]
@@ -337,35 +373,49 @@ class PostgreSqlStore:
 
     def _read_schema_change(self, what: str) -> Change:
         try:
-            with self._errors():
+            with self._errors(), self._spool() as spool:
                 self._session.read_catalog()
                 require_restorable(self._session)
                 with closing(self.snapshot_records()) as state:
-                    records = limit_schema_change(state, what)
-                return Change(pack_fields(self._reload(records)), None)
+                    schema, content = next(state), spool.add(state)
+                if len(schema) + sum(map(len, content())) <= min(SCHEMA_CHANGE_BYTES_MAX, self._update_bytes_max):
+                    return Change(pack_fields(self._reload([schema, *content()])), None)
+                return Change(pack_fields(self._read_migration(what, schema, content, spool)), None)
         except StoreError as error:
-            if isinstance(error, UnsupportedChange) or not self._session.is_connected():
+            if isinstance(error, (UnsupportedChange, JournalError)) or not self._session.is_connected():
                 raise
             raise UnsupportedChange(
                 "after the schema change (%s), the database cannot be restored from the output of pg_dump: %s"
                 % (what, error)
             ) from error
 
+    def _read_migration(self, what: str, schema: bytes, content: Records, spool: Spool) -> List[bytes]:
+        plan = guess_plan(self._watched_tables, self._session.tables, content) if self._journal else {}
+        migration = Migration(plan, self._journal or (lambda: iter(())), content, spool)
+        largest = "".join("; mostly rows of " + name.decode() for name, _ in (+migration.sizes).most_common(1))
+        require_fit(sum(migration.sizes.values()), what + largest, self._update_bytes_max)
+        definitions = unpack_fields(self._load_until_stable(schema, content))[1]
+        records = migration.records(definitions, self._session.reads_back)
+        return limit_schema_change(records, what, self._update_bytes_max)
+
     def _reload(self, records: List[bytes]) -> List[bytes]:
-        """Load a state, and return it with a schema after which the snapshot loads as itself; see `_normalize`."""
+        return [self._load_until_stable(records[0], lambda: iter(records[1:])), *records[1:]]
+
+    def _load_until_stable(self, schema: bytes, content: Records) -> bytes:
+        """Load a state, and return a schema after which the snapshot loads as itself; see `_normalize`."""
         expected = self._relations()
 
         def print_after_loading(schema: bytes) -> bytes:
-            self.take_state(chain([schema], records[1:]))
+            self.take_state(chain([schema], content()))
             for name, _ in sorted(expected ^ self._relations()):
                 raise StoreError("%s is missing or has other columns" % name)
             return pack_fields([b"schema", self._schema(self._session)])
 
-        schema, printed = records[0], print_after_loading(records[0])
+        printed = print_after_loading(schema)
         for _ in range(_RELOADS_MAX):
             reprinted = printed if printed == schema else print_after_loading(printed)
             if reprinted == printed:
-                return [schema, *records[1:]]
+                return schema
             schema, printed = printed, reprinted
         raise StoreError("its definitions change each time they are loaded")
 

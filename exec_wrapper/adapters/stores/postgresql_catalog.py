@@ -55,8 +55,18 @@ _TABLES = """
               ORDER BY position),
         (SELECT quote_ident(relname) FROM pg_class WHERE oid = i.indexrelid),
         EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid),
-        NOT EXISTS (
-            SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
+        (SELECT json_object_agg(quote_ident(attname), attnum) FROM pg_attribute
+         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
+        (
+            SELECT json_object_agg(quote_ident(attname), concat_ws(' ', atttypid, atttypmod, (
+                WITH RECURSIVE parts (type) AS (
+                    SELECT t.oid UNION SELECT unnest(ARRAY[p.typelem, p.typbasetype]
+                        || ARRAY(SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = p.typrelid)
+                        || ARRAY(SELECT rngsubtype FROM pg_range WHERE type IN (rngtypid, rngmultitypid)))
+                    FROM parts JOIN pg_type p ON p.oid = type
+                ) SELECT sum((SELECT relnatts FROM pg_class WHERE reltype = type)) FROM parts WHERE type >= 16384
+            )))
+            FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
             AND typtype <> 'e' AND NOT (t.oid = ANY ('{{timestamp,timestamptz}}'::regtype[]) AND atttypmod IN (-1, 6))
             AND (CASE typcategory WHEN 'A' THEN typelem ELSE t.oid END) <> ALL ('{plain}'::regtype[])
         ),
@@ -145,6 +155,10 @@ class Table(NamedTuple):
     """Each statement that suspends something, with the statement that restores it."""
     domain_suspensions: Mapping[str, str] = {}
     """Those of `suspensions` that are needed to read a row from its text."""
+    column_numbers: Mapping[str, int] = {}
+    """A column keeps its number when it is renamed or gets another type."""
+    unusual_types: Mapping[str, str] = {}
+    """For each column whose type is not plain, a text that changes if the type is replaced or gets an attribute."""
 
 
 class SequenceInfo(NamedTuple):
@@ -204,13 +218,15 @@ def _read_tables(query: Query) -> Dict[int, Table]:
             key_index=key_index,
             lookup=lookups.get(oid),
             is_referenced=is_referenced,
-            has_plain_types=is_plain,
+            has_plain_types=not unusual,
+            column_numbers=numbers or {},
+            unusual_types=unusual or {},
             computed_indexes=indexes,
             calls_functions=oid in callers,
             suspensions={**suspensions.get(oid, {}), **(suspensions[None] if indexes or has_own_types else {})},
             domain_suspensions=suspensions[None] if has_own_types else {},
         )
-        for oid, columns, generated, _, key, key_index, is_referenced, is_plain, has_own_types, indexes in rows
+        for oid, columns, generated, _, key, key_index, is_referenced, numbers, unusual, has_own_types, indexes in rows
     }
 
 

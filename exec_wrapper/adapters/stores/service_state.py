@@ -37,7 +37,7 @@ from typing import (
     Tuple,
 )
 
-from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
+from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.journal import Journal, JournalError, Span, remove_file, sync_directory
 from exec_wrapper.adapters.stores.live_copies import LiveCopies
 from exec_wrapper.adapters.stores.pending import PendingChanges
@@ -54,6 +54,8 @@ from exec_wrapper.adapters.stores.service_encoding import (
 from exec_wrapper.adapters.stores.store import (
     Change,
     DatabaseStore,
+    LimitedStore,
+    MigratingStore,
     ResumableStore,
     Store,
     StoreError,
@@ -172,6 +174,11 @@ class ServiceState:
         self._without_writers = without_writers
         self.may_compact = True
         """False while a store holds a change that is not yet part of the state."""
+        self._migrating = {name: store for name, store in self.stores.items() if isinstance(store, MigratingStore)}
+        for name, store in self._migrating.items():
+            store.use_journal(partial(self._journal_records, name), directory)
+        self._has_migrated = False
+        """Since the last snapshot. That calls for a compaction, because a rebuild would repeat each migration."""
 
     # ── start and stop ──
 
@@ -281,6 +288,12 @@ class ServiceState:
         """Return the first sequence number that the stores do not include."""
         return self._cursor
 
+    def limit_updates(self, bytes_max: int) -> None:
+        """See `LimitedStore`."""
+        for store in self.stores.values():
+            if isinstance(store, LimitedStore):
+                store.limit_updates(bytes_max)
+
     def check_unchanged(self, skips_databases: bool = False) -> None:
         """Raise `StrayChange` if a store has changed since the last request. `discard` undoes that change."""
         try:
@@ -311,6 +324,8 @@ class ServiceState:
             self._unflushed.update(changes)
             self._flush(sequence + 1)
             self._open_pending.add(sequence, update, undo, without_undo)
+            for name in without_undo:
+                self._note_migration(name, changes[name].update)
         self._rejected = {}
         self._cursor = sequence + 1
         return update
@@ -479,9 +494,11 @@ class ServiceState:
         therefore taken at `cursor()` and installed by the first sync that reaches it. A rewind below it discards it.
         """
         journal = self._open_journal
-        is_due = self.may_compact and journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
+        is_long = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
+        is_due = self.may_compact and (is_long or self._has_migrated)
         try:
             if is_due and self._next_journal is None and not self._unknown and not self._rejected:
+                self._has_migrated = False
                 with self._without_writers():
                     self._next_journal = self._write_snapshot(self._cursor, state_fields(self.stores))
                     self.check_unchanged()  # A stray change must not become durable.
@@ -640,6 +657,18 @@ class ServiceState:
         self._unknown.clear()
         self._maybe_release()
 
+    def _journal_records(self, name: str) -> Iterator[bytes]:
+        journal = self._open_journal
+        for owner, records in split_state(journal.snapshot(), self._names, self._optional):
+            if owner == name:
+                yield from records
+                break
+        for _, update in chain(journal.updates(), self._open_pending.updates(journal.cursor, self._cursor)):
+            yield from unpack_fields(split_update(update, self._names).get(name, b""))
+
+    def _note_migration(self, name: str, update: bytes) -> None:
+        self._has_migrated |= name in self._migrating and self._migrating[name].is_migration(update)
+
     def _replay(self, updates: Iterable[SequencedUpdate], names: Collection[str]) -> None:
         for sequence, update in updates:
             for name, store_update in split_update(update, self._names).items():
@@ -653,6 +682,7 @@ class ServiceState:
 
     def _apply(self, name: str, sequence: int, update: bytes) -> None:
         self._unflushed.add(name)
+        self._note_migration(name, update)
         try:
             with _replaying("the store %s cannot apply the update of request %d" % (name, sequence)):
                 self.stores[name].apply(update)

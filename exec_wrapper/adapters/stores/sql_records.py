@@ -4,21 +4,27 @@ A record is a list of packed fields; the first names its kind. A state is a seri
 list of records.
 """
 
+import os
 import tempfile
 from collections import Counter
 from contextlib import contextmanager
-from typing import Dict, Iterable, Iterator, List, Tuple
+from typing import IO, Callable, Dict, Iterable, Iterator, List, Optional, Tuple
 
+from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
 from exec_wrapper.adapters.stores.store import UnsupportedChange
 
 BATCH_BYTES = 256 * 1024
 """Rows are grouped into records and statements of about this size."""
 SCHEMA_CHANGE_BYTES_MAX = 8 * 1024 * 1024
-"""Limit on a schema change, which includes the rows that it may affect: half the default limit for an update."""
+"""Up to this size, the update of a schema change is that of release 0.2.0, whose replicas may vote on it too."""
 REORDERED_TABLE_BYTES_MAX = 512 * 1024
 """Tables up to this size are kept in canonical physical order. Rewriting one takes up to about 20 ms."""
 TRANSACTION_END_TIMEOUT_S = 2.0
 """How long to wait for open transactions to end. The rollback after a disconnect can lag behind the reply."""
+_SPOOL_READ_BYTES = 8192
+
+Records = Callable[[], Iterator[bytes]]
+"""Records that can be read more than once."""
 
 
 def batches(rows: Iterable[bytes]) -> Iterator[List[bytes]]:
@@ -45,27 +51,45 @@ def net_effect(removed: Iterable[bytes], added: Iterable[bytes]) -> Tuple[List[b
     return sorted((-balance).elements()), sorted((+balance).elements())
 
 
-def limit_schema_change(records: Iterable[bytes], what: str) -> List[bytes]:
+def limit_schema_change(records: Iterable[bytes], what: str, bytes_max: Optional[int] = None) -> List[bytes]:
     """Collect the records that represent the schema change `what`, unless they are too large for an update."""
     collected, size = [], 0
     for record in records:
         collected.append(record)
         size += len(record)
-        if size > SCHEMA_CHANGE_BYTES_MAX:
-            raise UnsupportedChange(
-                "the schema change (%s) affects more than %d MiB of rows; run it with `spare service upgrade`"
-                % (what, SCHEMA_CHANGE_BYTES_MAX >> 20)
-            )
+        require_fit(size, what, bytes_max or SCHEMA_CHANGE_BYTES_MAX)
     return collected
+
+
+def require_fit(size: int, what: str, bytes_max: int) -> None:
+    """Raise `UnsupportedChange` if the schema change `what` is too large for an update."""
+    if size > bytes_max:
+        raise UnsupportedChange(
+            "the schema change (%s) needs an update of more than %d bytes; raise [limits] frame_bytes_max, or run it"
+            " with `spare service upgrade`" % (what, bytes_max)
+        )
+
+
+class Spool:
+    """Keeps lists of records in a temporary file. Any number of them can be read at the same time."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+
+    def add(self, records: Iterable[bytes]) -> Records:
+        """Write a list."""
+        start = self._file.tell()
+        self._file.writelines(map(pack_fields, batches(records)))
+        self._file.flush()
+        descriptor, end, step = self._file.fileno(), self._file.tell(), _SPOOL_READ_BYTES
+        return lambda: read_fields(os.pread(descriptor, min(step, end - at), at) for at in range(start, end, step))
 
 
 @contextmanager
 def spooled(records: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
     """Read all records into a temporary file, and provide an iterator that reads them back."""
     with tempfile.TemporaryFile() as file:
-        lengths = [file.write(record) for record in records]
-        file.seek(0)
-        yield map(file.read, lengths)
+        yield Spool(file).add(records)()
 
 
 def number_repeats(items: Iterable[Tuple[str, bytes]]) -> Iterator[Tuple[str, bytes]]:

@@ -136,6 +136,33 @@ class ResumableStore(Protocol):
 
 
 @runtime_checkable
+class LimitedStore(Protocol):
+    """A `Store` in which a short statement can make a huge update, which it must refuse before that fills memory."""
+
+    def limit_updates(self, bytes_max: int) -> None:
+        """Say how large an update may be. The limit is the same on all replicas."""
+        ...
+
+
+@runtime_checkable
+class MigratingStore(Protocol):
+    """A `Store` that describes a schema change by comparing its content with the journal. Its updates list records."""
+
+    def use_journal(self, records: Callable[[], Iterator[bytes]], directory: Path) -> None:
+        """Give the store access to its content as of the last `capture` or `apply`.
+
+        Args:
+            records: yields the records of a snapshot, and then those of all updates since.
+            directory: on a disk, for temporary files as large as the content.
+        """
+        ...
+
+    def is_migration(self, update: bytes) -> bool:
+        """Return whether an update, however short, takes as long to apply as a snapshot takes to load."""
+        ...
+
+
+@runtime_checkable
 class DatabaseStore(Protocol):
     """What lanes need from a `Store` that has a server."""
 

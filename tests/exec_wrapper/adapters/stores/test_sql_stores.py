@@ -92,8 +92,10 @@ class SqlContract(StoreContract):
         replicate(active, passive, "INSERT INTO posts (title, body) VALUES ('large', repeat('0123456789', 1000000))")
         rows = ",".join(f"('{number} {'x' * 500}')" for number in range(1200))
         replicate_and_undo(active, passive, f"INSERT INTO comments (body) VALUES {rows}")
-        active.run("ALTER TABLE posts ADD COLUMN added int")
-        with pytest.raises(UnsupportedChange, match=r"posts.*spare service upgrade"):
+        replicate(active, passive, "ALTER TABLE posts ADD COLUMN added int")
+        active.store.limit_updates(9 << 20)
+        active.run("ALTER TABLE posts DROP COLUMN added")
+        with pytest.raises(UnsupportedChange, match=r"posts.*frame_bytes_max.*spare service upgrade"):
             active.store.capture()
 
     def test_schema_changes_are_replicated_with_the_rows_around_them(self, opened: Opened) -> None:

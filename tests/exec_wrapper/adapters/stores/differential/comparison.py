@@ -18,8 +18,9 @@ import pymysql
 from psycopg2.errorcodes import EXCLUSION_VIOLATION, UNIQUE_VIOLATION
 from pymysql.constants import ER
 
+from exec_wrapper.adapters.stores.fields import pack_fields
 from exec_wrapper.adapters.stores.service_state import ServiceState
-from exec_wrapper.adapters.stores.store import CannotResume, StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, MigratingStore, StoreError, UnsupportedChange
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS, SqlSubject
 from tests.exec_wrapper.database_servers import database_server
@@ -72,6 +73,8 @@ class _Watched:
 
     def __init__(self, store: Any) -> None:
         self._store = store
+        if isinstance(store, MigratingStore):  # From Python 3.12 on, `isinstance` does not call `__getattr__`.
+            self.use_journal, self.is_migration = store.use_journal, store.is_migration
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
@@ -201,6 +204,7 @@ class Comparison:
         if updates:
             self._passive.subject.store.flush()
         self.counts["updates"] += len(updates)
+        self.counts["derived tables"] += update.count(pack_fields([b"derive"]))
 
     def _resume(self, subject: SqlSubject, mark: str) -> None:
         """Return to the mark as a start does, and from there to the latest content as a rescue does."""

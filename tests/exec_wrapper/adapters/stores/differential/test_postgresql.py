@@ -23,3 +23,12 @@ def test_many_generated_requests_show_no_difference() -> None:
     with comparison("postgresql") as servers:
         for seed in range(1, 7):
             servers.run(seed)
+
+
+@pytest.mark.long
+def test_schema_changes_as_in_a_large_database_show_no_difference(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("exec_wrapper.adapters.stores.postgresql.SCHEMA_CHANGE_BYTES_MAX", 0)
+    with comparison("postgresql") as servers:
+        for seed in range(7, 10):
+            servers.run(seed)
+        assert servers.counts["derived tables"] > 10
