@@ -162,7 +162,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         host=urlsplit(service.url).netloc,
         environment=_environment(service),
         processes=[*(server for server, _ in databases), *application],
-        barrier=web.barrier,
+        barrier=web.barrier if web.address else None,
         request_timeout_ms=service.request_timeout_s * 1000,
         stores=[*(store for _, store in databases), *map(_file_store, directories)],
         refusals=[_refusal(rule) for rule in service.refuse],

@@ -102,6 +102,12 @@ class SqlStore(PostgreSqlStore):
     def begin_request(self, seed: bytes) -> None:
         """Results are sorted instead of tables."""
 
+    def allow_writes(self, disconnect: bool) -> bool:
+        """See `DatabaseStore`. The adapter calls this only after a failure."""
+        with self._errors():
+            self._session.disconnect_service()
+        return True
+
     def capture(self) -> Change:
         """See `Store`."""
         if self._prepared is None and self.ahead is None:
