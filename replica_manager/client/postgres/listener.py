@@ -69,7 +69,7 @@ class PostgresListener:
         self.backend, self._secret, self._certificate = backend, secret, certificate
         self._connections_max, self._on_rejected, self._login_s = connections_max, on_rejected, login_s
         self.connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
-        self._sessions: set[asyncio.StreamWriter] = set()
+        self._sessions: dict[asyncio.StreamWriter, _Reader] = {}
         """The connections that have logged in."""
 
     def connection(self) -> asyncio.Protocol:
@@ -83,7 +83,8 @@ class PostgresListener:
     def close(self) -> None:
         """End all connections."""
         for writer, task in self.connections.items():
-            if writer in self._sessions:
+            # Any other session may be in the middle of a row, or of a commit that can still succeed.
+            if writer in self._sessions and self._sessions[writer].is_awaited:
                 _send_fatal(writer, SqlError("57P01", "terminating connection because the proxy is stopping"))
             writer.transport.abort()
             task.cancel()
@@ -109,7 +110,7 @@ class PostgresListener:
             pass  # The client has left.
         finally:
             del self.connections[writer]
-            self._sessions.discard(writer)
+            self._sessions.pop(writer, None)
             if not writer.is_closing() and writer.transport.get_write_buffer_size():
                 asyncio.get_running_loop().call_later(CLOSE_S, writer.transport.abort)
             writer.close()
@@ -136,7 +137,7 @@ class PostgresListener:
         except SqlError as error:
             self._refuse(writer, error)
         else:
-            self._sessions.add(writer)
+            self._sessions[writer] = reader
             return parameters
         return None
 
@@ -215,6 +216,11 @@ def parse_startup(version: int, body: bytes) -> tuple[dict[str, str], bytes]:
 
 class _Reader(asyncio.StreamReader):
     _buffer: bytearray
+    _waiter: object
+
+    @property
+    def is_awaited(self) -> bool:
+        return self._waiter is not None
 
     @property
     def has_unread_bytes(self) -> bool:
