@@ -34,7 +34,7 @@ class WebTier:
     """The processes and configuration files that serve a service's HTTP requests."""
 
     address: str
-    barrier: Barrier
+    barrier: Barrier | None
     packages: tuple[str, ...] = ()
     processes: tuple[Process, ...] = ()
     files: Mapping[str, str] = field(default_factory=dict)
@@ -56,7 +56,7 @@ def setting_text(value: Setting) -> str:
 def web_tier(service: ServiceDescription) -> WebTier:
     """Return the web tier of a checked description, which has one of the `WEB_SECTIONS` or serves a database."""
     if service.served_database is not None:
-        return WebTier("", Barrier())
+        return WebTier("", None)
     if service.php is not None:
         return php_tier(service, service.php)
     if service.gunicorn is not None:

@@ -60,7 +60,7 @@ def test_a_new_database_has_a_valid_cell_and_steps_that_end_in_psql(tmp_path: Pa
     assert ("postgres" in config.byzantine.clients[1:]) == (mode != "spare")
     assert config.service.request_timeout_s == site.description.request_timeout_s
     compiled = compile_description(site.description)
-    assert ([store.kind for store in compiled.stores], compiled.http_address) == (["sql"], "")
+    assert ([store.kind for store in compiled.stores], compiled.barrier) == (["sql"], None)
 
 
 @pytest.mark.parametrize("words", [["rehearse"], ["get", "--site"]])
