@@ -37,14 +37,14 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
     "domains",
     metavar="NAME,...",
     multiple=True,
-    help="Serve the site over HTTPS under these DNS names, with certificates from Let's Encrypt.",
+    help="Serve the site over TLS under these DNS names, with certificates from Let's Encrypt.",
 )
 @click.option("--address", metavar="IP", default="", help="Unused address that moves between the front hosts.")
 @click.option(
     "--front-hosts",
     metavar="[USER@]HOST,...",
     multiple=True,
-    help="Hosts that accept browsers; required with pbft and rebft.  [default: the servers' hosts]",
+    help="Hosts that accept clients; required with pbft and rebft.  [default: the servers' hosts]",
 )
 def init(
     directory: Path,

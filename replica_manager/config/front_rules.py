@@ -43,6 +43,8 @@ def check_front(config: Config, report: Report) -> None:
     _check_servers(config, report)
     _check_address(config, report)
     _check_certificate(front, report)
+    if front.postgresql_port:
+        _check_postgresql(config, report)
     for path in (("gateway", "hosts"), ("gateway", "address"), ("gateway", "admin_address")):
         if report.is_given(path):
             report.error(path, "the proxies of the front are the cell's gateways", "remove this key, and see [front]")
@@ -67,6 +69,17 @@ def _check_servers(config: Config, report: Report) -> None:
     if config.http.tls_certificate:
         message = "has no effect with a front, which has its own certificate"
         report.warning(("http", "tls_certificate"), message, "move it to `certificate` in [front]")
+
+
+def _check_postgresql(config: Config, report: Report) -> None:
+    front, port = config.front, _key("postgresql_port")
+    if not front.address:
+        message = "all clients of PostgreSQL must use the same front host, so the front needs a floating address"
+        report.error(port, message, "set `address`, or pass --address to `spare init`", uses=(_key("address"),))
+    if front.postgresql_port in (front.http_port, front.https_port):
+        report.error(port, f"{front.postgresql_port} is also the port for HTTP or HTTPS", "choose another port")
+    if config.http.proxy_protocol:
+        report.error(("http", "proxy_protocol"), "a front for PostgreSQL has no load balancer", "remove this key")
 
 
 def _check_address(config: Config, report: Report) -> None:

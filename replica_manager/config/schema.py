@@ -55,6 +55,7 @@ RequestSeconds = Annotated[int, Meta(ge=0, le=3600)]
 Vcpus = Annotated[int, Meta(ge=1, le=64)]
 MemoryMib = Annotated[int, Meta(ge=0, le=1 << 20)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
+OptionalPort = Annotated[int, Meta(ge=0, le=65535)]
 RouterId = Annotated[int, Meta(ge=0, le=255)]
 ProbePath = Annotated[
     str, Meta(pattern=r"^(/[!-~]{0,999})?\Z", description="at most 1000 URL characters that is empty or starts with /")
@@ -571,7 +572,7 @@ class GatewaySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[front]`: the HTTPS address that `spare deploy` gives a cell of hosts. See docs/tasks/one-address.md."""
+    """`[front]`: the one address that `spare deploy` gives a cell of hosts. See docs/tasks/one-address.md."""
 
     domains: list[str] = []
     """The site's DNS names, for which it gets its certificate. A cell has a front if this list is not empty."""
@@ -606,6 +607,9 @@ class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """PEM file with the unencrypted key of `certificate`. It may be the same file."""
     access_log: Literal["combined", "json", "off"] = "combined"
     """Format of the access log, which goes to the journal of each front host."""
+    postgresql_port: OptionalPort = 0
+    """For a cell that serves PostgreSQL: the port for its clients, usually 5432. It needs `address`. The front then
+    passes no HTTP request to the cell. 0 is for a service that speaks HTTP."""
 
     @property
     def is_enabled(self) -> bool:

@@ -65,6 +65,11 @@ def status_file(config: Config) -> Path:
     return RUNTIME / config.cell.name / STATUS_FILE
 
 
+def shared_file(config: Config) -> Path:
+    """Return where a proxy that ends TLS itself finds the host's certificate and key, while HAProxy runs."""
+    return RUNTIME / config.cell.name / SERVED_FILE
+
+
 def host_files(config: Config, *, is_dry_run: bool = False) -> dict[str, bytes]:
     """Return the files of each front host, by name.
 
@@ -73,7 +78,8 @@ def host_files(config: Config, *, is_dry_run: bool = False) -> dict[str, bytes]:
     """
     front = config.front
     email = front.acme_email or f"hostmaster@{front.domains[0]}"
-    own = settings.CertificateSettings(front.domains, front.acme_directory, email, len(front.hosts or config.server))
+    host_count, is_shared = len(front.hosts or config.server), bool(front.postgresql_port)
+    own = settings.CertificateSettings(front.domains, front.acme_directory, email, host_count, is_shared)
     files = {settings.SETTINGS_FILE: msgspec.json.encode(own)}
     if not front.acme_directory:
         return files | {settings.CERTIFICATE_FILE: _read(front.certificate), settings.KEY_FILE: _read(front.key)}

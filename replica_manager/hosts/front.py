@@ -2,19 +2,24 @@
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
 
+from images.services.schema import DESCRIPTION_FILE, FRONT_KEY
+from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.pki import keys, proxies
 from replica_manager.admin.pki.certificates import shared_certificate
 from replica_manager.admin.pki.distribution import distribute
+from replica_manager.admin.services.description_check import load_description
+from replica_manager.config.findings import ConfigError
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.hosts import front_files
 from replica_manager.hosts.cell_file import Host
-from replica_manager.hosts.certificates import haproxy_lines, status_file
+from replica_manager.hosts.certificates import haproxy_lines, shared_file, status_file
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.front_files import LOOPBACK, PEER_KEY, Place, Ports
 from replica_manager.hosts.playbook import Report
@@ -47,9 +52,24 @@ def known_addresses(config: Config) -> dict[str, str]:
 
 
 def site_url(config: Config) -> str:
-    """Return the URL at which browsers reach the front."""
+    """Return the URL at which clients reach the front."""
+    if config.front.postgresql_port:
+        return f"postgresql://{config.front.domains[0]}:{config.front.postgresql_port}/"
     port = config.front.https_port
     return f"https://{config.front.domains[0]}{'' if port == 443 else f':{port}'}/"
+
+
+def _front_key(config: Config) -> bytes:
+    """Return the secret with which the proxies of a PostgreSQL cell authenticate their requests.
+
+    Raises:
+        DeployError, RecipeInvalid: the file cannot be read, or is not one line of text.
+    """
+    try:
+        return read_secret(config.path.with_name(SECRETS_DIRECTORY_NAME), FRONT_KEY).encode()
+    except OSError as error:
+        message = f"a front for PostgreSQL needs {error.filename}, which cannot be read: {error.strerror}"
+        raise DeployError(message, "restore the file with which the cell's image was built") from error
 
 
 class Front:
@@ -61,6 +81,22 @@ class Front:
         self._addresses = known_addresses(config)
         self.places: dict[Host, Place] = {}
         """What each front host that could be reached has reported last."""
+
+    def check(self) -> None:
+        """Refuse a front that does not suit the service, or lacks its secret.
+
+        Raises:
+            DeployError, RecipeInvalid: with the reason.
+        """
+        config = self._config
+        if config.front.postgresql_port:
+            _front_key(config)
+            return
+        with suppress(ConfigError):  # a cell needs only its image
+            service = load_description(config.path.with_name(DESCRIPTION_FILE))
+            if service.served_database and config.service.image.startswith(service.name):
+                hint = "write postgresql_port = 5432 in [front]"
+                raise DeployError("the cell serves PostgreSQL, but its front is one for HTTP", hint)
 
     def layout(self, units: Sequence[Unit] = ()) -> dict[str, Any]:
         """Return what a host needs to know to report its `Place`, and to check that these units work."""
@@ -104,18 +140,25 @@ class Front:
     def proxy(self, host: Host, credential: Callable[[str], str]) -> tuple[list[str], dict[str, bytes]]:
         """Return the arguments and the files of the proxy behind HAProxy. `credential` gives the path of a file."""
         config, ports = self._config, Ports.of(self._config)
-        arguments = ["--listen", ports.proxy.text, "--metrics-listen", ports.admin.text, "--drain-s", str(DRAIN_S)]
-        arguments += ["--no-tls", "--no-proxy-protocol", "--access-log", config.front.access_log]
-        arguments += ["--certificate-status", str(status_file(config))]
-        arguments += [word for one in (LOOPBACK, *config.http.trusted_proxies) for word in ("--trusted-proxy", one)]
+        arguments = ["--metrics-listen", ports.admin.text, "--certificate-status", str(status_file(config))]
+        files = {}
+        if config.front.postgresql_port:
+            arguments += ["--postgres-listen", ports.proxy.text, "--postgres-key", credential(FRONT_KEY)]
+            arguments += ["--tls-certificate", str(shared_file(config)), "--tls-key", str(shared_file(config))]
+            files[FRONT_KEY] = _front_key(config)
+        else:
+            arguments += ["--listen", ports.proxy.text, "--drain-s", str(DRAIN_S)]
+            arguments += ["--no-tls", "--no-proxy-protocol", "--access-log", config.front.access_log]
+            arguments += [word for one in (LOOPBACK, *config.http.trusted_proxies) for word in ("--trusted-proxy", one)]
         if fault_model(config.cell).has_membership:
-            return arguments, {}
+            return arguments, files
         name, directory = proxies.proxy_name(host.name), key_directory(config)
         if self._is_dry_run:
             file = next((one.file for one in proxies.list_proxies(directory) if one.name == name), None)
         else:
             file = proxies.ensure_proxy_key(directory, config.cell.name, name)
-        return [*arguments, "--link-key", credential("link.pem")], {"link.pem": file.read_bytes() if file else b""}
+        files["link.pem"] = file.read_bytes() if file else b""
+        return [*arguments, "--link-key", credential("link.pem")], files
 
     def units(self, host: Host, hosts: Sequence[Host]) -> list[Unit]:
         """Return HAProxy, and keepalived if there is a floating address, for one of the front's `hosts`."""

@@ -4,6 +4,9 @@ Moving an address breaks its open connections. It therefore moves only after a f
 host's proxy restarts, its HAProxy passes new requests to the HAProxy of another front host.
 
 HAProxy repeats only attempts to connect. It never repeats a request that it has sent.
+
+With PostgreSQL, a proxy holds the locks of its clients, so only the holder of the address may have any. HAProxy then
+passes nothing to another host.
 """
 
 import hashlib
@@ -100,7 +103,8 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             f"tune.http.maxhdr {max(101, min(http.header_lines_max, 4000) + 8)}",
             "# The default would limit an upload to 64 KiB per round trip.",
             "tune.h2.initial-window-size 1048576",
-            "hard-stop-after 1h",
+            # After a reload, the former process has the connections of a pool for as long as they last.
+            *([] if config.front.postgresql_port else ["hard-stop-after 1h"]),
         ],
         "defaults": [
             "mode http",
@@ -167,8 +171,49 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             f"server proxy {_socket(*ports.health)} check inter 1s fall 15 rise 1",
         ],
     }
+    if config.front.postgresql_port:
+        sections |= _postgresql(config, own, mark, certificate)
     text = _text(line for name, lines in sections.items() for line in ("", name, *(f"    {one}" for one in lines)))
     return text.replace(_STAMP, f"file-{hashlib.sha256(text.encode()).hexdigest()[:16]}")
+
+
+def _postgresql(config: Config, own: Place, mark: str, certificate: HaproxyLines) -> dict[str, list[str]]:
+    """Return the sections that a front for PostgreSQL replaces or adds. Its proxy ends TLS, which starts in-band."""
+    front = config.front
+    log = ["log stdout format raw daemon info", "option logasap", 'log-format "connection from %ci port %cp"']
+    return {
+        "frontend http": [
+            _bind(front, own, front.http_port),
+            *certificate.challenge,
+            *_health(mark, "{ srv_is_up(health/now) }"),
+            "default_backend proxy",
+        ],
+        "backend proxy": ["http-request return status 404"],
+        "backend holder": [
+            "# Up while this host is the one that answers at the floating address, with any status.",
+            f"option httpchk GET {HEALTH_PATH}",
+            f"http-check expect string {mark}",
+            f"server self {_socket(str(ip_address(front.address)), front.http_port)} check inter 500ms fall 2 rise 1",
+        ],
+        "defaults tcp": [
+            "mode tcp",
+            "# HAProxy warns of missing timeouts, but a session may be idle, or wait for a reply, for any time.",
+            "timeout connect 1s",
+        ],
+        "listen postgresql": [
+            _bind(front, own, front.postgresql_port),
+            *(log if front.access_log != "off" else ()),
+            "# Frees the locks of a client that has vanished. After a reload, the former process runs no checks, so",
+            "# this also ends its connections when the address has moved.",
+            "option clitcpka",
+            "clitcpka-idle 10s",
+            "clitcpka-intvl 5s",
+            "clitcpka-cnt 4",
+            "# New connections wait here for a proxy that restarts.",
+            "retries 15",
+            f"server proxy {Ports.of(config).proxy.text} track holder/self on-marked-down shutdown-sessions",
+        ],
+    }
 
 
 def stamp_of(haproxy: str) -> str:

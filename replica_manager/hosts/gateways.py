@@ -68,6 +68,7 @@ class Gateways:
         if self._config.front.is_enabled:
             gateway_hosts(self._config)
             self._certificates.check()
+            self._front.check()
         try:
             if configured_gateway(self._config):
                 gateway_hosts(self._config)

@@ -39,10 +39,10 @@ request_bytes_max = {REQUEST_BYTES_LIMIT}
 """
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 _FRONT = """
-# Browsers connect here; see docs/tasks/one-address.md.
+# Clients connect here; see docs/tasks/one-address.md.
 [front]
 domains = {domains}
-{address}{hosts}# `spare deploy` gets the certificates from Let's Encrypt, and so accepts its terms of service:
+{address}{port}{hosts}# `spare deploy` gets the certificates from Let's Encrypt, and so accepts its terms of service:
 # https://letsencrypt.org/repository/. To use your own files, set `certificate` and `key` instead.
 acme_directory = "{directory}"
 """
@@ -89,7 +89,7 @@ def create_cell(
             text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
             text = re.sub(r"# The largest upload: .*\nrequest_bytes_max = .*\n", _BYZANTINE_UPLOAD, text)
         text = spread(text, hosts, exposes_metrics, slot) if hosts else text
-        return _with_front(text, front) if front else text
+        return _with_front(text, front, is_database=service == "postgresql") if front else text
 
     if service in template_names():
         return create_site(directory, service, driver, place, f"https://{front.domains[0]}" if front else "").files
@@ -109,7 +109,7 @@ def create_cell(
     return (path,)
 
 
-def _with_front(text: str, front: NewFront) -> str:
+def _with_front(text: str, front: NewFront, *, is_database: bool) -> str:
     """Add [front] to the text of a cell of hosts."""
     # The comments of a template describe a cell that clients reach directly.
     text = re.sub(r"# List the machines that run .*\n(#.*\n)*", "", text)
@@ -117,6 +117,7 @@ def _with_front(text: str, front: NewFront) -> str:
         domains=json.dumps(list(front.domains), ensure_ascii=False),
         address=f"address = {json.dumps(front.address, ensure_ascii=False)}\n" if front.address else "",
         hosts=f"hosts = {json.dumps(list(map(str, front.hosts)))}\n" if front.hosts else "",
+        port="postgresql_port = 5432\n" if is_database else "",
         directory=LETS_ENCRYPT,
     )
     if '\nmode = "' in text:

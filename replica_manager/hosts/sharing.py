@@ -65,6 +65,7 @@ def _client_addresses(config: Config, host: str) -> dict[str, str]:
     front, gateway = config.front, config.gateway
     if front.is_enabled:
         ports = {"https_port": front.https_port, "http_port": front.http_port}
+        ports |= {"postgresql_port": front.postgresql_port} if front.postgresql_port else {}
         found = {Address(front.address or ANY_ADDRESS, port).text: f"[front] {key}" for key, port in ports.items()}
         found[front.admin_address], listed = "[front] admin_address", front.hosts
     else:

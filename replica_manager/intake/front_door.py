@@ -45,8 +45,10 @@ class FrontDoor:
         Raises:
             CertificateUnusable: the configured certificate cannot be used.
         """
-        http = config.http
-        certificate = SiteCertificate(Path(http.tls_certificate), Path(http.tls_key)) if http.tls_certificate else None
+        http, certificate = config.http, None
+        if http.tls_certificate:
+            is_front = bool(config.front.postgresql_port)  # its proxy starts before the unit that provides the files
+            certificate = SiteCertificate(Path(http.tls_certificate), Path(http.tls_key), may_come_later=is_front)
         trusted = tuple(ip_network(text) for text in http.trusted_proxies)
         return cls(
             http.forwarded_headers,

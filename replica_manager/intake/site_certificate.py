@@ -26,16 +26,21 @@ _Stamp = tuple[int, int, int] | None
 class SiteCertificate:
     """A certificate chain and its key, as PEM files."""
 
-    def __init__(self, certificate: Path, key: Path) -> None:
-        """Load the files.
+    def __init__(self, certificate: Path, key: Path, *, may_come_later: bool = False) -> None:
+        """Load the files. If the certificate `may_come_later`, every handshake fails until its file exists.
 
         Raises:
             CertificateUnusable: a file is missing or damaged, or the key does not match the certificate.
         """
         self.files = (certificate, key)
         self._read = self._seen = self._stamps()
-        self.context, self._starts, self.expires, self.end_point_hash = _load(certificate, key)
-        self._error = ""
+        if may_come_later and self._read[0] is None:
+            self.context, self._error = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), f"{certificate} does not exist yet"
+            self._starts = self.expires = datetime.fromtimestamp(0, UTC)
+            self.end_point_hash = b""
+        else:
+            self.context, self._starts, self.expires, self.end_point_hash = _load(certificate, key)
+            self._error = ""
 
     def status(self) -> CertificateStatus:
         """Describe the certificate that new connections get, which is not the one in the files if that was refused."""

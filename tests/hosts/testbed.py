@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from replica_manager.lab.network import namespaces
 from tests.hosts import containers
 from tests.hosts.guest_root import guest_root
 
@@ -211,6 +212,7 @@ class Bed:
         self.shared = directory / "shared"
         """Every guest can read this directory as /mnt."""
         self.ssh_config = directory / "ssh_config"
+        self._network = f"/proc/{holder}/ns/net"
         self._next_host = 10
         self.shared.mkdir()
         for name in ("key", "host_key"):
@@ -247,6 +249,10 @@ class Bed:
         """Make a file or directory readable in all guests, and return its path there."""
         subprocess.run(["cp", "-a", path, self.shared], check=True)
         return f"/mnt/{path.name}"
+
+    def call(self, action: Callable[[], ValueT]) -> ValueT:
+        """Call a function on the bridge. The sockets that it opens stay there."""
+        return namespaces.call_in(self._network, action)
 
     def run(self, *command: str) -> None:
         """Run a command of this machine on the bridge."""

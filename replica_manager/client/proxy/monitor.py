@@ -150,10 +150,10 @@ class ProxyMonitor:
         if self.access_log is not None:
             dropped = self.access_log.writer.dropped_count
             yield CounterMetricFamily("spare_proxy_access_log_dropped", "Lines that could not be written.", dropped)
-        if self._door.certificate is not None:
-            yield from certificate_metrics(self._door.certificate.status())
-        elif self._certificate_status is not None:
+        if self._certificate_status is not None:  # it also has the errors of renewals
             yield from certificate_metrics(read_status(self._certificate_status))
+        elif self._door.certificate is not None:
+            yield from certificate_metrics(self._door.certificate.status())
         if self.link_expires is not None:
             name, expires_s = "spare_proxy_link_certificate_expiry_timestamp_seconds", self.link_expires.timestamp()
             yield GaugeMetricFamily(name, "When the certificate in --link-key, or its authority, expires.", expires_s)

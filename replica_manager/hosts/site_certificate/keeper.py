@@ -72,6 +72,7 @@ class Keeper:
         served = prepare(self._state, self._now_s())
         if self._haproxy.fingerprint() != served.fingerprint:
             self._haproxy.install(served)
+        self._share(served)  # an order may take minutes
         error, next_order_s = "", None
         try:
             if self._settings.directory:
@@ -85,6 +86,7 @@ class Keeper:
                 self._haproxy.install(wanted)  # first, so that the file never holds what HAProxy cannot start with
                 served = wanted
                 replace_file(self._haproxy.file, wanted.pem)
+                self._share(wanted)
                 self._report(f"serving a new certificate from {served.issuer}, until {utc_text(served.expires_s)}")
             served.require_valid(self._settings.domains, self._now_s())
         except (CertificateFailure, OSError) as failure:
@@ -93,11 +95,23 @@ class Keeper:
         status = CertificateStatus(
             served.starts_s, served.expires_s, error, served.issuer, serial, is_placeholder, next_order_s
         )
-        staged = self._runtime / f".{STATUS_FILE}"
-        staged.write_bytes(msgspec.json.encode(status))
-        staged.chmod(0o644)  # for the proxy, which has another user
-        staged.replace(self._runtime / STATUS_FILE)
+        self._publish(STATUS_FILE, msgspec.json.encode(status), 0o644)
         return status
+
+    def _share(self, chain: Chain) -> None:
+        file = self._runtime / SERVED_FILE
+        if not self._settings.is_shared:
+            file.unlink(missing_ok=True)
+        elif not file.exists() or file.read_bytes() != chain.pem:
+            self._publish(SERVED_FILE, chain.pem, 0o640)
+
+    def _publish(self, name: str, content: bytes, mode: int) -> None:
+        """Write a file for the proxy, which has another user, but the same group."""
+        staged = self._runtime / f".{name}"
+        staged.touch(0o600)
+        staged.write_bytes(content)
+        staged.chmod(mode)
+        staged.replace(self._runtime / name)
 
     def _order_if_due(self) -> Orders:
         """Place an order if it is time. A request `retry` ends the wait after a failure, and `renew` any wait."""

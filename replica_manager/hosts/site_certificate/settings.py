@@ -16,3 +16,5 @@ class CertificateSettings(msgspec.Struct, frozen=True):
     email: str = ""
     hosts: int = 1
     """How many hosts share the ACME account."""
+    is_shared: bool = False
+    """Whether the host's proxy ends TLS itself, and so needs a copy of the certificate and its key."""

@@ -34,7 +34,7 @@ ResultT = TypeVar("ResultT")
 
 
 def path_of(name: str) -> Path:
-    """Return the file that the namespace is bound to."""
+    """Return the file that the namespace is bound to. An absolute path stands for itself."""
     return DIRECTORY / name
 
 

@@ -32,6 +32,7 @@ from replica_manager.hosts.site_certificate.schedule import renewal_s, retry_del
 from replica_manager.hosts.site_certificate.settings import CertificateSettings
 from replica_manager.intake.certificate_status import GAUGES, STATUS_FILE, CertificateStatus
 from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.lab.network import namespaces
 from tests.hosts.pebble import Pebble, open_pebble
 from tests.hosts.testbed import wait_for
@@ -308,3 +309,21 @@ def test_only_an_order_that_another_host_has_taken_is_repeated_at_once(
     with pytest.raises(CertificateFailure, match=r"^acme: error: 429") if runs == 1 else contextlib.nullcontext():
         assert lego.order(settings, {"account.key": b""}).pem == own
     assert len((tmp_path / "runs").read_text()) == runs
+
+
+@pytest.mark.netns
+def test_only_a_proxy_for_postgresql_gets_the_key_and_it_may_start_first(lab: Lab) -> None:
+    for_http = own_files(lab.directory)
+    front = Front(lab, replace(for_http, front=replace(for_http.front, postgresql_port=5432)), SITE)
+    file = front.runtime / "site.pem"
+    proxy = SiteCertificate(file, file, may_come_later=True)
+    for _ in range(2):
+        issue(lab.directory, names=DOMAINS)
+        status = front.check()
+        assert [proxy.maybe_reload(), proxy.maybe_reload()] == [False, True]
+        assert f"{x509.load_pem_x509_certificate(file.read_bytes()).serial_number:x}" == status.serial
+    front.check()
+    assert (proxy.maybe_reload(), proxy.maybe_reload(), file.stat().st_mode & 0o777) == (False, False, 0o640)
+    front.config = for_http
+    front.check()
+    assert not file.exists()
