@@ -88,6 +88,7 @@ def create_cell(
             text = text.replace("two servers and a witness", "four servers", 1)
             text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
             text = re.sub(r"# The largest upload: .*\nrequest_bytes_max = .*\n", _BYZANTINE_UPLOAD, text)
+            text = re.sub(r"\[updates\]\n#.*\napplied_timeout_ms = .*\n\n|stall_max_ms = .*\n", "", text)  # no effect
         text = spread(text, hosts, exposes_metrics, slot) if hosts else text
         return _with_front(text, front, is_database=service == "postgresql") if front else text
 
