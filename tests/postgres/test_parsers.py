@@ -30,6 +30,8 @@ def test_only_a_semicolon_between_statements_splits(first):
     ("text", "fixed"),
     [
         ("SELECT a, b FROM s.t LIMIT 5", []),
+        ("COPY s.t (a, b) TO stdout", []),
+        ("COPY (TABLE t) TO stdout", []),
         ("SELECT a, ARRAY(SELECT x FROM u ORDER BY x) FROM t", []),
         ("SELECT a, b FROM t ORDER BY 2 DESC NULLS LAST, a LIMIT 1", [1, 0]),
         ("SELECT t.* FROM t ORDER BY t.b", [1]),

@@ -21,7 +21,7 @@ _AFTER_LIST = (b"from", b"into", b"where", b"union", b"intersect", b"except", b"
 _AFTER_ORDER = (b"limit", b"offset", b"fetch", b"for")
 _DIRECTION = (b"asc", b"desc", b"nulls", b"first", b"last")
 _READS_TABLE = re.compile(
-    rb'(?:\bfrom|\bjoin|^table|^update|^copy) (?:\( )*+(?!select |values |rows )[\w"]++ (?:\. \S++ )?+(?!\()'
+    rb'^copy [\w"]|(?:\bfrom|\bjoin|\btable|^update) (?:\( )*+(?!select |values |rows )[\w"]++ (?:\. \S++ )?+(?!\()'
 )
 _HAS_OWN_ORDER = re.compile(
     rb"\b(?:insert|recursive|ordinality|union all|over \([^()]* order by"
