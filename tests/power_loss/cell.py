@@ -17,6 +17,7 @@ from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.loader import load
 from replica_manager.config.paths import MemberKind
 from replica_manager.lab.cell import LocalCell, ignore, kill_and_wait, loopback_members, spare_command
+from replica_manager.lab.cleanup import find_domains
 from replica_manager.lab.state_disks import attach_state_disks, detach_state_disks, find_state_disks
 from replica_manager.system.processes import send, wait_for, wait_until_ended
 
@@ -124,8 +125,8 @@ class PowerCell(LocalCell):
         chance.shuffle(disks)
         for step in (*disks, *kills) if chance.random() < 0.5 else (*kills, *disks):
             step()
-        while victims := self.processes():
-            # Those that were started in the meantime.
+        while victims := [*self.processes(), *find_domains(self.paths).values()]:
+            # Containers, and whatever was started in the meantime.
             kill_and_wait(victims)
         for directory in find_state_disks(self.paths):
             cut_off(directory)  # mounted in the meantime; twice does no harm

@@ -1,0 +1,109 @@
+"""pgbench's TPC-B transactions, each with an identity, and the audit of what they leave in the database."""
+
+import subprocess
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import psycopg
+
+from benchmarks.sql.client import OWNER, Endpoint
+from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
+
+CLIENTS = 8
+SCRIPT = r"""
+\set number :number + 1
+\set account random(1, :accounts)
+\set teller random(1, :tellers)
+\set branch random(1, :branches)
+\set amount random(-5000, 5000)
+BEGIN;
+UPDATE pgbench_accounts SET abalance = abalance + :amount WHERE aid = :account;
+SELECT abalance FROM pgbench_accounts WHERE aid = :account;
+UPDATE pgbench_tellers SET tbalance = tbalance + :amount WHERE tid = :teller;
+UPDATE pgbench_branches SET bbalance = bbalance + :amount WHERE bid = :branch;
+INSERT INTO pgbench_history
+    VALUES (:teller, :branch, :account, :amount, now(), concat_ws(' ', :run, :client_id, :number));
+END;
+"""
+FEW_ROWS = """
+INSERT INTO pgbench_branches VALUES (1, 0);
+INSERT INTO pgbench_tellers SELECT generate_series(1, 10), 1, 0;
+INSERT INTO pgbench_accounts SELECT generate_series(1, 100), 1, 0;
+"""
+WRONG_BALANCES = """
+SELECT count(*) FROM pgbench_{0}
+FULL JOIN (SELECT {0[0]}id, sum(delta) FROM pgbench_history GROUP BY 1) AS history USING ({0[0]}id)
+WHERE {0[0]}balance IS DISTINCT FROM coalesce(sum, 0)
+"""
+
+
+def connect(front: Endpoint) -> psycopg.Connection:
+    place = {"host": front.address.host, "hostaddr": front.address.host, "port": front.address.port}
+    return psycopg.connect(**place, dbname=OWNER, user=OWNER, password=front.password, autocommit=True)
+
+
+class Bank:
+    """A transaction is identified by its run of pgbench, its client and its number. pgbench never retries."""
+
+    def __init__(self, directory: Path, front: Endpoint, scale: int) -> None:
+        """Load the tables. Scale 0 has only a hundred accounts."""
+        if scale:
+            front.pgbench("--initialize", f"--scale={scale}")
+        else:
+            front.pgbench("--initialize", "--init-steps=dtp")
+            front.sql(FEW_ROWS)
+        self._rows = {"branches": scale or 1, "tellers": 10 * (scale or 1), "accounts": 100_000 * scale or 100}
+        self._directory, self._runs = directory, 0
+        self._acknowledged: Counter[tuple[int, int]] = Counter()
+        (directory / "script.sql").write_text(SCRIPT)
+
+    @contextmanager
+    def under_load(self, front: Endpoint) -> Iterator[None]:
+        """Run pgbench. The block must end the front: a signal to pgbench would cut its log short."""
+        self._runs = run = self._runs + 1
+        variables = {**self._rows, "run": run, "number": 0}
+        command = ["pgbench", "--no-vacuum", "--file=script.sql", f"--client={CLIENTS}", "--time=7200", "--log"]
+        command += [f"--log-prefix=commits-{run}", *(f"--define={name}={value}" for name, value in variables.items())]
+        with (self._directory / f"errors-{run}").open("w") as errors:
+            pgbench = subprocess.Popen(command, env=front.environment, cwd=self._directory, stderr=errors)
+        try:
+            yield
+            pgbench.wait(TIMEOUT_S)
+        finally:
+            pgbench.kill()
+            pgbench.wait()
+        for line in (self._directory / f"commits-{run}.{pgbench.pid}").read_text().splitlines():
+            client, _, latency_us, *_ = line.split()
+            assert latency_us.isdigit(), f"a transaction has failed: {line}"
+            self._acknowledged[run, int(client)] += 1
+
+    def wait_for_commits(self, front: Endpoint, more: int = 5 * CLIENTS) -> None:
+        """Meanwhile, the branches must have the right balances, and no client of the latest run may have failed."""
+
+        def commits() -> int:
+            assert not (errors := (self._directory / f"errors-{self._runs}").read_text()), errors
+            query = f"SELECT ({WRONG_BALANCES.format('branches')}), count(*) FROM pgbench_history WHERE filler LIKE %s"
+            wrong, count = db.execute(query, [f"{self._runs} %"]).fetchone()
+            assert not wrong
+            return count
+
+        with connect(front) as db:
+            wanted = commits() + more
+            until(lambda: commits() >= wanted, f"{more} more commits", BOOT_TIMEOUT_S)
+
+    def audit(self, front: Endpoint) -> None:
+        """Each balance is the sum of its history, which has every acknowledged commit once."""
+        for table, rows in self._rows.items():
+            found = front.sql(f"SELECT ({WRONG_BALANCES.format(table)}), count(*) FROM pgbench_{table}")
+            assert found == f"0|{rows}", table
+        lines = front.sql("SELECT filler FROM pgbench_history").splitlines()
+        stored = Counter(tuple(map(int, line.split())) for line in lines)
+        assert len(self._acknowledged) == CLIENTS * self._runs, "a client has never committed"
+        acknowledged = {(*client, 1 + at) for client, count in self._acknowledged.items() for at in range(count)}
+        in_flight = {(*client, 1 + count) for client, count in self._acknowledged.items()}
+        assert not acknowledged - stored.keys(), "lost"
+        assert not stored.keys() - acknowledged - in_flight, "never sent"
+        assert not [identity for identity, count in stored.items() if count > 1], "applied twice"
+        print(f"{len(acknowledged)} commits were acknowledged, and {len(stored)} are in the history")

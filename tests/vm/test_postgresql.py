@@ -1,0 +1,178 @@
+"""A cell of containers serves PostgreSQL clients through faults, with the settings that `spare init` writes."""
+
+import os
+import random
+import signal
+import time
+import tomllib
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from benchmarks.sql.cell import SERVICE, cell_document, running_front, tamper
+from benchmarks.sql.client import Endpoint
+from replica_manager.admin.operations import recover_and_wait
+from replica_manager.admin.services.site import Site, open_site
+from replica_manager.lab.cell import config_text, kill_and_wait, loopback_members, write_config
+from replica_manager.lab.cleanup import find_domains
+from replica_manager.lab.loopback_ports import free_port
+from tests.postgres.list_append import Appenders
+from tests.power_loss.cell import PowerCell
+from tests.vm.bank import Bank, connect
+from tests.vm.waiting import BOOT_TIMEOUT_S, until
+
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+MODES = ["spare", "rebft", "pbft"]
+SCALE = int(os.environ.get("SPARE_PGBENCH_SCALE", "10"))
+DIFFERENCES = ("request_disputed", "read_disputed", "read_outvoted", "results_contradicted", "vote_contradicts")
+LOSSES = ("domain_suspected", "domain_gone")
+DEFECTS = ("internal_error", "domain_misbehaved", "server_misbehaved", "link_shut_out", "update_not_applied")
+DEFECTS += ("stray_change", "request_skipped", "results_diverged", "replacement_failed")
+
+
+@pytest.fixture
+def site(catalog) -> Site:
+    return open_site(SERVICE, catalog)
+
+
+@pytest.fixture
+def cell(directory, catalog, site, mode) -> Iterator[PowerCell]:
+    document = cell_document(f"t-sql-{os.getpid()}", mode, "lxc", site.build(catalog).image_id, catalog.directory)
+    document["cell"] |= {"network": "loopback", "restart": "never", "state_disk_mib": 8192}
+    document["hypervisor"]["cpu_weight_background"] = 1.0
+    document["timeouts"]["boot_ms"] = 600_000
+    members = loopback_members(*((2, 1) if mode == "spare" else (4, 0)), is_http=True)
+    document |= {"fault_injection": True, **tomllib.loads(members)}
+    if mode != "spare":
+        document["byzantine"]["proxy_address"] = f"127.0.0.1:{free_port()}"
+        document["byzantine"]["clients"].append("second")
+    config = write_config(directory / str(time.monotonic_ns()) / "cell.toml", config_text(document))
+    with PowerCell(config.path).running() as running:
+        yield running
+        for event in running.events():  # pytest shows them if the test has failed
+            print(f"{event['at_us'] / 1e6:.1f} s{event['server']} {event['kind']}: {event['text']}")
+
+
+@contextmanager
+def phase(cell: PowerCell, name: str, forbidden: tuple[str, ...] = DIFFERENCES + LOSSES) -> Iterator[list[dict]]:
+    """Fail if the block raises a false alarm. Afterwards, the list has the other alarms."""
+    began_s, alarms = time.time(), []
+    yield alarms
+    print(f"{began_s:.1f} {name}: {time.time() - began_s:.0f} s")
+    alarms += [event for event in cell.events(*DIFFERENCES, *LOSSES, *DEFECTS) if event["at_us"] > began_s * 1e6]
+    assert not [event for event in alarms if event["kind"] in forbidden + DEFECTS], name
+
+
+def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
+    """The domain is outvoted and replaced, and no other is."""
+    victim, before = cell.domain(1, "active"), in_use(cell)
+    with phase(cell, "a falsified row", forbidden=()) as alarms:
+        change = "UPDATE pgbench_branches SET bbalance = bbalance + 1000000 WHERE bid = 1 RETURNING bid"
+        assert tamper(cell, victim, change) == "1"
+        work()
+        until(lambda: cell.is_whole() and victim not in in_use(cell), f"{victim} is replaced", BOOT_TIMEOUT_S)
+        work()
+    assert any(event["kind"] in DIFFERENCES for event in alarms)
+    assert {event["data"].get("domain", victim) for event in alarms} == before - in_use(cell) == {victim}, alarms
+
+
+def in_use(cell: PowerCell) -> set[str]:
+    return {name for name, row in cell.rows().items() if row["role"] != "retired"}
+
+
+def crash_the_leader(cell: PowerCell, work: Callable[[], None]) -> None:
+    """Kill it with its domains, work without it, and let it rejoin."""
+    server = cell.leader()
+    with phase(cell, "a crash", forbidden=DIFFERENCES) as alarms:
+        kill_and_wait([cell.manager_process(server), *find_domains(cell.paths, server).values()])
+        work()
+        cell.start_members([("server", server)])
+        cell.wait_until_whole(BOOT_TIMEOUT_S)
+        work()
+    assert all(event["data"]["domain"].startswith(f"s{server}.") for event in alarms), alarms
+
+
+def recover(cell: PowerCell, work: Callable[[], None]) -> None:
+    with phase(cell, "a recovery"):
+        result = recover_and_wait(cell.config, is_resilient=False, report=print, limit_s=BOOT_TIMEOUT_S)
+        assert (list(result["renewed"]), result["given_up"]) == (cell.servers, {})
+        work()
+
+
+def cut_power(cell: PowerCell, *fronts: Endpoint) -> None:
+    """Drop whatever the disks have not synced, and start the cell again. `fronts` lose their power too."""
+    assert cell.disk_count == len(cell.servers) + len(cell.config.witness)
+    cell.cut_power(random.Random(0))  # Kills first: a server that sees its disk fail would raise alarms.
+    assert not find_domains(cell.paths)
+    for front in fronts:
+        os.kill(front.pid, signal.SIGKILL)
+    with phase(cell, "the start after a power cut"):
+        cell.up()
+        cell.wait_until_whole(BOOT_TIMEOUT_S)
+
+
+def require_equal_states(cell: PowerCell) -> None:
+    digests = cell.checkpoint().digests
+    assert (len(digests), len(set(digests.values()))) == (4, 1), digests
+
+
+def audit(cell: PowerCell, site: Site, bank: Bank) -> None:
+    with phase(cell, "the audit"), running_front(cell, site) as front:
+        bank.audit(front)
+        require_equal_states(cell)
+
+
+@pytest.mark.parametrize("mode", ["spare"])
+def test_commits_survive_a_falsified_row_and_a_power_cut(cell, site):
+    with running_front(cell, site) as front:
+        bank = Bank(cell.file.parent, front, scale=0)
+        with bank.under_load(front):
+            falsify_a_row(cell, partial(bank.wait_for_commits, front, 16))
+            cut_power(cell, front)
+    audit(cell, site, bank)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", MODES)
+def test_pgbench_through_every_fault(cell, site):
+    """No client gets an error before the first power cut. The front outlives that one, and repeats its requests."""
+    with running_front(cell, site) as front:
+        with phase(cell, "loading"):
+            bank = Bank(cell.file.parent, front, SCALE)
+        work = partial(bank.wait_for_commits, front)
+        with bank.under_load(front):
+            with phase(cell, "no fault"):
+                work()
+            for fault in (falsify_a_row, crash_the_leader, recover):
+                fault(cell, work)
+            cut_power(cell)
+            with bank.under_load(front):
+                with phase(cell, "between the power cuts"):
+                    work()
+                cut_power(cell, front)
+    audit(cell, site, bank)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", MODES)
+def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell, site, mode):
+    options = [] if mode == "spare" else ["--client", "second"]
+    with running_front(cell, site) as one, running_front(cell, site, *options, number=2) as two, connect(one) as db:
+        appenders, first, second = Appenders(db), partial(connect, one), partial(connect, two)
+        with phase(cell, "one front"):
+            appenders.run([first] * 8, transactions=50)
+        assert (appenders.anomalies(), appenders.conflicts) == ([], [])
+        with ThreadPoolExecutor(1) as pool:
+            with phase(cell, "two fronts"):
+                load = pool.submit(appenders.run, [first, second] * 4, transactions=50)
+                until(lambda: len(appenders.history) > 600 or load.done(), "half of the transactions have ended")
+            crash_the_leader(cell, partial(appenders.run, [first, second], transactions=20))
+            load.result()
+        print(f"{len(appenders.history)} transactions, {len(appenders.conflicts)} conflicts")
+        assert appenders.anomalies() == []
+        assert 0 < len(appenders.conflicts) < 240, "the fronts must overlap, and most transactions must commit"
+    require_equal_states(cell)
