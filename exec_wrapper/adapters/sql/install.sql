@@ -231,10 +231,24 @@ BEGIN
     ) exact WHERE c.oid = exact.oid AND (relhasindex, relhastriggers, relhasrules, relhassubclass) <> (i, t, r, s);
 END $$;
 
+-- From 15.20 on, the server marks a new column with its position in the WAL, as a version that composite values repeat.
+-- This replaces it with an agreed number that is below every such position, and above the table's earlier versions.
+CREATE FUNCTION spare_capture.agree_on_versions() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $$
+DECLARE drawn int := 1 + floor(random() * 500000);
+BEGIN
+    UPDATE pg_attribute a SET attoptions = regexp_replace(attoptions::text, 'pg_attver=\d+', 'pg_attver=' || coalesce((
+        SELECT max(substring(attoptions::text, 'pg_attver=(\d{1,6})\M')::int) + 1 + drawn % 200
+        FROM pg_attribute WHERE attrelid = a.attrelid
+    ), drawn))::text[] WHERE attrelid >= 1000000000 AND attoptions::text ~ 'pg_attver=\d{7}';
+END $$;
+CREATE EVENT TRIGGER spare_capture ON ddl_command_end EXECUTE FUNCTION spare_capture.agree_on_versions();
+UPDATE pg_attribute SET attoptions = '{pg_attver=1}' WHERE attrelid >= 16384 AND attoptions IS NOT NULL;
+
 -- pg_dump omits the members of a built-in extension.
 INSERT INTO pg_depend SELECT own.*, 0, e.tableoid, e.oid, 0, 'e' FROM pg_extension e, (
     SELECT classid, objid FROM pg_depend WHERE refobjid = 'spare_capture'::regnamespace
-    UNION SELECT 'pg_namespace'::regclass, 'spare_capture'::regnamespace
+    UNION SELECT 'pg_namespace'::regclass, 'spare_capture'::regnamespace UNION SELECT tableoid, oid FROM pg_event_trigger
 ) own WHERE extname = 'plpgsql';
 
 -- The OID that initdb gives this language depends on the number of collations in the image.
