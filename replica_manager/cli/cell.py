@@ -482,11 +482,24 @@ def _client_addresses(config: "Config") -> list[str]:
     from replica_manager.config.byzantine_rules import proxy_address
     from replica_manager.lab.proxy_process import gateway_url
 
+    if _serves_database(config):
+        return ["`spare proxy --postgres-listen ADDRESS:PORT`"]
     if url := gateway_url(config):
         return [f"the gateway at {url}"]
     if fault_model(config.cell).has_proxy:
         return [f"the proxy at {proxy_address(config)[0].text}"]
     return [server.publish or server.public_address for server in config.server]
+
+
+def _serves_database(config: "Config") -> bool:
+    from images.services.schema import DESCRIPTION_FILE
+    from replica_manager.admin.services.description_check import load_description
+    from replica_manager.config.findings import ConfigError
+
+    try:
+        return load_description(config.path.with_name(DESCRIPTION_FILE)).served_database is not None
+    except ConfigError:
+        return False
 
 
 def image_problem(config: "Config", server: "ServerSection") -> tuple[str, str] | None:

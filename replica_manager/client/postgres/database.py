@@ -9,6 +9,7 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Request
 from exec_wrapper.adapters.sql.wire import SqlError, message
 from replica_manager.client.postgres.cell import Cell
+from replica_manager.client.postgres.listener import STOPPING
 from replica_manager.client.postgres.session import Session
 from replica_manager.client.postgres.steps import Step, Steps, take_message
 from replica_manager.client.postgres.waiting import AdvisoryLocks, Turn
@@ -25,11 +26,16 @@ class Database:
         self._cell, self._turn, self._locks, self._idle_s = Cell(port, key), Turn(), AdvisoryLocks(), idle_s
         self._sessions: dict[bytes, Session] = {}
         self._numbers = itertools.count()
+        self._stopping = asyncio.Event()
 
     @property
     def is_busy(self) -> bool:
         """Whether a transaction is open."""
-        return self._turn.holder is not None
+        return self._turn.holder is not None or any(one.status != requests.IDLE for one in self._sessions.values())
+
+    def finish(self) -> None:
+        """End each session instead of beginning its next transaction."""
+        self._stopping.set()
 
     async def verifier(self, role: str) -> str | None:
         """Return the role's password as in `pg_authid`, or None if it cannot log in."""
@@ -50,7 +56,7 @@ class Database:
         session = Session(self._cell, self._turn, self._locks, self._idle_s, process_id, parameters)
         self._sessions[key] = session
         try:
-            await _Connection(reader, writer, session).serve(key)
+            await _Connection(reader, writer, session).serve(key, self._stopping)
         finally:
             self._sessions.pop(key).close()
 
@@ -60,10 +66,12 @@ class _Connection:
         self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
         self._unread = bytearray()
 
-    async def serve(self, key: bytes) -> None:
+    async def serve(self, key: bytes, stopping: asyncio.Event) -> None:
         await self._write([await self._session.greet(), message(b"K", key)], is_ready=True)
         while (received := await self._read())[0] != b"X":
             for step in self._steps.feed(*received):
+                if stopping.is_set() and self._session.status == requests.IDLE:
+                    raise STOPPING()
                 reply, output = await self._session.run(step)
                 while reply.status == requests.COPYING:
                     await self._write(output, is_ready=False)

@@ -10,6 +10,7 @@ import socket
 import ssl
 import struct
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from exec_wrapper.adapters.sql.wire import SqlError, message
@@ -24,6 +25,7 @@ EXTRA_CONNECTIONS = 64
 """Accepted beyond the limit, so that a full listener still takes a CancelRequest, and can send its refusal over TLS."""
 CLOSE_S = 10.0
 """How long a client has to read its last messages."""
+STOPPING = partial(SqlError, "57P01", "terminating connection because the proxy is stopping")
 VERSION = 3 << 16
 CANCEL_REQUEST, SSL_REQUEST, GSSENC_REQUEST = 80877102, 80877103, 80877104
 _OK, _SASL, _SASL_CONTINUE, _SASL_FINAL = 0, 10, 11, 12
@@ -45,6 +47,10 @@ class Backend(Protocol):
 
     def cancel(self, key: bytes) -> None:
         """Cancel the statement of the session with this key, if there is one."""
+        ...
+
+    def finish(self) -> None:
+        """Let open transactions end, but begin no more."""
         ...
 
     @property
@@ -85,7 +91,7 @@ class PostgresListener:
         for writer, task in self.connections.items():
             # Any other session may be in the middle of a row, or of a commit that can still succeed.
             if writer in self._sessions and self._sessions[writer].is_awaited:
-                _send_fatal(writer, SqlError("57P01", "terminating connection because the proxy is stopping"))
+                _send_fatal(writer, STOPPING())
             writer.transport.abort()
             task.cancel()
 

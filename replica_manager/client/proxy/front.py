@@ -239,6 +239,8 @@ class ProxyFront:
         if self._entrance.open_count:
             self._log(f"stopping; {self._entrance.open_count} requests are pending")
         self.listener.finish()
+        if self._postgres is not None:
+            self._postgres.backend.finish()
         deadline_s = self._loop.time() + DRAIN_S
         while self._is_busy() and self._signals < 2 and self._loop.time() < deadline_s:
             await asyncio.sleep(0.02)

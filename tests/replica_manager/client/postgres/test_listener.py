@@ -9,10 +9,10 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from exec_wrapper.adapters.sql.wire import SqlError, message
 from hypothesis import given
 from hypothesis import strategies as st
 
+from exec_wrapper.adapters.sql.wire import SqlError, message
 from replica_manager.client.postgres.listener import (
     CANCEL_REQUEST,
     EXTRA_CONNECTIONS,
@@ -28,6 +28,7 @@ from tests.replica_manager.client.postgres.test_scram import stored
 from tests.replica_manager.intake.certificates import issue
 from tests.replica_manager.intake.served_port import TIMEOUT_S, Run, until
 
+pytestmark = pytest.mark.slow
 both_loops = pytest.mark.parametrize("run", [asyncio.run, event_loop.run], ids=["asyncio", "uvloop"])
 
 
