@@ -23,6 +23,7 @@ import msgspec
 from exec_wrapper.adapters.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
 from exec_wrapper.adapters.stores.labels import describe_update
 from replica_manager.admin.masking import KNOWN_BYTES, KNOWN_MAX, credentials_in, marker, mask
+from replica_manager.admin.sql_evidence import SqlEvidence, is_sql
 from replica_manager.protocol.control_messages import (
     EXAMINED_BYTES_MAX,
     MASKING_TIMEOUT_S,
@@ -154,20 +155,25 @@ def masked_evidence(
         block: the index of the block to include of each part.
         pause: ignored. Callers of release 0.2.0 pass it.
     """
-    shown, known = _masked_request(request or b"", key)
+    sql = SqlEvidence(request or b"", key) if is_sql(request or b"", values.values()) else None
+    shown, known = (mask(sql.request, key, sql.known), sql.known) if sql else _masked_request(request or b"", key)
     results = {}
     for digest, (reply, update) in values.items():
-        answer = _decode(bytes(reply[:EXAMINED_BYTES_MAX]), key, EXAMINED_BYTES_MAX)
+        examined, change = bytes(reply[:EXAMINED_BYTES_MAX]), bytes(update[:EXAMINED_BYTES_MAX])
+        answer = _Message(b"", sql.reply(examined)) if sql else _decode(examined, key, EXAMINED_BYTES_MAX)
         if shown.startswith(_COMMAND) or (request is None and EXIT_STATUS_HEADER in answer.head):
             answer = _Message(answer.head, marker(answer.body, key))
-        texts = _masked_parts(answer, bytes(update[:EXAMINED_BYTES_MAX]), key, known)
+        texts = _masked_parts(answer, sql.update(change) if sql else change, key, known)
         parts = {name: _describe(text, block) for name, text in texts.items()}
         results[digest.hex()] = MaskedResult(len(reply), len(update), parts, _places(update, key, known))
     return MaskedEvidence(None if request is None else shown[:BLOCK_BYTES], results)
 
 
 def masked_request_line(request: bytes) -> bytes:
-    """Return the beginning of a request's first line."""
+    """Return the beginning of a request's first line, or of its last SQL statement."""
+    if is_sql(request):
+        sql = SqlEvidence(request, b"")
+        return mask(sql.line, known=sql.known)[:CONTEXT_BYTES]
     return mask(request[: 4 * CONTEXT_BYTES].partition(b"\r\n")[0])[:CONTEXT_BYTES]
 
 

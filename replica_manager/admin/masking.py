@@ -34,7 +34,7 @@ Span = tuple[int, int]
 _HINT = re.compile(
     rb"pass(?:w|phrase|code|chk|conf|(?![a-z]))|pw(?:d|(?![a-z]))|secret(?!ar)|token|cookie|auth(?!or(?!i[sz]ation))|credential"
     rb"|sess(?:ion|id)|[cx]srf|sectok|signature|jwt|(?:otp|sid)(?![a-z])|(?:api|access|private|[-_?&])key(?![a-z])"
-    rb"|nonce|(?:&p|\Ap|[?&](?:code|sig))(?==)|://|bearer |private key-----|eyj|sess_|pbkdf2"
+    rb"|nonce|(?:&p|\Ap|[?&](?:code|sig))(?==)|://|bearer |private key-----|eyj|sess_|pbkdf2|scram-sha-256\$"
     rb"|\$(?=(?:2[abxy]|[156hpsy]|apr1|argon2id?)\$)"
 )
 _REST_OF_NAME = re.compile(rb"(?:[\w.\[\]-]|%5[bd]){0,64}")
@@ -48,6 +48,7 @@ _PASSWORD_HASH = re.compile(rb"[\w:-]{0,32}\$([\w./+=$,-]{20,512})")
 _BY_FORM = {
     b"$": _PASSWORD_HASH,
     b"pbkdf2": _PASSWORD_HASH,
+    b"scram-sha-256$": re.compile(rb"([\w+/=$:]+)"),
     b"eyj": re.compile(rb"([\w-]{8,1024}\.[\w.-]{8,})"),  # a JWT
     b"sess_": re.compile(rb"([\w,-]{20,})"),  # the name of a PHP session file
     b"://": re.compile(rb"""([^/\s"<>]{1,1024})@"""),
@@ -108,6 +109,11 @@ def mask(
 def marker(value: bytes, key: bytes) -> bytes:
     """Return the text that stands for `value`."""
     return b"[masked %b]" % blake2s(value, key=key, digest_size=3).hexdigest().encode() if key else b"[masked]"
+
+
+def names_credential(text: bytes) -> bool:
+    """Return whether `text` has a word such as `password` or `token`, or another sign of a credential."""
+    return _HINT.search(text.lower()) is not None
 
 
 def credentials_in(data: bytes, *, is_form: bool = False) -> list[bytes]:

@@ -8,6 +8,7 @@ from rich.text import Text
 
 from replica_manager.admin.differences import Excerpt
 from replica_manager.admin.disputes import Difference, Dispute
+from replica_manager.admin.sql_evidence import LINE_PREFIX
 from replica_manager.cli.output import console, is_wide, paragraph, state_text, table, time_text
 
 DIGEST_DIGITS = 12
@@ -72,7 +73,13 @@ def _vote_table(found: Mapping[str, Any], dispute: Dispute | None) -> Any:
 
 
 def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
-    if is_wide() and dispute.request is not None:
+    is_sql = dispute.summary.request_line.startswith(LINE_PREFIX)
+    if is_sql and dispute.request is not None:
+        statements = dispute.request.partition("\n")[2]
+        if LINE_PREFIX + statements != dispute.summary.request_line:
+            yield Text("\nThe transaction:", "bold")
+            yield _indented(Text(statements + "..." * dispute.is_request_cut))
+    elif is_wide() and dispute.request is not None:
         yield Text("\nThe request:", "bold")
         yield _indented(Text(dispute.request.rstrip("\n") + "..." * dispute.is_request_cut))
     if dispute.is_update_only:
@@ -87,8 +94,11 @@ def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
         sides = (difference.expected_domains, difference.expected), (difference.actual_domains, difference.actual)
         for (domains, excerpt), style in zip(sides, ("green", "red"), strict=True):
             yield paragraph(f"{', '.join(domains)} ({verdicts[domains]})", "  ")
-            yield _whole(excerpt, style) if is_wide() else _one_line(excerpt, style, width)
-        if not is_wide():
+            if is_wide() or is_sql:
+                yield _whole(excerpt if is_wide() else _row(excerpt), style)
+            else:
+                yield _one_line(excerpt, style, width)
+        if not is_wide() and not is_sql:
             yield Text(_INDENT + " " * cell_len(_lead(difference.actual)) + "^")
     for note in dispute.notes:
         yield paragraph(note, "note: ")
@@ -123,6 +133,14 @@ def _one_line(excerpt: Excerpt, style: str, width: int) -> Text:
         line.truncate(width - 3, overflow="crop")
         line.append("...")
     return line
+
+
+def _row(excerpt: Excerpt) -> Excerpt:
+    """Reduce an excerpt to the line in which the difference begins."""
+    _, start, before = excerpt.before.rpartition("\n")
+    rest, end, _ = (excerpt.changed + excerpt.after).partition("\n")
+    changed, after = rest[: len(excerpt.changed)], rest[len(excerpt.changed) :]
+    return Excerpt(before, changed, after, excerpt.is_cut_before and not start, excerpt.is_cut_after and not end)
 
 
 def _whole(excerpt: Excerpt, style: str) -> Text:
