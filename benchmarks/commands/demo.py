@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from benchmarks.commands.options import directory_option, images_option
 from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
@@ -17,9 +18,9 @@ from replica_manager.cli.output import print_json, progress
 @output_option
 @choice_option(
     "--service",
-    ["rubis", "wordpress", "mediawiki", "dokuwiki", "django"],
+    ["rubis", "wordpress", "mediawiki", "dokuwiki", "django", "postgresql"],
     default="rubis",
-    help="The site: the auction benchmark, or an unmodified service from Debian's packages.",
+    help="The site: the auction benchmark, an unmodified service from Debian's packages, or a database for psql.",
 )
 @choice_option(
     "--mode",
@@ -56,10 +57,19 @@ def demo(
     Builds the image if needed, and starts a cell of four domains and its dashboard on this machine. Under emulated
     users, a replica lies and is replaced, a recovery runs, and a session is measured. Then all states are compared
     and report.json is written. With rebft and pbft, a frozen server replaces the lie and the recovery. Needs root.
+
+    With --service postgresql, a balance is falsified in one replica's database, and psql still gets the right one. This
+    demo runs in containers by default, and not in virtual machines.
     """
+    from benchmarks.demo.postgresql import run_postgresql_demo
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
+    from benchmarks.demo.settings import POSTGRESQL
     from benchmarks.sites import demo_site
 
+    if service == POSTGRESQL and choices["driver"] == "libvirt":
+        if click.get_current_context().get_parameter_source("driver") != ParameterSource.DEFAULT:
+            raise click.UsageError("the demo cannot enter a virtual machine to falsify a row; use --driver lxc")
+        choices["driver"] = "lxc"
     settings = DemoSettings(
         directory.absolute(),
         images.absolute(),
@@ -71,7 +81,7 @@ def demo(
         stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
         **choices,
     )
-    document = run_demo(settings, progress(_write_wrapped))
+    document = (run_postgresql_demo if service == POSTGRESQL else run_demo)(settings, progress(_write_wrapped))
     if output == "json":
         print_json(document)
     else:

@@ -89,7 +89,7 @@ def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Rep
     traces = machine_traces(str(settings.directory), settings.cell_name)
     try:
         # The dashboard starts first, so that a visitor can open it while the domains boot.
-        with _dashboard(cell, settings) as (dashboard_url, how_to_open):
+        with dashboard_of(cell, settings) as (dashboard_url, how_to_open):
             site_url = f"http://{settings.publish}/"
             urls = [f"site:      {site_url}", f"dashboard: {how_to_open}"]
             report(urls[1])
@@ -109,7 +109,7 @@ def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Rep
 
 
 @contextlib.contextmanager
-def _dashboard(cell: LocalCell, settings: DemoSettings) -> Iterator[tuple[str, str]]:
+def dashboard_of(cell: LocalCell, settings: DemoSettings) -> Iterator[tuple[str, str]]:
     """Run the dashboard. Yield its URL and what to print, which includes the token only on a terminal."""
     with (
         tempfile.TemporaryDirectory(prefix="spare-dashboard-") as tokens,
@@ -128,7 +128,7 @@ def _serve(
     for line in urls:
         report(line)
     scenario = scenario_of(settings.mode)
-    before, first = environment(), _compare_states(cell, report)
+    before, first = environment(), compare_states(cell, report)
     other_loads = {}
     if settings.sizes_load:
         settings, other_loads["sizing"] = _size_load(settings, cell, report)
@@ -139,7 +139,7 @@ def _serve(
     session, is_interrupted = _measure(settings, cell, report)
     if settings.stays_up:
         other_loads["afterwards"] = _stay_up(settings, cell, [] if is_interrupted else urls, report)
-    last = _compare_states(cell, report)
+    last = compare_states(cell, report)
     unplanned = scenario.unplanned_faults(cell, None if settings.stays_up else faults.get("drill", {}).get("id"))
     return {
         **before,
@@ -158,7 +158,7 @@ def _serve(
     }
 
 
-def _compare_states(cell: LocalCell, report: Report) -> Checkpoint:
+def compare_states(cell: LocalCell, report: Report) -> Checkpoint:
     report("comparing the states of all domains")
     began_us = now_us()
 

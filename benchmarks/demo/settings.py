@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Literal
 
 RUBIS = "rubis"
+POSTGRESQL = "postgresql"
 
 
 class DemoFailed(Exception):

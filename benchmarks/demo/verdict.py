@@ -1,5 +1,6 @@
 """Checks the figures of a demo, and writes `report.json` and `summary.txt`."""
 
+from collections.abc import Iterable
 from typing import Any
 
 from benchmarks.demo import byzantine, faults
@@ -19,10 +20,16 @@ def conclude(settings: DemoSettings, document: dict[str, Any]) -> dict[str, Any]
     Raises:
         DemoFailed: a check failed.
     """
-    problems = problems_of(document)
+    return publish(settings, document, problems_of(document), _summary_lines(document))
+
+
+def publish(
+    settings: DemoSettings, document: dict[str, Any], problems: list[str], lines: Iterable[str]
+) -> dict[str, Any]:
+    """Like `conclude`, with the failed checks and the lines of the summary."""
     document["problems"] = problems
     write_report(settings.directory, document)
-    summary = "\n".join(_summary_lines(document)) + "\n"
+    summary = "\n".join(lines if problems else [*lines, "All checks passed."]) + "\n"
     (settings.directory / "summary.txt").write_text(summary)
     document["summary"] = summary
     if problems:
@@ -135,4 +142,4 @@ def _summary_lines(document: dict[str, Any]) -> list[str]:
         lines.append(f"    {server} refreshed its passive replica {count} times")
     if document["is_session_disturbed"]:
         lines.append("  Not representative: the session was cut short, or domains were replaced in it.")
-    return lines if document["problems"] else [*lines, "All checks passed."]
+    return lines

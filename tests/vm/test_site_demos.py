@@ -55,6 +55,22 @@ def test_users_are_served_and_all_states_are_equal(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("mode", "driver"), [("spare", "lxc"), ("pbft", "lxc"), ("rebft", "subprocess")])
+def test_a_falsified_balance_is_outvoted(directory: Path, catalog: Catalog, mode: str, driver: str) -> None:
+    command = spare_command(
+        *("demo", "--service", "postgresql", "--mode", mode, "--driver", driver, "--cell-name", "t-sql-demo"),
+        *("--directory", str(directory / f"sql-{mode}"), "--images", str(catalog.directory)),
+        *("--clients", "2", "--session-s", "10", "-o", "json"),
+    )
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    assert (report["lie"]["stored_balance"], report["lie"]["seen_balances"]) == (1_000_000, [250])
+    assert report["recorded_transfers"] == report["acknowledged_transfers"] > 0
+    assert ("s0.g1 said  row (balance) 1000000" in done.stderr) == (mode == "spare")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("service", FLOWS)
 def test_no_file_of_a_package_is_patched(catalog: Catalog, service: str) -> None:
     with Instance(catalog, open_site(service, catalog).build(catalog)) as instance:

@@ -1,0 +1,234 @@
+"""`spare demo --service postgresql`: a balance is falsified in one replica's database, and no client sees it.
+
+The cell is the one that `spare init` creates, and its only client is `psql`. The row is changed from inside a domain,
+so the domains must be containers or child processes.
+"""
+
+import contextlib
+import os
+import random
+import shutil
+import subprocess
+import tempfile
+import threading
+import time
+import tomllib
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Document, difference_lines, sentence_of
+from benchmarks.demo.load import await_event
+from benchmarks.demo.run import compare_states, dashboard_of
+from benchmarks.demo.settings import POSTGRESQL, DemoFailed, DemoSettings
+from benchmarks.demo.verdict import publish
+from benchmarks.demo.waiting import cell_progress, waiting_for
+from benchmarks.harness.report import Report
+from benchmarks.harness.run_directory import alone_in, replace_cell
+from images.catalog import Catalog
+from images.services.schema import FRONT_KEY, OWNER_PASSWORD
+from replica_manager.admin.disputes import list_disputes, read_dispute
+from replica_manager.admin.services.description_check import CELL_FILE
+from replica_manager.admin.services.site import Site, open_site
+from replica_manager.cli.image import ProgressLine
+from replica_manager.cli.streams import silence
+from replica_manager.hosts.new_cell import create_cell
+from replica_manager.lab.cell import LocalCell, config_text, spare_command, wait_until
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.system.processes import wait_for
+
+OWNERS, BALANCE, FALSE_BALANCE = ("alice", "bob", "carol"), 250, 1_000_000
+TRANSFERS_PER_CONNECTION = 10
+DISSENT_INTERVAL_S = 20
+"""With `pbft` and `rebft`, an outvoted domain waits up to this long for its replacement."""
+QUERY = "SELECT balance FROM accounts WHERE owner='alice'"
+_SCHEMA = """
+CREATE TABLE accounts (owner text PRIMARY KEY, balance bigint NOT NULL);
+CREATE TABLE transfers (id serial PRIMARY KEY, payer text, payee text, at timestamptz DEFAULT now());
+INSERT INTO accounts SELECT unnest(ARRAY{owners}), {balance};
+"""
+_TRANSFER = """
+BEGIN;
+UPDATE accounts SET balance = balance - 1 WHERE owner = '{0}';
+UPDATE accounts SET balance = balance + 1 WHERE owner = '{1}';
+INSERT INTO transfers (payer, payee) VALUES ('{0}', '{1}');
+COMMIT;
+"""
+# The setting turns off the triggers that capture changes, so the replica itself does not notice.
+_FALSIFY = "SET session_replication_role = replica; UPDATE accounts SET balance = {} WHERE owner = 'alice';"
+
+Sql = Callable[[str], str]
+"""Runs a script in a new connection, and returns its rows."""
+
+
+def run_postgresql_demo(settings: DemoSettings, report: Report) -> Document:
+    """Run the demo; write and return the report. It raises the same errors as `run.run_demo`."""
+    if shutil.which("psql") is None:
+        raise DemoFailed("this demo needs psql; install the package postgresql-client")
+    address = parse_address(settings.publish or f"127.0.0.1:{free_port()}")
+    with alone_in(settings.directory):
+        site = open_site(POSTGRESQL, catalog := Catalog(settings.images))
+        report(f"image {POSTGRESQL}: building it, unless the catalog has it")
+        image = site.build(catalog, ProgressLine().show).image_id
+        cell = LocalCell(replace_cell(settings.directory, _cell_text(settings, image), report))
+        try:
+            with dashboard_of(cell, settings) as (_, how_to_open):
+                report(f"dashboard: {how_to_open}")
+                with waiting_for("the cell to serve", partial(cell_progress, cell), report) as tell:
+                    cell.up(tell)
+                with _front(cell, site, address, report) as sql:
+                    document = _show(settings, cell, sql, report)
+                    if settings.stays_up:
+                        report("the cell keeps serving; press Ctrl-C to stop it and see the report")
+                        with contextlib.suppress(KeyboardInterrupt), silence():
+                            await_event(threading.Event())
+        finally:
+            report("stopping the cell")
+            cell.down(report)
+        return publish(settings, document, _problems(document), _summary_lines(document))
+
+
+def _cell_text(settings: DemoSettings, image: str) -> str:
+    with tempfile.TemporaryDirectory() as scratch:
+        create_cell(Path(scratch), POSTGRESQL, settings.driver, (), mode=settings.mode)
+        document = tomllib.loads(Path(scratch, CELL_FILE).read_text())
+    document["cell"] |= {"name": settings.cell_name, "state_dir": "cell"}
+    document["service"]["image"], document["hypervisor"]["image_dir"] = image, settings.images
+    document["recovery"] = {"dissent_interval_s": DISSENT_INTERVAL_S}
+    return config_text(document)
+
+
+@contextlib.contextmanager
+def _front(cell: LocalCell, site: Site, address: Address, report: Report) -> Iterator[Sql]:
+    log, secrets = cell.file.with_name("front.log"), site.secrets_directory
+    command = spare_command("proxy", "-c", str(cell.file), "--state-dir", str(cell.paths.state("proxy", 1)))
+    command += ["--postgres-listen", address.text, "--postgres-key", str(secrets / FRONT_KEY)]
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as proxy:
+        try:
+            wait_until(lambda: proxy.poll() is not None or "listening for" in log.read_text(), "the proxy listens")
+            if proxy.returncode is not None:
+                raise DemoFailed(f"the proxy has not started: {log.read_text().strip()}")
+            psql = ["psql", "-h", address.host, "-p", str(address.port), "-U", "app"]
+            report(f"database:  PGPASSWORD=$(cat {secrets / OWNER_PASSWORD}) {' '.join(psql)}")
+            yield partial(_run_psql, psql, site.secret(OWNER_PASSWORD))
+        finally:
+            proxy.terminate()
+
+
+def _run_psql(psql: Sequence[str], password: str, script: str) -> str:
+    # The caller's PGHOSTADDR or PGSERVICE could lead to another database.
+    environment = {"PATH": f"{os.environ['PATH']}:{os.defpath}", "PGPASSWORD": password}
+    command = [*psql, "--no-psqlrc", "--quiet", "--tuples-only", "--no-align", "--set=ON_ERROR_STOP=1", "app"]
+    done = subprocess.run(command, input=script, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise DemoFailed(f"psql has failed: {done.stderr.strip()}")
+    return done.stdout.strip()
+
+
+def _show(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> Document:
+    sql(_SCHEMA.format(owners=list(OWNERS), balance=BALANCE))
+    report(f"{len(OWNERS)} accounts have a balance of {BALANCE} each")
+    lie = _show_lie(settings, cell, sql, report)
+    report(f"{settings.clients} clients transfer money for {settings.session_s:.0f} s")
+    with waiting_for("the transfers", partial(cell_progress, cell), report):
+        acknowledged = _transfer(settings, sql)
+    with waiting_for(f"the replacement of {lie['domain']}", partial(cell_progress, cell), report):
+        wait_until(lambda: _is_replaced(cell, lie["domain"]), f"{lie['domain']} is replaced", REQUEST_WAIT_S)
+    report(f"{lie['domain']} has been replaced")
+    return {
+        "service": POSTGRESQL,
+        "mode": settings.mode,
+        "lie": lie,
+        "acknowledged_transfers": acknowledged,
+        "recorded_transfers": int(sql("SELECT count(*) FROM transfers")),
+        "total_balance": int(sql("SELECT sum(balance) FROM accounts")),
+        "replica_state_digests": dict(compare_states(cell, report).digests),
+    }
+
+
+def _show_lie(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> Document:
+    compare_states(cell, report)  # every replica now has the row
+    domain, seen = cell.domain(0, "active"), set[int]()
+    inside = [*_entrance(cell, domain), "psql", "-U", "root"]
+    stored = int(_run_psql(inside, "", _FALSIFY.format(FALSE_BALANCE) + QUERY))
+    report(f"an intruder in {domain} has set alice's balance to {stored}")
+
+    def alarms() -> list[str]:
+        return list(map(sentence_of, cell.events("request_disputed", "read_outvoted")))
+
+    def is_noticed() -> bool:
+        seen.add(int(sql(QUERY)))
+        return bool(alarms())
+
+    if not wait_for(is_noticed, REQUEST_WAIT_S, POLL_S):
+        raise DemoFailed(f"the cell has not noticed the falsified row in {domain}")
+    lines = alarms()[:1]
+    for summary in [] if settings.is_byzantine else list_disputes(cell.config, 1):
+        if (dispute := read_dispute(cell.config, summary.sequence)) and dispute.differences:
+            lines += difference_lines(dispute)
+    report(f"psql asks the cell for that balance, and gets {' and '.join(map(str, seen))}")
+    for line in lines:
+        report(f"  {line}")
+    return {"domain": domain, "stored_balance": stored, "seen_balances": sorted(seen), "lines": lines}
+
+
+def _entrance(cell: LocalCell, domain: str) -> list[str]:
+    """Return the beginning of a command line that runs inside a domain."""
+    if cell.config.hypervisor.driver == "lxc":
+        return ["nsenter", "--all", "--root", "--wd", f"--target={cell.domain_pid(domain)}"]
+    for place in (Path(f"/proc/{process.pid}") for process in cell.processes()):
+        with contextlib.suppress(OSError):  # The process has exited.
+            if f"\0SPARE_DOMAIN={domain}\0".encode() in (place / "cmdline").read_bytes():
+                return ["nsenter", f"--mount={place}/ns/mnt", f"--pid={place}/ns/pid_for_children"]
+    raise DemoFailed(f"{domain} has no process")
+
+
+def _transfer(settings: DemoSettings, sql: Sql) -> int:
+    """Return how many transfers the cell has acknowledged."""
+
+    def client(seed: int) -> int:
+        generator, count = random.Random(seed), 0
+        while not is_over.is_set():
+            sql("".join(_TRANSFER.format(*generator.sample(OWNERS, 2)) for _ in range(TRANSFERS_PER_CONNECTION)))
+            count += TRANSFERS_PER_CONNECTION
+            is_over.wait(settings.think_time_scale)
+        return count
+
+    is_over = threading.Event()
+    with ThreadPoolExecutor(settings.clients) as pool:
+        try:
+            counts = pool.map(client, range(settings.seed, settings.seed + settings.clients))
+            time.sleep(settings.session_s)
+        finally:
+            is_over.set()
+        return sum(counts)
+
+
+def _is_replaced(cell: LocalCell, domain: str) -> bool:
+    return cell.is_whole() and cell.rows().get(domain, {}).get("role") in (None, "retired")
+
+
+def _problems(document: Document) -> list[str]:
+    digests = document["replica_state_digests"]
+    checks = {
+        "the row was not falsified": document["lie"]["stored_balance"] == FALSE_BALANCE,
+        "a client saw a wrong balance": document["lie"]["seen_balances"] == [BALANCE],
+        "the balances do not add up": document["total_balance"] == BALANCE * len(OWNERS),
+        "transfers were lost or repeated": document["recorded_transfers"] == document["acknowledged_transfers"],
+        "the states of the domains differ": len(set(digests.values())) == 1,
+        f"only {len(digests)} of 4 domains sent a snapshot": len(digests) == 4,
+    }
+    return [message for message, has_passed in checks.items() if not has_passed]
+
+
+def _summary_lines(document: Document) -> Iterator[str]:
+    lie, digests = document["lie"], document["replica_state_digests"]
+    committed, states = document["acknowledged_transfers"], "identical" if len(set(digests.values())) == 1 else "DIFFER"
+    yield f"PostgreSQL in a cell of the mode {document['mode']}"
+    yield f"  falsified balance   {lie['stored_balance']} in {lie['domain']}, which was outvoted and replaced"
+    yield f"  psql saw            {' and '.join(map(str, lie['seen_balances']))}"
+    yield f"  transfers           {committed} committed, {document['recorded_transfers']} found"
+    yield f"  sum of balances     {document['total_balance']}; at the start {BALANCE * len(OWNERS)}"
+    yield f"  states              {states} in {len(digests)} domains"
