@@ -91,3 +91,17 @@ def test_replicas_whose_rows_are_stored_in_different_orders_answer_alike(replica
     assert value(db, "SELECT array_agg(id) FROM t") == [2, 9, 10]
     assert [request.action for request, _ in replicas.log if request.reorders] == [requests.READ]
     replicas.differences.pop()
+
+
+def test_a_batch_of_updates_has_the_effect_of_its_transactions(replicas, db, monkeypatch):
+    passive, batch = replicas.adapters[2], []
+    db.execute("CREATE TABLE t (id serial PRIMARY KEY, n int); CREATE TABLE bag AS SELECT 1 n")
+    with monkeypatch.context() as late:
+        late.setattr(passive, "cursor", replicas.adapters[0].cursor)
+        late.setattr(passive, "apply_updates", lambda updates, _up_to: batch.extend(updates))
+        changes = ["INSERT INTO t (n) VALUES (1)", "UPDATE t SET n = -n", "INSERT INTO bag TABLE bag"] * 2
+        for change in (*changes, "ALTER TABLE t ADD m int", *changes, "DELETE FROM t WHERE id = 3"):
+            db.execute(change)
+    replicas.do(passive.apply_updates, batch, batch[-1].sequence)
+    replicas.do(replicas.rotate)
+    assert rows(db, "SELECT id, n, (SELECT count(*) FROM bag) FROM t") == [(1, 1, 16), (2, -1, 16), (4, -1, 16)]

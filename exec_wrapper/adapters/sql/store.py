@@ -34,7 +34,7 @@ from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack
 from exec_wrapper.adapters.stores.postgresql import PostgreSqlStore, _row_records, _sequence_records
 from exec_wrapper.adapters.stores.postgresql_history import History
 from exec_wrapper.adapters.stores.postgresql_session import pin_settings
-from exec_wrapper.adapters.stores.sql_records import spooled
+from exec_wrapper.adapters.stores.sql_records import net_effect, spooled
 from exec_wrapper.adapters.stores.store import Change, UnsupportedChange
 
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
@@ -74,6 +74,8 @@ class SqlStore(PostgreSqlStore):
         self._prepared: Optional[Change] = None
         self._definitions = Definitions(Counter(), {})
         self._page = SqlFields()
+        self._deferred: List[List[bytes]] = []
+        self._deferred_bytes = 0
 
     def secret(self, name: str) -> bytes:
         """Return a secret of the site."""
@@ -117,14 +119,28 @@ class SqlStore(PostgreSqlStore):
             raise UnsupportedChange("only a client of the front can change more than %d MiB" % (PART_BYTES >> 20))
         return change
 
+    def defer(self, update: bytes) -> None:
+        """See `Store`. A row that many transactions change is written once, and each table takes two statements."""
+        records = [unpack_fields(record) for record in unpack_fields(update)]
+        self._deferred_bytes += len(update)
+        if self._deferred_bytes > PART_BYTES or records[0][0] not in (b"delete", b"rows", b"sequence"):
+            self.apply(update)
+        else:
+            self._deferred += records
+
     def apply(self, update: bytes) -> None:
         """See `Store`."""
+        deferred, self._deferred, self._deferred_bytes = self._deferred, [], 0
+        if deferred:
+            self.apply(_merged(deferred))
+        if not update:
+            return
         with self._errors():
             if update == _APPLY_STAGED:
                 parts = (unpack_part(self._staged(HOLD, start)) for start in self._starts(HOLD)[1:])
                 self._replace(read_fields(parts), self._definitions.rows)
                 self._end_hold()
-            elif update and unpack_fields(unpack_fields(update)[0])[0] in (b"undefine", b"define", b"empty"):
+            elif unpack_fields(unpack_fields(update)[0])[0] in (b"undefine", b"define", b"empty"):
                 self._replace(unpack_fields(update), self._definitions.rows)
             else:
                 super().apply(update)
@@ -144,7 +160,7 @@ class SqlStore(PostgreSqlStore):
 
     def take_state(self, records: Iterator[bytes]) -> None:
         """See `Store`."""
-        self.ahead = self._prepared = None
+        self.ahead, self._prepared, self._deferred = None, None, []
         with self._errors():
             self._replace(records, None)
             self._session.maintain()
@@ -178,15 +194,20 @@ class SqlStore(PostgreSqlStore):
                 self._save_next_oid()
                 self._read_definitions()
             self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
-            if old is self._definitions and session.logged_bytes() <= PART_BYTES:
-                self._prepared, self.ahead = self._read_change(), None
+            log, self._sequences = session.take_log(
+                self._history.number, PART_BYTES if old is self._definitions else -1
+            )
+            moved = [name for name, value in self._sequences.items() if before.get(name) != value]
+            if log is not None:
+                forward, backward = self._row_changes((name, *net_effect(*rows)) for name, rows in sorted(log.items()))
+                forward += _sequence_records({name: self._sequences[name] for name in moved})
+                backward += _sequence_records({name: before[name] for name in moved})
+                self._prepared, self.ahead = Change(pack_fields(forward), pack_fields(backward)), None
             else:
                 self._history.clear()
-                self._sequences = session.sequences()
                 self._prepare_large(self._large_change(old, before))
             session.maintain()
-        moved = [name for name, value in self._sequences.items() if before.get(name) != value and name != NEXT_OID]
-        return [session.catalog.sequences[name].oid for name in moved]
+        return [session.catalog.sequences[name].oid for name in moved if name != NEXT_OID]
 
     def postpone(self) -> None:
         """Treat the prepared change like one that is too large for a request."""
@@ -398,6 +419,19 @@ class SqlStore(PostgreSqlStore):
                     self._write([one])
                 session.rebuild_indexes_of(emptied)
         self._start_capture()
+
+
+def _merged(records: List[List[bytes]]) -> bytes:
+    """Return the net effect of consecutive updates of rows and sequences."""
+    tables: Dict[bytes, Tuple[List[bytes], List[bytes]]] = {}
+    for kind, name, *rows in records:
+        if kind != b"sequence":
+            tables.setdefault(name, ([], []))[kind == b"rows"].extend(rows)
+    merged = [*{record[1]: pack_fields(record) for record in records if record[0] == b"sequence"}.values()]
+    for name, changes in tables.items():
+        gone, new = net_effect(*changes)
+        merged += [*_row_records(b"delete", name.decode(), gone), *_row_records(b"rows", name.decode(), new)]
+    return pack_fields(merged)
 
 
 def _definition_records(old: Rows, new: Rows, emptied: Iterable[int]) -> Iterator[bytes]:

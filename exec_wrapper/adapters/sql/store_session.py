@@ -6,7 +6,7 @@ import hashlib
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from typing import Container, Dict, FrozenSet, Iterator, List, Set, Tuple
+from typing import Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
@@ -16,6 +16,8 @@ from exec_wrapper.adapters.stores.postgresql_catalog import read_catalog
 from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session
 
 STAGED, NEXT_OID = "spare_capture.staged", "spare_capture.next_oid"
+Log = Dict[str, Tuple[List[bytes], List[bytes]]]
+"""The removed and the added rows of each table."""
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
 _VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
 """A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
@@ -32,6 +34,13 @@ _SUSPENSIONS = """
     WHERE relkind = 'm' OR relkind = 'r' AND oid IN (
         SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R')
         UNION SELECT ev_class FROM pg_rewrite WHERE ev_enabled IN ('A', 'R'))
+"""
+_TAKE_LOG = """
+    SET plan_cache_mode = force_generic_plan; DEALLOCATE take_log; PREPARE take_log (bigint, bigint) AS
+    WITH fits AS (SELECT coalesce(sum(octet_length(image) + 32), 0) <= $2 FROM spare_capture.changed_rows),
+    taken AS (DELETE FROM spare_capture.changed_rows WHERE (TABLE fits) RETURNING relation, is_new, image),
+    kept AS (INSERT INTO spare_capture.history SELECT $1, * FROM taken WHERE $1 > 0)
+    SELECT (TABLE fits), array_agg(ARRAY[relation::text, is_new::text, image]), ARRAY[%s] FROM taken
 """
 _LOGGED_TABLES = """
     SELECT c.oid, reltoastrelid, EXISTS (
@@ -72,10 +81,8 @@ class SqlSession(Session):
             script = "".join(file.read_text("utf-8") for file in (suspension, Path(__file__).with_name("install.sql")))
             self.query("CREATE SCHEMA spare_capture;" + script.replace("{text_settings}", " ".join(_TEXT_SETTINGS)))
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
-        self.query(
-            "PREPARE logged_bytes AS SELECT coalesce(sum(octet_length(image) + 32), 0) FROM spare_capture.changed_rows"
-        )
-        self.query("PREPARE sequences AS SELECT")
+        self.query("PREPARE take_log AS SELECT")
+        self._names: Dict[int, str] = {}
         self.catalogs = Catalogs(self)
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
@@ -90,13 +97,9 @@ class SqlSession(Session):
             tables[name] = tables[name]._replace(suspensions={**tables[name].suspensions, suspend: restore})
             self._unpopulated.update([] if is_populated else [name])
         reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
-        self.query("DEALLOCATE sequences; PREPARE sequences AS SELECT ARRAY[%s]" % reads)
+        self.query(_TAKE_LOG % reads)
+        self._names = {table.oid: name for name, table in tables.items()}
         self._changes[""] += _VACUUM_ROWS_MIN
-
-    def sequences(self) -> Dict[str, str]:
-        """See `Session`."""
-        values = self.query("EXECUTE sequences")[0][0]
-        return {name: values[index] for index, name in enumerate(self.catalog.sequences)}
 
     def schema_changes(self) -> Tuple[List[str], str]:
         """See `Session`."""
@@ -121,9 +124,13 @@ class SqlSession(Session):
         """See `Session`."""
         return iter(()) if name in self._unpopulated else super().read_rows(name)
 
-    def logged_bytes(self) -> int:
-        """Return about how much memory the log of changed rows would take."""
-        return int(self.query("EXECUTE logged_bytes")[0][0])
+    def take_log(self, mark: int, bytes_max: int) -> Tuple[Optional[Log], Dict[str, str]]:
+        """Like `History.take_log` and `sequences` in one round trip. A log that exceeds the limit is left as it is."""
+        fits, taken, values = self.query("EXECUTE take_log (%d, %d)" % (mark, bytes_max))[0]
+        log: Log = {}
+        for oid, is_new, image in taken or ():
+            log.setdefault(self._names[int(oid)], ([], []))[is_new == "true"].append(image.encode())
+        return log if fits else None, {name: values[index] for index, name in enumerate(self.catalog.sequences)}
 
     def logged_tables(self) -> Dict[int, Tuple[int, bool]]:
         """Return the tables in the log, each with its TOAST table and whether other objects affect its rows' text."""

@@ -42,6 +42,11 @@ class History:
         self._session = session
         self._mark = int(session.query(_CREATE)[0][0])
 
+    @property
+    def number(self) -> int:
+        """That of the latest mark; 0 without one."""
+        return self._mark
+
     def mark(self, sequences: Dict[str, str], fingerprint: str) -> str:
         """Add a mark. A random token tells it from the marks of other databases."""
         token, self._mark = os.urandom(16).hex(), self._mark + 1

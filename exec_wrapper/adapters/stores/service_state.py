@@ -402,12 +402,13 @@ class ServiceState:
             by_store = split_update(update, self._names)
             self._unknown.update(by_store)
             for name, store_update in by_store.items():
-                self._apply(name, sequence, store_update)
+                self._apply(name, sequence, store_update, may_defer=True)
             self._open_pending.add(sequence, update, b"", frozenset(by_store))
             self._unknown.clear()
             self._cursor = sequence + 1
         self._cursor = max(self._cursor, up_to + 1)
         if updates:
+            self._apply_deferred(self._names)
             self._flush(self._cursor)
 
     # ── durability ──
@@ -673,19 +674,27 @@ class ServiceState:
         for sequence, update in updates:
             for name, store_update in split_update(update, self._names).items():
                 if name in names:
-                    self._apply(name, sequence, store_update)
+                    self._apply(name, sequence, store_update, may_defer=True)
+        self._apply_deferred(names)
+
+    def _apply_deferred(self, names: Collection[str]) -> None:
+        for name in [name for name in names if hasattr(self.stores[name], "defer")]:
+            self._unknown.add(name)
+            self._apply(name, self._cursor - 1, b"")
+            self._unknown.remove(name)
 
     def _load(self, name: str, records: Iterator[bytes]) -> None:
         self._unflushed.add(name)
         with _replaying("the store %s cannot load a snapshot" % name):
             self.stores[name].take_state(records)
 
-    def _apply(self, name: str, sequence: int, update: bytes) -> None:
+    def _apply(self, name: str, sequence: int, update: bytes, may_defer: bool = False) -> None:
+        store = self.stores[name]
         self._unflushed.add(name)
         self._note_migration(name, update)
         try:
             with _replaying("the store %s cannot apply the update of request %d" % (name, sequence)):
-                self.stores[name].apply(update)
+                (getattr(store, "defer", store.apply) if may_defer else store.apply)(update)
         except ReplayFailed:
             if name in self._resumable:  # Either its content or its record of this update is wrong.
                 self._drop_resume_point()

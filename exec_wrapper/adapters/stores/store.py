@@ -47,7 +47,8 @@ class Change(NamedTuple):
 class Store(Protocol):
     """A directory or database that holds state. Calls come one at a time, while the service is idle.
 
-    A store may also have the attribute `is_optional`; see `service_encoding`.
+    A store may also have the attribute `is_optional`; see `service_encoding`. It may have the method `defer`,
+    which is like `apply`, but may leave the work to the next `apply` so as to merge updates.
     """
 
     @property

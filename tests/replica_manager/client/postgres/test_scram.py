@@ -5,8 +5,8 @@ import hmac
 from base64 import b64decode, b64encode
 
 import pytest
-from exec_wrapper.adapters.sql.wire import SqlError
 
+from exec_wrapper.adapters.sql.wire import SqlError
 from replica_manager.client.postgres.scram import MECHANISM, MECHANISM_PLUS, Exchange, Verifier
 
 SALT, SERVER_NONCE = "W22ZaJ0SNY7soEsUEjb6gQ==", b"%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
