@@ -56,6 +56,7 @@ nav:
 
       - Run your service:
           - wrap-your-service.md
+          - postgresql.md
           - rehearsal.md
           - moving-a-service.md
           - tasks/send-mail.md
