@@ -74,7 +74,7 @@ class Backend:
             self.call("restore_session", setup)
         self.session = session
 
-    def reset(self, setup: List[str]) -> None:
+    def reset(self, setup: List[Any]) -> None:
         """Between transactions, make the session equal to that of a new connection with these statements."""
         self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; DISCARD TEMP")
         self.call("restore_session", setup)

@@ -1,9 +1,11 @@
 """Executes transcripts on a pool of connections, and keeps the latest transaction open for its next step."""
 
+import json
 import re
 import threading
 import time
 from collections import deque
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Callable, Deque, Iterator, List, Optional, Set, Tuple
@@ -117,7 +119,8 @@ class Engine:
         if known is None or known.attempt != request.attempt or known.offset >= end:
             self.roll_back()
             if request.reorders:
-                self._store.reorder(request.tail)
+                prepared = (one[1].encode() for one in json.loads(request.session)[1] if isinstance(one, list))
+                self._store.reorder(b" ".join([request.tail, *prepared]))
             known = self._open = _Transaction(self._take(request.session), request)
         backend, result = known.backend, self._replay(known, request, is_alone)
         if result.status != IDLE:
@@ -132,8 +135,10 @@ class Engine:
             return result
         if request.action == COMMIT:
             backend.lane.sql.effects |= SqlFields.COMMITTED
-            if moved := self._store.prepare():
-                result.facts["sequences"] = backend.call("take_sequence_values", moved)
+            take = partial(backend.call, "take_sequence_values")
+            used = self._store.return_cached_values(take)
+            if (moved := self._store.prepare()) or used:
+                result.facts["sequences"] = used or take(moved)
         self._open = None
         self._release(backend)
         return result
@@ -216,7 +221,7 @@ class Engine:
             backend.fetch_all(name, _statement_about(b"declare", name, text), result)
         if found["has_temporary_objects"]:
             result.facts["warning"] = "temporary objects cannot outlive their transaction, and were dropped"
-        prepared = [_statement_about(b"prepare", name, text).decode() for name, text in found["prepared"]]
+        prepared = [[name, _statement_about(b"prepare", name, text).decode()] for name, text in found["prepared"]]
         result.facts["setup"] = found["settings"] + prepared
         backend.reset(result.facts["setup"])
 

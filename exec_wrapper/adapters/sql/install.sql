@@ -27,6 +27,11 @@ BEGIN
     RAISE USING ERRCODE = code, MESSAGE = pg_catalog.spare_decode(reason);
 END $$;
 
+CREATE FUNCTION spare_fail(code text, reason text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE USING ERRCODE = code, MESSAGE = reason;
+END $$;
+
 CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN spare_encode(jsonb_build_object(
     'settings', ARRAY(
         SELECT format('SELECT pg_catalog.set_config(%L, %L, false)', name, setting) FROM (
@@ -39,20 +44,29 @@ CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN sp
             ) candidates (name)
         ) settings WHERE setting IS NOT NULL ORDER BY name = 'role', name COLLATE "C"
     ),
-    'prepared', ARRAY(SELECT ARRAY[name, statement] FROM pg_prepared_statements WHERE from_sql ORDER BY name),
+    'prepared', ARRAY(
+        SELECT ARRAY[name, coalesce(spare_decode(substring(statement FROM '-- stands for ([0-9a-f]+)$')), statement)]
+        FROM pg_prepared_statements WHERE from_sql ORDER BY name
+    ),
     'cursors', ARRAY(SELECT ARRAY[name, statement] FROM pg_cursors WHERE is_holdable ORDER BY name),
     'has_temporary_objects', EXISTS (SELECT FROM pg_class WHERE oid >= 1000000000 AND relnamespace = pg_my_temp_schema())
 ));
 
--- A prepared statement whose table is gone is skipped. A setting that fails, such as a role, ends the session.
+-- A prepared statement whose table is gone gets a stand-in that fails, until the table is there again.
+-- A setting that fails, such as a role, ends the session.
 CREATE FUNCTION spare_restore_session(setup text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE statement text;
+DECLARE item jsonb; name text; statement text;
 BEGIN
-    FOREACH statement IN ARRAY ARRAY(SELECT jsonb_array_elements_text(spare_decode(setup)::jsonb)) LOOP
+    -- An item is a setting's statement, or the name and the statement of a PREPARE.
+    FOREACH item IN ARRAY ARRAY(SELECT jsonb_array_elements(spare_decode(setup)::jsonb)) LOOP
+        name := item ->> -2;
+        statement := coalesce(item ->> 1, item #>> '{}');
         BEGIN
             EXECUTE statement;
         EXCEPTION WHEN OTHERS THEN
-            IF statement LIKE 'SELECT%' THEN RAISE; END IF;
+            IF name IS NULL THEN RAISE; END IF;
+            EXECUTE format('PREPARE %I AS SELECT pg_catalog.spare_fail(%L, %L) -- stands for %s',
+                name, SQLSTATE, SQLERRM, encode(convert_to(statement, 'UTF8'), 'hex'));
         END;
     END LOOP;
     RETURN spare_encode('null');

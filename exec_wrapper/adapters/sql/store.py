@@ -209,6 +209,22 @@ class SqlStore(PostgreSqlStore):
             session.maintain()
         return [session.catalog.sequences[name].oid for name in moved if name != NEXT_OID]
 
+    def return_cached_values(self, take: Callable[[List[int]], Dict[str, int]]) -> Dict[str, int]:
+        """Before `prepare`, undo the effect of CACHE on sequences. Each transaction would otherwise skip values.
+
+        `take` gives the transaction's `currval` of sequences by their OIDs. Return its result, if it was called.
+        """
+        session = self._session
+        if not session.has_cached_sequences or self.has_changed_catalog:  # RESTART may have been rolled back.
+            return {}
+        with self._errors():
+            moved = sorted(session.sequences().items() - self._sequences.items())
+            used = take([session.catalog.sequences[name].oid for name, _ in moved]) if moved else {}
+            for name, value in moved:
+                if value.endswith(",true") and (last := used.get(str(session.catalog.sequences[name].oid))) is not None:
+                    session.set_sequence(name, "%d,true" % last)
+        return used
+
     def postpone(self) -> None:
         """Treat the prepared change like one that is too large for a request."""
         if self._prepared is not None and self._prepared.update:
@@ -226,9 +242,9 @@ class SqlStore(PostgreSqlStore):
             self._load_next_oid()
 
     def reorder(self, text: bytes) -> None:
-        """Between transactions, rewrite the tables that `text` may name in canonical order, and analyze them."""
-        words = set(WORD.findall(text.lower()))
+        """Between transactions, rewrite the tables that `text` may read in canonical order, and analyze them."""
         with self._errors():
+            words = self._session.reachable_words(text)
             for name, table in list(self._session.tables.items()):
                 if table.oid < FIRST_OID or not words.issuperset(WORD.findall(name.encode().lower())[1:]):
                     continue

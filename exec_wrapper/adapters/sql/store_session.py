@@ -11,6 +11,7 @@ from typing import Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tu
 import psycopg2
 
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions
+from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.stores import postgresql_session
 from exec_wrapper.adapters.stores.postgresql_catalog import read_catalog
 from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session
@@ -63,6 +64,14 @@ _ORDERED_VIEWS = (
 """
     % FIRST_OID
 )
+_REFERENCES = """
+    SELECT relname, used FROM pg_class JOIN (
+        SELECT ev_class, pg_get_ruledef(oid) FROM pg_rewrite WHERE oid >= {0}
+        UNION ALL SELECT inhparent, inhrelid::regclass::text FROM pg_inherits
+        UNION ALL SELECT tgrelid, tgfoid::regproc::text FROM pg_trigger WHERE NOT tgisinternal
+    ) uses (oid, used) USING (oid)
+    UNION ALL SELECT proname, concat(prosrc, pg_get_function_sqlbody(oid)) FROM pg_proc WHERE oid >= {0}
+""".format(FIRST_OID)
 _LOCAL_COLUMNS = """
     SELECT attrelid::bigint << 16 | attnum FROM pg_attribute
     WHERE attrelid IN (1259, 1262) AND attname = ANY (%s) AND attlen = 4
@@ -84,6 +93,7 @@ class SqlSession(Session):
         self.query("PREPARE take_log AS SELECT")
         self._names: Dict[int, str] = {}
         self.catalogs = Catalogs(self)
+        self.has_cached_sequences = False
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
         self._due: Dict[str, float] = {"": _VACUUM_ALL_ROWS}
@@ -99,6 +109,7 @@ class SqlSession(Session):
         reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
         self.query(_TAKE_LOG % reads)
         self._names = {table.oid: name for name, table in tables.items()}
+        self.has_cached_sequences = bool(self.query("SELECT 1 FROM pg_sequence WHERE seqcache > 1 LIMIT 1"))
         self._changes[""] += _VACUUM_ROWS_MIN
 
     def schema_changes(self) -> Tuple[List[str], str]:
@@ -112,6 +123,14 @@ class SqlSession(Session):
     def ordered_views(self) -> FrozenSet[bytes]:
         """Return the names of the views that may sort their rows."""
         return frozenset(name.encode() for (name,) in self.query(_ORDERED_VIEWS))
+
+    def reachable_words(self, text: bytes) -> Set[bytes]:
+        """Return the words of SQL text, and those of the views, partitions, triggers and functions that it may use."""
+        references = [[set(WORD.findall(one.encode().lower())) for one in row] for row in self.query(_REFERENCES)]
+        words = set(WORD.findall(text.lower()))
+        while more := [used for name, used in references if name <= words and not used <= words]:
+            words.update(*more)
+        return words
 
     def local_columns(self) -> FrozenSet[int]:
         """See `SqlStore.local_columns`."""

@@ -76,7 +76,9 @@ def traits_of(tokens: list[bytes]) -> Traits:
     return Traits(
         tokens[:6],
         is_query,
-        may_write=not (is_query or first in _HARMLESS) or not _SIGNS_OF_WRITING.isdisjoint(tokens),
+        may_write=not (is_query or first in _HARMLESS)
+        or not _SIGNS_OF_WRITING.isdisjoint(tokens)
+        or (outline.startswith(b"set transaction ") and b"write" in tokens),
         begins=begins,
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
