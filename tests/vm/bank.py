@@ -67,7 +67,9 @@ class Bank:
         command = ["pgbench", "--no-vacuum", "--file=script.sql", f"--client={CLIENTS}", "--time=7200", "--log"]
         command += [f"--log-prefix=commits-{run}", *(f"--define={name}={value}" for name, value in variables.items())]
         with (self._directory / f"errors-{run}").open("w") as errors:
-            pgbench = subprocess.Popen(command, env=front.environment, cwd=self._directory, stderr=errors)
+            pgbench = subprocess.Popen(
+                command, env=front.environment, cwd=self._directory, stdout=subprocess.DEVNULL, stderr=errors
+            )
         try:
             yield
             pgbench.wait(TIMEOUT_S)

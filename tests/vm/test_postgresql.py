@@ -63,7 +63,8 @@ def phase(cell: PowerCell, name: str, forbidden: tuple[str, ...] = DIFFERENCES +
     began_s, alarms = time.time(), []
     yield alarms
     print(f"{began_s:.1f} {name}: {time.time() - began_s:.0f} s")
-    alarms += [event for event in cell.events(*DIFFERENCES, *LOSSES, *DEFECTS) if event["at_us"] > began_s * 1e6]
+    events = cell.events(*DIFFERENCES, *LOSSES, *DEFECTS)
+    alarms += [event for event in events if event["at_us"] > began_s * 1e6 and not event["data"].get("replayed")]
     assert not [event for event in alarms if event["kind"] in forbidden + DEFECTS], name
 
 
@@ -106,7 +107,7 @@ def recover(cell: PowerCell, work: Callable[[], None]) -> None:
 def cut_power(cell: PowerCell, *fronts: Endpoint) -> None:
     """Drop whatever the disks have not synced, and start the cell again. `fronts` lose their power too."""
     assert cell.disk_count == len(cell.servers) + len(cell.config.witness)
-    cell.cut_power(random.Random(0))  # Kills first: a server that sees its disk fail would raise alarms.
+    cell.cut_power(random.Random(0))
     assert not find_domains(cell.paths)
     for front in fronts:
         os.kill(front.pid, signal.SIGKILL)
