@@ -105,7 +105,8 @@ def _with_failures(script: str, refused: list[Statement]) -> str:
     """Put a syntax error before each of these statements. One that psql has generated stays as it is."""
     for one in refused:
         end = len("\n".join(script.split("\n")[: one.refused_line]))
-        matches = list(re.finditer(r"\s+".join(map(re.escape, one.text.split())), script[:end]))
+        pattern = r"\s+".join(map(re.escape, one.text.split())).replace(";", r"\\?;")
+        matches = list(re.finditer(pattern, script[:end]))
         if matches and "\n" not in script[matches[-1].end() : end].strip():
             script = f"{script[: matches[-1].start()]}REFUSED {script[matches[-1].start() :]}"
     return script

@@ -28,6 +28,7 @@ def test_a_prepared_statement_outlives_its_table(db):
 def test_a_transaction_that_has_only_read_is_still_read_write(db):
     for statement in ("BEGIN", "SELECT 1", "SAVEPOINT a", "SET TRANSACTION READ WRITE", "COMMIT"):
         db.execute(statement)
+    assert value(db, "SELECT current_setting('transaction_read_only')") == "off"
 
 
 @pytest.mark.long
@@ -38,3 +39,35 @@ def test_replicas_come_to_agree_on_the_order_of_a_table_that_a_statement_does_no
     replicas.do(replicas.rotate)
     assert rows(db, "EXECUTE ask") == [(1,)]
     assert replicas.differences.pop()
+
+
+@pytest.mark.long
+def test_replicas_come_to_agree_on_the_order_of_a_system_catalog(replicas, db):
+    db.execute("CREATE TYPE e AS ENUM ('x', 'b'); ALTER TYPE e RENAME VALUE 'x' TO 'a'")
+    replicas.do(replicas.rotate)
+    assert value(db, "SELECT string_agg(enumlabel, '') FROM pg_enum") == "ab"
+    assert replicas.differences.pop()
+    replicas.do(replicas.restart)
+    db.execute("CREATE TABLE t (a e)")
+    assert sqlstate(db, "ALTER TABLE t DISABLE TRIGGER ALL") == "0A000"
+
+
+@pytest.mark.long
+def test_replicas_agree_on_the_tables_that_analyze_skips(replicas, db):
+    db.execute("CREATE TABLE t (); CREATE TABLE u (); CREATE ROLE guest ROLE app")
+    replicas.do(replicas.reload)
+    db.execute("SET ROLE guest")
+    warnings = []
+    db.add_notice_handler(lambda notice: warnings.append(notice.message_primary))
+    db.execute("ANALYZE")
+    db.execute("ANALYZE u, t")
+    assert [text.split('"')[1] for text in warnings[:2] + warnings[-2:]] == ["pg_authid", "pg_database", "u", "t"]
+
+
+@pytest.mark.long
+def test_the_threshold_of_pg_trgm_belongs_to_its_session(replicas, db):
+    db.execute("CREATE EXTENSION pg_trgm")
+    db.execute("SELECT set_limit(0.5)")
+    replicas.do(replicas.rotate)
+    with replicas.connect() as other:
+        assert [value(one, "SHOW pg_trgm.similarity_threshold") for one in (db, other)] == ["0.5", "0.3"]

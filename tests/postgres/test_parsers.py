@@ -31,6 +31,8 @@ def test_only_a_semicolon_between_statements_splits(first):
     [
         ("SELECT a, b FROM s.t LIMIT 5", []),
         ("COPY s.t (a, b) TO stdout", []),
+        ("(SELECT a, b FROM t) UNION (SELECT a, b FROM u)", []),
+        ("(SELECT a, b FROM t ORDER BY b)", None),
         ("COPY (TABLE t) TO stdout", []),
         ("SELECT a, ARRAY(SELECT x FROM u ORDER BY x) FROM t", []),
         ("SELECT a, b FROM t ORDER BY 2 DESC NULLS LAST, a LIMIT 1", [1, 0]),

@@ -63,7 +63,11 @@ static long on_utility(EIGHT_WORDS) {
 }
 
 static void on_object_access(int access, uint32_t class, uint32_t object) {
-    if (access == OAT_FUNCTION_EXECUTE && object == SET_CONFIG_OID) page->effects |= CHANGED_SESSION;
+    if (access != OAT_FUNCTION_EXECUTE) return;
+    char *name = object >= FIRST_AGREED_OID ? SERVER(char *(*)(uint32_t), "get_func_name")(object) : NULL;
+    if (object == SET_CONFIG_OID || (name && !strcmp(name, "set_limit"))) /* of pg_trgm */
+        page->effects |= CHANGED_SESSION;
+    if (name) SERVER(void (*)(void *), "pfree")(name);
 }
 
 static void on_transaction(int event) {

@@ -6,7 +6,7 @@ import struct
 import tempfile
 from functools import lru_cache
 from itertools import chain, islice
-from typing import IO, Any, Dict, FrozenSet, Iterator, Optional
+from typing import IO, Any, Dict, FrozenSet, Iterator, List, Optional
 
 from exec_wrapper.adapters.sql import requests, row_order, wire
 from exec_wrapper.adapters.sql.requests import PAGE_BYTES, Reply
@@ -77,6 +77,7 @@ class Result:
         self._first_row = b""
         self._more_rows: Optional[Spool] = None
         self._row_count = 0
+        self._skip_warnings: List[bytes] = []
 
     def reply(self, page: int) -> Reply:
         """Return one page."""
@@ -99,6 +100,8 @@ class Result:
 
     def end_rows(self, text: bytes, index: int, description: bytes) -> None:
         """Write the rows of the statement that is at `index` in `text`."""
+        if self._skip_warnings:
+            self._write_skip_warnings()
         count, self._row_count, kind = self._row_count, 0, self._first_row[:1]
         if not count:
             return
@@ -133,8 +136,19 @@ class Result:
             fields.update({b"F": b"", b"L": b"", b"W": _OWN_CONTEXT.sub(b"", fields.get(b"W", b"")).strip()})
             if fields[b"M"] == CHANGED_RESULT.text.encode():
                 fields[b"R"] = b"RevalidateCachedQuery"  # By this, drivers know to prepare the statement again.
+            if fields[b"M"].endswith(b'"spare_capture" is a system trigger'):
+                fields.update({b"C": b"0A000", b"M": b"TRIGGER ALL is not supported; use TRIGGER USER"})
             kept = b"".join(name + value + b"\0" for name, value in fields.items() if value or name == b"M")
-            self.output.write(wire.message(kind, kept + b"\0"))
+            if fields.get(b"R", b"").startswith(b"vacuum_is_"):
+                self._skip_warnings.append(wire.message(kind, kept + b"\0"))
+            else:
+                self._write_skip_warnings()
+                self.output.write(wire.message(kind, kept + b"\0"))
+
+    def _write_skip_warnings(self) -> None:
+        """For a whole database, VACUUM and ANALYZE name the tables that they skip in the order of `pg_class`."""
+        warnings, self._skip_warnings = self._skip_warnings, []
+        self.output.write(b"".join(sorted(warnings) if any(b'"pg_database"' in one for one in warnings) else warnings))
 
     def _require_turn(self) -> None:
         if not self._has_turn:

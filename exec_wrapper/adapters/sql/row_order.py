@@ -19,6 +19,7 @@ RUN_BYTES = 16 * 1024 * 1024
 """More rows are sorted in temporary files."""
 _AFTER_LIST = (b"from", b"into", b"where", b"union", b"intersect", b"except", b"order")
 _AFTER_ORDER = (b"limit", b"offset", b"fetch", b"for")
+_BEFORE_SOURCE = (b"", b"from", b"join", b"lateral", b"as", b"materialized", b"copy", b"over", b"(")
 _DIRECTION = (b"asc", b"desc", b"nulls", b"first", b"last")
 _READS_TABLE = re.compile(
     rb'^copy [\w"]|(?:\bfrom|\bjoin|\btable|^update) (?:\( )*+(?!select |values |rows )[\w"]++ (?:\. \S++ )?+(?!\()'
@@ -42,7 +43,7 @@ def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: Fr
     tokens = next((one.tokens for one in split(text)[index:]), [b""])
     if tokens[0] == b"declare" and b"for" in tokens[:-1]:
         tokens = tokens[tokens.index(b"for") + 1 :]
-    if tokens[0] not in (b"select", b"with", b"table", b"update", b"delete", b"copy"):
+    if tokens[0] not in (b"select", b"with", b"table", b"update", b"delete", b"copy", b"("):
         return None
     names, items = [column.name for column in wire.columns(description)], _items(tokens, b"order", _AFTER_ORDER)
     outline = shape(_without_scalar_queries(tokens))
@@ -65,7 +66,7 @@ def _without_scalar_queries(tokens: List[bytes]) -> List[bytes]:
         if depth:
             depth += NESTING.get(token, 0)
             continue
-        is_source = kept[-1] in (b"from", b"join", b"lateral", b"as", b"materialized", b"copy", b"over", b"(")
+        is_source = kept[-1] in _BEFORE_SOURCE
         depth = int(token == b"(" and not is_source and not (kept[-1] == b"," and b"from" in kept[-200:]))
         kept.append(token)
     return kept[1:]

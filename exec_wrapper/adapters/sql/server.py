@@ -8,6 +8,8 @@ from exec_wrapper.adapters.stores.sql_servers import postgresql_server
 from exec_wrapper.errors import UsageError
 
 _DEFAULTS = {
+    # Their settings would otherwise exist only on the connections that happen to have used them.
+    "shared_preload_libraries": "plpgsql,pg_trgm",
     "max_locks_per_transaction": "2048",
     "max_wal_size": "256MB",
     "log_min_messages": "log",  # Omits the errors of clients, which quote their data.

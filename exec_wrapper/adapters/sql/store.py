@@ -256,6 +256,8 @@ class SqlStore(PostgreSqlStore):
                         self._replace(chain(emptying, rows), self._definitions.rows)
                     with suppress(psycopg2.DatabaseError):
                         self._session.query("ANALYZE " + name)
+            if any(word.startswith((b"pg_", b"information_schema")) for word in words):
+                self._session.reorder_catalogs([*{name for name, _ in self._definitions.rows}])
 
     def may_read_sequence(self, text: bytes) -> bool:
         """Return whether SQL text may name a sequence, or a view of them."""

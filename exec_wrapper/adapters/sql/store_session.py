@@ -72,6 +72,11 @@ _REFERENCES = """
     ) uses (oid, used) USING (oid)
     UNION ALL SELECT proname, concat(prosrc, pg_get_function_sqlbody(oid)) FROM pg_proc WHERE oid >= {0}
 """.format(FIRST_OID)
+_CATALOG_KEYS = """
+    SELECT relname, (SELECT indexrelid::regclass
+        FROM pg_index WHERE indrelid = oid ORDER BY NOT indisprimary, 1 LIMIT 1)
+    FROM pg_class WHERE relnamespace = 11 AND relname = ANY (%s) AND NOT relisshared ORDER BY oid = tableoid, 1
+"""
 _LOCAL_COLUMNS = """
     SELECT attrelid::bigint << 16 | attnum FROM pg_attribute
     WHERE attrelid IN (1259, 1262) AND attname = ANY (%s) AND attlen = 4
@@ -194,6 +199,12 @@ class SqlSession(Session):
                 if name in self.tables:
                     rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
                     self._due[name] = _VACUUM_ROWS_MIN + _VACUUM_SHARE * rows
+
+    def reorder_catalogs(self, names: List[str]) -> None:
+        """Rewrite system catalogs in the order of their keys, and analyze them. The server cannot do so for roles."""
+        for name, index in self.query(_CATALOG_KEYS, [names]):
+            self.query("CLUSTER {0} USING {1}; ANALYZE {0}".format(name, index))
+        self.query("UPDATE pg_index SET indisclustered = false WHERE indisclustered AND indrelid < %d" % FIRST_OID)
 
     def vacuum_catalogs(self) -> None:
         """Remove the dead rows of the system catalogs, and the files of dropped relations."""

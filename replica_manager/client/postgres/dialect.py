@@ -11,7 +11,9 @@ _HARMLESS = frozenset(
     b"begin start commit end rollback abort savepoint release set reset prepare execute deallocate discard declare"
     b" fetch move close explain lock unlisten copy".split()
 )
-_SIGNS_OF_WRITING = frozenset([b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only"])
+_SIGNS_OF_WRITING = frozenset(
+    [b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only", b"'transaction_read_only'"]
+)
 _LOCKING = (b"alter", b"drop", b"truncate", b"lock", b"cluster", b"refresh")
 _KEYWORDS = frozenset(b"exists only public in on to set not null with".split())
 _DIFFERS = "is not supported, because its result differs between replicas"
@@ -24,6 +26,7 @@ _COMMANDS = {
     rb"(create|alter) (role|user|database) .*connection limit \d": "CONNECTION LIMIT is not supported",
     rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
     rb"(vacuum|analy[sz]e|cluster|reindex) .*\bverbose ": f"VERBOSE {_DIFFERS}",
+    rb"set (session |local )?seed (=|to) ": "SET seed is not supported, because the front seeds each statement",
     rb"set transaction snapshot ": "snapshots cannot be shared; run pg_dump without --jobs",
 }
 _COMMAND = re.compile(b"|".join(b"(?P<n%d>%s)" % pair for pair in enumerate(_COMMANDS)))
