@@ -45,6 +45,7 @@ def cell(directory, catalog, site, mode) -> Iterator[PowerCell]:
     document["cell"] |= {"network": "loopback", "restart": "never", "state_disk_mib": 8192}
     document["hypervisor"]["cpu_weight_background"] = 1.0
     document["timeouts"]["boot_ms"] = 600_000
+    document["recovery"] = {"dissent_interval_s": 20}
     members = loopback_members(*((2, 1) if mode == "spare" else (4, 0)), is_http=True)
     document |= {"fault_injection": True, **tomllib.loads(members)}
     if mode != "spare":
@@ -100,7 +101,7 @@ def crash_the_leader(cell: PowerCell, work: Callable[[], None]) -> None:
 def recover(cell: PowerCell, work: Callable[[], None]) -> None:
     with phase(cell, "a recovery"):
         result = recover_and_wait(cell.config, is_resilient=False, report=print, limit_s=BOOT_TIMEOUT_S)
-        assert (list(result["renewed"]), result["given_up"]) == (cell.servers, {})
+        assert (sorted(result["renewed"]), result["given_up"]) == (cell.servers, {})
         work()
 
 
