@@ -51,10 +51,12 @@ static long on_utility(EIGHT_WORDS) {
         return next_utility(a, b, c, d, e, f, g, h);
     }
     const char *tag = SERVER(const char *(*)(int), "GetCommandTagName")(SERVER(int (*)(long), "CreateCommandTag")(a));
-    bool defines = SERVER(int (*)(long), "GetCommandLogLevel")(a) == LOGSTMT_DDL || is_listed(tag, "|REINDEX|");
+    bool defines = SERVER(int (*)(long), "GetCommandLogLevel")(a) == LOGSTMT_DDL;
+    /* Any other REINDEX only replaces files, perhaps those of the system catalogs, which must have local numbers. */
+    defines |= is_listed(tag, "|REINDEX|") && strcasestr((const char *)b, "concurrently");
     if (is_listed(tag, "|SET|RESET|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|DECLARE CURSOR|LISTEN|"))
         page->effects |= CHANGED_SESSION;
-    if (defines || is_listed(tag, "|TRUNCATE TABLE|VACUUM|")) {
+    if (defines || is_listed(tag, "|TRUNCATE TABLE|VACUUM|REINDEX|")) {
         if (is_restricted()) refuse_write(tag);
         process_page->has_changed_catalog = 1;
     }

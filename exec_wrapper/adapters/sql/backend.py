@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -22,6 +23,7 @@ WAIT_S = 0.05
 _EXIT_S = 60
 _UNCHANGED_MAX = 100_000
 _BUFFER_BYTES = 1 << 16
+_REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
 _LAST_REPLIES = {b"P": b"1", b"B": b"2", b"C": b"3", b"D": b"Tn", b"E": b"CIs", b"S": b"Z", b"Q": b"Z"}
 
 
@@ -56,6 +58,8 @@ class Backend:
         self._statement_index = 0
         self._unchanged: Set[int] = set()
         """The hash of each `REPARSE` whose signature was checked. A schema change closes the connection."""
+        self._may_have_redefined = False
+        """The open transaction may have changed what names refer to, so `_unchanged` does not apply."""
 
     def connect(self, session: bytes, database: str) -> None:
         """Log in, and restore a session. Raises `SqlError` if the server refuses that."""
@@ -149,8 +153,10 @@ class Backend:
                 self._result.facts.setdefault("inspected", []).append([self._parameter_types.hex(), signature])
         elif kind == requests.REPARSE:
             expected, _, parse = body.partition(b"\0")
+            if parse[0]:  # A DEALLOCATE that has failed has left the name in use.
+                self._send(b"C", b"S%s\0" % parse.partition(b"\0")[0], is_visible=False)
             self._send(b"P", parse, is_visible=False)
-            if expected and hash(body) not in self._unchanged:
+            if expected and (self._may_have_redefined or hash(body) not in self._unchanged):
                 self._check_signature(expected.decode(), hash(body))
         elif kind == requests.RAISE:
             for hidden in ((b"P", b"\0%s\0\0\0" % body), (b"B", bytes(8)), (b"E", bytes(5))):
@@ -160,7 +166,7 @@ class Backend:
 
     def _check_signature(self, expected: str, key: int) -> None:
         if self._inspect() == expected:
-            if len(self._unchanged) < _UNCHANGED_MAX:
+            if len(self._unchanged) < _UNCHANGED_MAX and not self._may_have_redefined:
                 self._unchanged.add(key)
         else:
             self._forward(requests.RAISE, CHANGED_RESULT.statement())
@@ -184,6 +190,8 @@ class Backend:
         elif kind == b"B":
             portal, statement, _ = body.split(b"\0", 2)
             self._portals[portal] = b"" if statement else self._parsed
+        elif text and _REDEFINES.search(text.lower()):
+            self._may_have_redefined = True
         if kind in _LAST_REPLIES:
             self._awaited.append((kind, is_visible, text))
         self._unsent += message(kind, body)
@@ -208,17 +216,14 @@ class Backend:
             self._receive()
 
     def _receive(self) -> None:
-        try:
-            data = self._socket.recv(_BUFFER_BYTES)
-        except BlockingIOError:
-            self.on_wait()
-            return
-        if not data:
-            self._awaited.clear()
-            raise ConnectionResetError("PostgreSQL has closed the connection")
-        unread, start = self._unread, 0
-        unread += data
-        while start + HEAD.size <= len(unread):
+        unread, start, kind = self._unread, 0, b""
+        with suppress(BlockingIOError):
+            if not (data := self._socket.recv(_BUFFER_BYTES)):
+                self._awaited.clear()
+                raise ConnectionResetError("PostgreSQL has closed the connection")
+            unread += data
+        # What follows a CopyInResponse belongs to the next step, however early it arrives.
+        while start + HEAD.size <= len(unread) and kind != b"G":
             kind, length = HEAD.unpack_from(unread, start)
             if start + length >= len(unread):
                 break
@@ -258,7 +263,7 @@ class Backend:
         if kind == b"Z":
             result.status, self._statement_index = whole[HEAD.size :], 0
             if result.status == requests.IDLE:
-                self._portals.clear()
+                self._portals, self._may_have_redefined = {}, False
             return
         if kind in b"Ccs":
             result.end_rows(text, self._statement_index, self._description)
@@ -267,8 +272,8 @@ class Backend:
             self._description = whole[HEAD.size :]
         elif kind == b"t":
             self._parameter_types = whole[HEAD.size :]
-        elif kind == b"G":  # The server ignores a Sync that precedes the data.
-            result.status, self._awaited = requests.COPYING, deque([self._awaited[0]])
+        elif kind == b"G":
+            result.status = requests.COPYING
         if is_visible:
             result.output.write(whole)
             result.done_count += kind in b"13CIs"

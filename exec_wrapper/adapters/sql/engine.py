@@ -102,7 +102,7 @@ class Engine:
     def _read(self, request: Request, is_alone: bool) -> Result:
         if self._open is not None and self._store.may_read_sequence(request.tail):
             self._make_way(is_alone)  # The open transaction may have advanced it.
-        transaction = _Transaction(self._take(request.session), request)
+        transaction = _Transaction(self._take(request, is_alone), request)
         try:
             result = self._replay(transaction, request, is_alone)
             if result.status != IDLE:
@@ -121,7 +121,7 @@ class Engine:
             if request.reorders:
                 prepared = (one[1].encode() for one in json.loads(request.session)[1] if isinstance(one, list))
                 self._store.reorder(b" ".join([request.tail, *prepared]))
-            known = self._open = _Transaction(self._take(request.session), request)
+            known = self._open = _Transaction(self._take(request, is_alone), request)
         backend, result = known.backend, self._replay(known, request, is_alone)
         if result.status != IDLE:
             if backend.lane.sql.effects & SqlFields.COMMITTED:
@@ -227,10 +227,10 @@ class Engine:
 
     # ── the pool ──
 
-    def _take(self, session: bytes) -> Backend:
+    def _take(self, request: Request, is_alone: bool) -> Backend:
         with self._pool_lock:
             for backend in reversed(self._idle):
-                if backend.session == session:
+                if backend.session == request.session:
                     self._idle.remove(backend)
                     backend.lane.sql.effects = 0
                     return backend
@@ -239,7 +239,10 @@ class Engine:
             backend = Backend(self._lanes.pop(), self._store.socket_directory)
         try:
             backend.lane.shim.set_access(READ_ONLY)
-            backend.connect(session, self._store.database)
+            backend.lane.sql.statement_timeout_ms = 0
+            # Restoring a PREPARE may wait for a lock of the open transaction.
+            backend.on_wait = self._watch(backend, request, time.monotonic() + self._timeout_s, is_alone)
+            backend.connect(request.session, self._store.database)
         except BaseException:
             self._close(backend)
             raise

@@ -16,6 +16,8 @@ PAGE_BYTES = 960 * 1024
 """A longer result is fetched in pages. Each fits into the reply to an unordered read."""
 PART_BYTES = 2 * 1024 * 1024
 """A longer step or update is staged in parts."""
+SESSION_BYTES_MAX = 512 * 1024
+"""For the settings, PREPARE statements and advisory locks of a session, which every request has."""
 HOLD = bytes(8)
 """The key under which a large update is staged. While it exists, other transactions get `BUSY`."""
 

@@ -6,11 +6,11 @@ import struct
 import tempfile
 from functools import lru_cache
 from itertools import chain, islice
-from typing import IO, Any, Dict, FrozenSet, Iterator, List, Optional
+from typing import IO, Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.sql import requests, row_order, wire
 from exec_wrapper.adapters.sql.requests import PAGE_BYTES, Reply
-from exec_wrapper.adapters.sql.wire import SqlError
+from exec_wrapper.adapters.sql.wire import SESSION_TOO_LARGE, SqlError
 
 _FLOAT4, _TABLEOID, _BINARY_HEADER_BYTES = 700, -6, 19
 _OWN_CONTEXT = re.compile(rb"(?:^|\n)(?:PL/pgSQL function|SQL function) \"?(?:spare_\w+|currval|lastval)\b.*")
@@ -77,10 +77,13 @@ class Result:
         self._first_row = b""
         self._more_rows: Optional[Spool] = None
         self._row_count = 0
+        self._lock_calls: Set[str] = set()
         self._skip_warnings: List[bytes] = []
 
     def reply(self, page: int) -> Reply:
         """Return one page."""
+        if sum(len(str(self.facts.get(name))) for name in ("setup", "locks")) > requests.SESSION_BYTES_MAX:
+            raise SESSION_TOO_LARGE()
         if self.output.size > PAGE_BYTES:
             self._require_turn()
             self.facts["pages"] = -(-self.output.size // PAGE_BYTES)
@@ -129,7 +132,9 @@ class Result:
             self._require_turn()
             if fields[b"C"] == _LOCK_CONFLICT:
                 raise Repeat(requests.LOCKED)
-            self.facts.setdefault("locks", []).append(fields[b"M"].decode(errors="replace"))
+            if (call := fields[b"M"].decode(errors="replace")) not in self._lock_calls or "xact" not in call:
+                self._lock_calls.add(call)
+                self.facts.setdefault("locks", []).append(call)
         elif fields[b"V"] not in (b"DEBUG", b"LOG"):
             if kind == b"E":  # Which rows precede an error depends on their order.
                 self._row_count, self.facts["failed_at"] = 0, self.done_count

@@ -19,7 +19,7 @@ RUN_BYTES = 16 * 1024 * 1024
 """More rows are sorted in temporary files."""
 _AFTER_LIST = (b"from", b"into", b"where", b"union", b"intersect", b"except", b"order")
 _AFTER_ORDER = (b"limit", b"offset", b"fetch", b"for")
-_BEFORE_SOURCE = (b"", b"from", b"join", b"lateral", b"as", b"materialized", b"copy", b"over", b"(")
+_BEFORE_SOURCE = (b"", b"from", b"join", b"lateral", b"as", b"materialized", b"copy", b"over", b"(", b")")
 _DIRECTION = (b"asc", b"desc", b"nulls", b"first", b"last")
 _READS_TABLE = re.compile(
     rb'^copy [\w"]|(?:\bfrom|\bjoin|\btable|^update) (?:\( )*+(?!select |values |rows )[\w"]++ (?:\. \S++ )?+(?!\()'
@@ -30,6 +30,7 @@ _HAS_OWN_ORDER = re.compile(
 )
 _INTEGERS = (20, 21, 23, 26)
 _CACHED_BYTES_MAX = 16 * 1024
+_split = lru_cache(1)(split)
 
 
 def sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
@@ -40,7 +41,7 @@ def sort_columns(text: bytes, index: int, description: bytes, ordered_views: Fro
 
 @lru_cache(256)
 def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
-    tokens = next((one.tokens for one in split(text)[index:]), [b""])
+    tokens = next((one.tokens for one in _split(text)[index : index + 1]), [b""])
     if tokens[0] == b"declare" and b"for" in tokens[:-1]:
         tokens = tokens[tokens.index(b"for") + 1 :]
     if tokens[0] not in (b"select", b"with", b"table", b"update", b"delete", b"copy", b"("):
@@ -93,7 +94,7 @@ def _column_of(item: List[bytes], selected: List[List[bytes]], names: List[bytes
     while len(item) > 1 and item[-1] in _DIRECTION and (item[-2] != b"." and item[-2][-1:] not in b"+-*/|%<>="):
         item = item[:-1]
     if len(item) == 1 and item[0].isdigit():
-        return int(item[0]) - 1
+        return int(item[0][-9:]) - 1 if int(item[0][-9:]) <= len(names) else -1
     if item and (len(item) == 1 or (len(item) == 3 and selected == [[item[0], b".", b"*"]] and item[1] == b".")):
         return names.index(name_of(item[-1])) if names.count(name_of(item[-1])) == 1 else -1
     if len(selected) != len(names) or any(one[-1:] == [b"*"] for one in selected):

@@ -41,6 +41,7 @@ REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
 """After this time without a new part, a transcript counts as abandoned by a front that has crashed."""
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
+_IS_UNUSED = "SELECT pg_filenode_relation(0, %d) IS NULL"
 _UNSTAGED = """
     SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
         SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
@@ -230,6 +231,8 @@ class SqlStore(PostgreSqlStore):
         if self._prepared is not None and self._prepared.update:
             self._history.clear()
             self.ahead = Spool()
+            if self._prepared.undo is not None:  # `_replace` takes all records before `empty` for definitions.
+                self.ahead.write(pack_fields(list(_definition_records(Counter(), Counter(), []))))
             self.ahead.write(self._prepared.update)
             self._prepared = None
 
@@ -372,7 +375,8 @@ class SqlStore(PostgreSqlStore):
         self._page.has_changed_catalog = False
         self._session.vacuum_catalogs()
         for file in Path(self._options["data_directory"], "base", "5").iterdir():  # A crash leaves their files.
-            if (number := re.match(r"\d+", file.name)) and int(number[0]) >= self._page.next_oid:
+            number = int(found[0]) if (found := re.match(r"\d+", file.name)) else 0
+            if number >= self._page.next_oid and self._session.query(_IS_UNUSED % number)[0][0]:
                 file.unlink()
 
     def _row_changes(self, effects: Iterable[Tuple[str, List[bytes], List[bytes]]]) -> Tuple[List[bytes], List[bytes]]:

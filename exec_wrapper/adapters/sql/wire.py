@@ -29,6 +29,9 @@ class SqlError(Exception):
 
 
 CONFLICT = partial(SqlError, "40001", "could not serialize access: the results of this transaction have changed")
+SESSION_TOO_LARGE = partial(
+    SqlError, "54000", "the session has too many settings, locks, cursors WITH HOLD or PREPARE statements"
+)
 CANCELED = partial(SqlError, "57014", "canceling statement due to user request")
 
 

@@ -70,7 +70,7 @@ class _Connection:
         await self._write([await self._session.greet(), message(b"K", key)], is_ready=True)
         while (received := await self._read())[0] != b"X":
             for step in self._steps.feed(*received):
-                if stopping.is_set() and self._session.status == requests.IDLE:
+                if stopping.is_set() and step.executed and self._session.status == requests.IDLE:
                     raise STOPPING()
                 reply, output = await self._session.run(step)
                 while reply.status == requests.COPYING:
@@ -94,7 +94,6 @@ class _Connection:
             raise SqlError("08P01", f"unexpected message type {received[0][0]} during COPY from stdin")
         await self._session.copy(message(b"d", bytes(data)) + message(*received))
         if step.last_kind != b"Q":
-            step.last_kind, step.is_final = b"H", False
             await self._session.copy(message(b"H"))
 
     async def _read(self) -> tuple[bytes, bytes]:

@@ -27,6 +27,7 @@ _COMMANDS = {
     rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
     rb"(vacuum|analy[sz]e|cluster|reindex) .*\bverbose ": f"VERBOSE {_DIFFERS}",
     rb"set (session |local )?seed (=|to) ": "SET seed is not supported, because the front seeds each statement",
+    rb"reindex (?=.*concurrently )(\([^)]*\) )?database ": "REINDEX DATABASE is supported only without CONCURRENTLY",
     rb"set transaction snapshot ": "snapshots cannot be shared; run pg_dump without --jobs",
 }
 _COMMAND = re.compile(b"|".join(b"(?P<n%d>%s)" % pair for pair in enumerate(_COMMANDS)))
@@ -54,6 +55,7 @@ class Traits(NamedTuple):
     is_valid_begin: bool = False
     ends: bool = False
     is_temporary: bool = False
+    awaits_data: bool = False
     locked: frozenset[bytes] = frozenset()
     """Words that may name a table which others cannot read until the transaction ends."""
     refusal: SqlError | None = None
@@ -85,6 +87,7 @@ def traits_of(tokens: list[bytes]) -> Traits:
         begins=begins,
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
+        awaits_data=first == b"copy" and b" from std" in outline,
         is_temporary=first == b"create" and _TEMPORARY.match(outline) is not None,
         locked=frozenset(WORD.findall(b" ".join(tokens[:9]).lower())) - _KEYWORDS if first in _LOCKING else frozenset(),
     )

@@ -11,17 +11,17 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, READ, TRY, Reply, Request
 from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
-from exec_wrapper.adapters.sql.wire import CANCELED, SqlError, message
+from exec_wrapper.adapters.sql.wire import CANCELED, SESSION_TOO_LARGE, SqlError, message
 from replica_manager.client.postgres import local_replies
 from replica_manager.client.postgres.cell import Cell, Disagreement, UnknownOutcome
 from replica_manager.client.postgres.steps import Step
 from replica_manager.client.postgres.transcript import Transcript
 from replica_manager.client.postgres.waiting import CHECK_S, AdvisoryLocks, Turn
 
-STATE_BYTES_MAX = 512 * 1024
 Answer = tuple[Reply, Iterable[bytes]]
 """A reply, and the messages for the client."""
 _SYNC = message(b"S")
+_SAVEPOINT_COMMANDS = (b"savepoint", b"release", b"rollback")
 _ENDINGS = {b"commit": b"COMMIT", b"end": b"COMMIT", b"rollback": b"ROLLBACK", b"abort": b"ROLLBACK"}
 
 
@@ -81,6 +81,10 @@ class Session:
 
     async def run(self, step: Step) -> Answer:
         """Execute a step. If the status is then `COPYING`, pass the data to `copy`, and call this again."""
+        state_bytes = len(self._state) + len(self._context[1])
+        is_full = state_bytes > requests.SESSION_BYTES_MAX or len(self._cursors.by_name) > local_replies.CURSORS_MAX
+        if is_full and step.executed:  # Any earlier, the error would seem to be that of a commit.
+            raise SESSION_TOO_LARGE()
         self._idle_since_s, self._interruptible = None, asyncio.current_task()
         try:
             answer = await self._run(step)
@@ -93,11 +97,6 @@ class Session:
         except SqlError as error:
             answer = self._fail(step, error)
         self._idle_since_s, self._interruptible, self._is_canceled = time.monotonic(), None, False
-        if (
-            len(self._state) + len(self._context[1]) > STATE_BYTES_MAX
-            or len(self._cursors.by_name) > local_replies.CURSORS_MAX
-        ):
-            raise SqlError("54000", "the session has too many settings, locks, cursors WITH HOLD or PREPARE statements")
         return answer
 
     async def copy(self, data: bytes) -> None:
@@ -266,7 +265,9 @@ class Session:
         if (statements and statements[-1].ends) or not (self._is_in_block or any(one.begins for one in statements)):
             self._end_transaction()
         else:
-            if error.code == "40001" or self.status not in (IN_BLOCK, ABORTED) or not self._transcript.drop_step():
+            # Without this step, the name of a savepoint could refer to another one than the client means.
+            is_lost = error.code == "40001" or any(one.head[0] in _SAVEPOINT_COMMANDS for one in statements)
+            if is_lost or self.status not in (IN_BLOCK, ABORTED) or not self._transcript.drop_step():
                 self._restart(b"")
                 self._turn.release(self)
             self._transcript.begin_step(self._current_context(), message(b"Q", b"BEGIN; %s\0" % error.statement()))

@@ -81,8 +81,8 @@ class Steps:
             yield from self._query(SqlError("0A000", "large objects and fast-path calls are not supported").statement())
         elif kind == b"Q":
             yield from self._query(_strings(body, 1)[0])
-        elif kind != b"H" and self._add(kind, body):
-            yield self._cut(b"S", is_final=False)
+        elif kind != b"H" and (last_kind := self._add(kind, body)):
+            yield self._cut(last_kind, is_final=False)
         elif len(self._step.data) > (0 if kind == b"H" else STEP_BYTES):
             yield self._cut(b"H", is_final=False)
 
@@ -121,13 +121,13 @@ class Steps:
                 start = one.end
         yield self._cut(b"Q", body=text[start:] + b"\0")
 
-    def _add(self, kind: bytes, body: bytes) -> bool:
-        """Add a message of the extended protocol. Return whether it ends a transaction."""
+    def _add(self, kind: bytes, body: bytes) -> bytes | None:
+        """Add a message of the extended protocol. If the step must end here, return the kind of its last message."""
         step = self._step
         step.uses_portals |= kind in b"BE" or (kind in b"DC" and body.startswith(b"P"))
         if kind == b"P":
             self._parse(*_strings(body, 2))
-            return False
+            return None
         if kind == b"E":
             portal, row_limit = _strings(body, 1)
             traits = self._portals.get(portal, NO_STATEMENT)
@@ -136,7 +136,9 @@ class Steps:
                 self._raise(refusal)
             self._execute(traits)
             step.data += message(kind, body)
-            return traits.ends
+            if traits.ends or (traits.is_valid_begin and len(step.executed) == 1):
+                return b"S"
+            return b"H" if traits.awaits_data else None  # A COPY that fails early would answer a Sync before its data.
         if kind == b"B":
             portal, name, rest = _strings(body, 2)
             body = b"%s\0%s\0%s" % (portal, self._load(name), rest)
@@ -153,7 +155,7 @@ class Steps:
             self._portals.pop(body[1:-1], None)
         step.done_count += kind == b"C"
         step.data += message(kind, body)
-        return False
+        return None
 
     def _parse(self, name: bytes, text: bytes, parameter_types: bytes) -> None:
         step, name, statements = self._step, name[:_NAME_BYTES_MAX], split(_limited(text))

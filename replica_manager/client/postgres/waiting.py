@@ -79,7 +79,9 @@ class AdvisoryLocks:
         """Carry out the calls of a step."""
         for function, _, lock in (call.partition(" ") for call in calls):
             locks = self._held.setdefault((process_id, "xact" in function), Counter())
-            locks += Counter({lock: -1 if "unlock" in function else 1})
+            locks[lock] += -1 if "unlock" in function else 1
+            if locks[lock] <= 0:
+                del locks[lock]
             if function == "unlock_all" or not locks:
                 del self._held[process_id, "xact" in function]
             self._notify()
