@@ -159,3 +159,58 @@ def test_an_earlier_state_loads_after_maintenance_of_the_system_catalogs(replica
     replicas.reset()
     db.execute("CREATE TABLE u (a text PRIMARY KEY)")
     assert sqlstate(db, "REINDEX DATABASE CONCURRENTLY app") == "0A000"
+
+
+@long
+def test_privileges_follow_a_role_that_is_replaced_under_its_name(replicas, db):
+    create = "CREATE ROLE r; GRANT SELECT, UPDATE (n) ON t TO r; GRANT CREATE ON DATABASE app TO r; GRANT r TO app"
+    db.execute(create)
+    db.execute("DROP OWNED BY r; DROP ROLE r;" + create)
+    replicas.do(replicas.rotate)
+    assert value(db, "SELECT has_table_privilege('r', 't', 'SELECT')")
+
+
+@long
+def test_only_the_hidden_trigger_cannot_be_dropped(db):
+    db.execute("CREATE TRIGGER own BEFORE UPDATE ON t EXECUTE FUNCTION suppress_redundant_updates_trigger()")
+    db.execute("DROP TRIGGER own ON t")
+    assert sqlstate(db, "DROP TRIGGER spare_capture ON t; UPDATE t SET n = 1") == "0A000"
+
+
+@long
+def test_the_settings_of_extensions_stay_in_their_session(replicas, db):
+    db.execute("CREATE EXTENSION pg_trgm; SELECT 'plpgsql.variable_conflict'")
+    db.execute("SELECT set_limit(0.5)")
+    with replicas.connect() as other:
+        assert value(other, "SELECT show_limit()") == 0.3
+    replicas.do(replicas.rotate)
+    assert value(db, "SELECT show_limit()") == 0.5
+
+
+@long
+def test_replicas_that_differ_by_their_connections_agree_at_the_second_attempt(replicas, db):
+    db.execute("SELECT set_config('a.' || 'b', '1', true)")
+    replicas.do(replicas.rotate)
+    assert value(db, "SELECT current_setting('a.b', true)") is None
+    replicas.differences.pop()
+
+
+@long
+def test_a_query_gets_no_parallel_workers(db):
+    db.execute("SET force_parallel_mode = on; SET max_parallel_workers_per_gather = 2")
+    assert len(rows(db, "SELECT clock_timestamp(), gen_random_uuid() FROM t")) == 2
+
+
+@long
+def test_a_deferrable_query_does_not_wait_for_the_open_transaction(replicas, db):
+    with replicas.connect() as other:
+        db.execute("BEGIN ISOLATION LEVEL SERIALIZABLE; UPDATE t SET n = 1")
+        other.execute("BEGIN ISOLATION LEVEL SERIALIZABLE READ ONLY DEFERRABLE; TABLE t; COMMIT")
+        db.execute("COMMIT")
+
+
+@long
+def test_a_procedure_cannot_commit_before_a_flush(db):
+    step = extended(b"DO 'BEGIN UPDATE t SET n = 1; COMMIT; END'")
+    assert exchange(db, step + message(b"H") + SYNC) == b"12EZ"
+    assert value(db, "SELECT sum(n) FROM t") == 0

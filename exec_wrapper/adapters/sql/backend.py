@@ -192,6 +192,8 @@ class Backend:
             self._portals[portal] = b"" if statement else self._parsed
         elif text and _REDEFINES.search(text.lower()):
             self._may_have_redefined = True
+        if b"set_limit" in text:  # This function of pg_trgm changes a setting, unnoticed by the shim.
+            self.lane.sql.effects |= SqlFields.CHANGED_SESSION
         if kind in _LAST_REPLIES:
             self._awaited.append((kind, is_visible, text))
         self._unsent += message(kind, body)

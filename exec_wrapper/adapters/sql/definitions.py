@@ -43,10 +43,16 @@ _COLUMNS = """
     SELECT relname, array_agg(ARRAY[attname::text, format_type(atttypid, NULL)] ORDER BY attnum)
     FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 WHERE relnamespace = 11 AND relkind = 'r'
     AND relname !~ '^pg_(statistic$|statistic_ext_data|largeobject|replication|subscription|tablespace)'
-    GROUP BY 1 ORDER BY relname <> 'pg_authid', 1
+    GROUP BY 1 ORDER BY 1
 """
-_PRINTED = {"regproc": "%s::oid::text", "anyarray": "spare_capture.from_anyarray(%s)::text"}
-_PARSED = {"pg_node_tree": "spare_capture.to_pg_node_tree(%s)", "anyarray": "spare_capture.to_anyarray(%s::bytea)"}
+# The text of a privilege would stay the same if its role were replaced by another with the same name.
+_AS_BYTES = "spare_capture.from_anyarray(%s)::text"
+_PRINTED = {"regproc": "%s::oid::text", "anyarray": _AS_BYTES, "aclitem[]": _AS_BYTES}
+_PARSED = {
+    "pg_node_tree": "spare_capture.to_pg_node_tree(%s)",
+    "anyarray": "spare_capture.to_anyarray(%s::bytea)",
+    "aclitem[]": "spare_capture.to_privileges(%s::bytea)",
+}
 # What the rows assume about an image. `initdb` numbers collations and some views, and may do so differently later.
 _REQUIRED = "required"
 _REQUIREMENTS = """
@@ -121,9 +127,8 @@ class Catalogs:
             changed.setdefault(name, []).append(row)
         remaining = {int(json.loads(row)[0]) for name, row in wanted if name == "pg_class"}.difference(emptied)
         removed = [file for oid, file, _ in self._session.query(_FILES) if oid not in remaining]
-        # Privileges name their roles, so those are removed last and added first.
         names = [name for name in self._statements if name in changed]
-        saved = {name: self._session.query(self._statements[name][0], [changed[name]]) for name in reversed(names)}
+        saved = {name: self._session.query(self._statements[name][0], [changed[name]]) for name in names}
         for name in names:
             local, initial = {key: rest for key, *rest in saved[name]}, [*LOCAL_COLUMNS.get(name, {}).values()]
             rows = [json.loads(row) for row in sorted(changed[name]) for _ in range(wanted[name, row])]

@@ -119,6 +119,7 @@ class Engine:
         if known is None or known.attempt != request.attempt or known.offset >= end:
             self.roll_back()
             if request.reorders:
+                self.disconnect()  # The cause may also be something that a connection has kept.
                 prepared = (one[1].encode() for one in json.loads(request.session)[1] if isinstance(one, list))
                 self._store.reorder(b" ".join([request.tail, *prepared]))
             known = self._open = _Transaction(self._take(request, is_alone), request)

@@ -41,7 +41,7 @@ CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN sp
                 SELECT jsonb_array_elements_text(spare_decode(dotted_names)::jsonb)
                 UNION SELECT (regexp_matches(prosrc, '(?:set_config\W+|set\s+(?:session\s+)?"?)(\w+(?:\.\w+)+)', 'gi'))[1]
                 FROM pg_proc WHERE oid >= 1000000000
-            ) candidates (name)
+            ) candidates (name) WHERE 'NO_SHOW_ALL' = ANY (pg_settings_get_flags(name))
         ) settings WHERE setting IS NOT NULL ORDER BY name = 'role', name COLLATE "C"
     ),
     'prepared', ARRAY(
@@ -194,9 +194,10 @@ WHERE proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'spare_log_plain_row
 
 -- ── Definitions; see `definitions.py`. ──
 
--- These types have no text input, so their bytes are copied.
+-- These types have no suitable text input, so their bytes are copied.
 CREATE FUNCTION spare_capture.to_pg_node_tree(text) RETURNS pg_node_tree LANGUAGE internal STRICT AS 'byteasend';
 CREATE FUNCTION spare_capture.from_anyarray(anyarray) RETURNS bytea LANGUAGE internal STRICT AS 'byteasend';
+CREATE FUNCTION spare_capture.to_privileges(bytea) RETURNS aclitem[] LANGUAGE internal STRICT AS 'byteasend';
 CREATE FUNCTION spare_capture.to_anyarray(bytea) RETURNS bytea LANGUAGE internal STRICT AS 'byteasend';
 UPDATE pg_proc SET prorettype = 'anyarray'::regtype WHERE oid = 'spare_capture.to_anyarray'::regproc;
 
@@ -244,6 +245,16 @@ BEGIN
         FROM pg_class WHERE oid >= 1000000000
     ) exact WHERE c.oid = exact.oid AND (relhasindex, relhastriggers, relhasrules, relhassubclass) <> (i, t, r, s);
 END $$;
+
+-- The server would let a table's owner drop the hidden trigger, and the rest of that transaction would not be logged.
+CREATE FUNCTION spare_capture.keep_triggers() RETURNS event_trigger LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    PERFORM spare_fail('0A000', 'replication needs the trigger ' || object_identity)
+    FROM pg_event_trigger_dropped_objects() JOIN pg_class ON oid = objid;
+END $$;
+CREATE EVENT TRIGGER spare_keep_triggers ON sql_drop WHEN TAG IN ('DROP TRIGGER')
+EXECUTE FUNCTION spare_capture.keep_triggers();
 
 -- From 15.20 on, the server marks a new column with its position in the WAL, as a version that composite values repeat.
 -- This replaces it with an agreed number that is below every such position, and above the table's earlier versions.

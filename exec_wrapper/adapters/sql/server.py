@@ -20,6 +20,9 @@ _REQUIRED = {
     "autovacuum": "off",
     # The server warns if it has statistics for a new object's id, as it would after a rewind.
     "track_counts": "off",
+    # A session could ask for parallel workers, which have neither the time nor the seed of its step.
+    "max_worker_processes": "0",
+    "max_logical_replication_workers": "0",
     "max_parallel_maintenance_workers": "0",
     # These are the adapter's connections, and not those of clients. Each needs a schema; see `install.sql`.
     "max_connections": "24",

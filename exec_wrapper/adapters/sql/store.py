@@ -267,9 +267,10 @@ class SqlStore(PostgreSqlStore):
         return not self._sequence_words.isdisjoint(WORD.findall(text.lower()))
 
     def is_blocked(self, process_id: int) -> bool:
-        """Return whether a connection waits for a lock."""
+        """Return whether a connection waits for another one."""
         with self._errors():
-            return bool(self._session.query("SELECT pg_blocking_pids(%d)" % process_id)[0][0])
+            select = "SELECT pg_blocking_pids({0}) || pg_safe_snapshot_blocking_pids({0})"
+            return bool(self._session.query(select.format(process_id))[0][0])
 
     def verifier(self, role: bytes, timestamp_us: int) -> bytes:
         """Return the password's verifier of a role that may log in, or nothing."""
