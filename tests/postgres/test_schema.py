@@ -105,3 +105,11 @@ def test_a_batch_of_updates_has_the_effect_of_its_transactions(replicas, db, mon
     replicas.do(passive.apply_updates, batch, batch[-1].sequence)
     replicas.do(replicas.rotate)
     assert rows(db, "SELECT id, n, (SELECT count(*) FROM bag) FROM t") == [(1, 1, 16), (2, -1, 16), (4, -1, 16)]
+
+
+def test_a_write_whose_error_depends_on_the_order_of_rows_keeps_its_connection(replicas, db):
+    db.execute("CREATE TABLE t (id int PRIMARY KEY CHECK (id > 0)); INSERT INTO t VALUES (2), (1)")
+    replicas.do(replicas.reload)
+    assert sqlstate(db, "UPDATE t SET id = -id") == "23514"
+    assert replicas.differences
+    replicas.differences.clear()

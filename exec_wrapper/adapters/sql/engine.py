@@ -138,6 +138,8 @@ class Engine:
             backend.lane.sql.effects |= SqlFields.COMMITTED
             take = partial(backend.call, "take_sequence_values")
             used = self._store.return_cached_values(take)
+            if result.may_depend_on_order and result.output.size <= requests.PAGE_BYTES:
+                self._store.include_result(result.output.hash.digest())
             if (moved := self._store.prepare()) or used:
                 result.facts["sequences"] = used or take(moved)
         self._open = None

@@ -2,10 +2,11 @@
 
 CREATE TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text, precedes_truncation boolean);
 CREATE TABLE spare_capture.history (mark bigint, relation oid, is_new boolean, image text);
--- The contents of these two are replicated like those of a client's table and sequence.
+-- The contents of these three are replicated like those of a client's tables and sequences.
 CREATE TABLE spare_capture.staged (key text, start bigint, staged_s bigint, data text, PRIMARY KEY (key, start));
 ALTER TABLE spare_capture.staged ALTER data SET STORAGE EXTERNAL;
 CREATE SEQUENCE spare_capture.next_oid START 1000000001;
+CREATE SEQUENCE spare_capture.result;
 
 -- The owner's role is the first object with an agreed id.
 UPDATE pg_authid SET oid = 1000000000 WHERE rolname = current_database();
@@ -49,7 +50,7 @@ CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN sp
         FROM pg_prepared_statements WHERE from_sql ORDER BY name
     ),
     'cursors', ARRAY(SELECT ARRAY[name, statement] FROM pg_cursors WHERE is_holdable ORDER BY name),
-    'has_temporary_objects', EXISTS (SELECT FROM pg_class WHERE oid >= 1000000000 AND relnamespace = pg_my_temp_schema())
+    'has_temporary_objects', EXISTS (SELECT FROM pg_depend WHERE refclassid = 2615 AND refobjid = pg_my_temp_schema())
 ));
 
 -- A prepared statement whose table is gone gets a stand-in that fails, until the table is there again.

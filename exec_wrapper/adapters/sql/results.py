@@ -73,6 +73,7 @@ class Result:
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
         self.done_count = 0
+        self.may_depend_on_order = False
         self._ordered_views, self._local_columns, self._has_turn = ordered_views, local_columns, has_turn
         self._first_row = b""
         self._more_rows: Optional[Spool] = None
@@ -96,7 +97,7 @@ class Result:
         if self._row_count == 1:
             self._first_row, self._more_rows = message, None
             return
-        self._more_rows = self._more_rows or Spool()
+        self._more_rows, self.may_depend_on_order = self._more_rows or Spool(), True
         self._more_rows.write(message)
         if self._more_rows.size > PAGE_BYTES:
             self._require_turn()
@@ -136,6 +137,7 @@ class Result:
                 self._lock_calls.add(call)
                 self.facts.setdefault("locks", []).append(call)
         elif fields[b"V"] not in (b"DEBUG", b"LOG"):
+            self.may_depend_on_order = True
             if kind == b"E":  # Which rows precede an error depends on their order.
                 self._row_count, self.facts["failed_at"] = 0, self.done_count
             fields.update({b"F": b"", b"L": b"", b"W": _OWN_CONTEXT.sub(b"", fields.get(b"W", b"")).strip()})

@@ -28,14 +28,14 @@ from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
 from exec_wrapper.adapters.sql.requests import HOLD, PART_BYTES, unpack_part
 from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
-from exec_wrapper.adapters.sql.store_session import NEXT_OID, STAGED, SqlSession
+from exec_wrapper.adapters.sql.store_session import NEXT_OID, RESULT, STAGED, SqlSession
 from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.postgresql import PostgreSqlStore, _row_records, _sequence_records
 from exec_wrapper.adapters.stores.postgresql_history import History
 from exec_wrapper.adapters.stores.postgresql_session import pin_settings
 from exec_wrapper.adapters.stores.sql_records import net_effect, spooled
-from exec_wrapper.adapters.stores.store import Change, UnsupportedChange
+from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
 
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
@@ -208,7 +208,7 @@ class SqlStore(PostgreSqlStore):
                 self._history.clear()
                 self._prepare_large(self._large_change(old, before))
             session.maintain()
-        return [session.catalog.sequences[name].oid for name in moved if name != NEXT_OID]
+        return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
 
     def return_cached_values(self, take: Callable[[List[int]], Dict[str, int]]) -> Dict[str, int]:
         """Before `prepare`, undo the effect of CACHE on sequences. Each transaction would otherwise skip values.
@@ -225,6 +225,14 @@ class SqlStore(PostgreSqlStore):
                 if value.endswith(",true") and (last := used.get(str(session.catalog.sequences[name].oid))) is not None:
                     session.set_sequence(name, "%d,true" % last)
         return used
+
+    def include_result(self, digest: bytes) -> None:
+        """Before `prepare`, make the update depend on a result.
+
+        If replicas differ on that result, the request is void and can be repeated, instead of being disputed.
+        """
+        with self._errors():
+            self._session.set_sequence(RESULT, "%d,true" % (1 + int.from_bytes(digest[:7], "big")))
 
     def postpone(self) -> None:
         """Treat the prepared change like one that is too large for a request."""
@@ -428,6 +436,8 @@ class SqlStore(PostgreSqlStore):
                 emptied = [int(oid) for oid in rows]
                 break
             (wanted.update if kind == b"define" else wanted.subtract)((name.decode(), row.decode()) for row in rows)
+        else:
+            raise StoreError("the records are not those of a database with `serve = true`; move it with pg_dump")
         self._history.clear()
         with session.transaction():
             if base is None:

@@ -16,7 +16,7 @@ from exec_wrapper.adapters.stores import postgresql_session
 from exec_wrapper.adapters.stores.postgresql_catalog import read_catalog
 from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session
 
-STAGED, NEXT_OID = "spare_capture.staged", "spare_capture.next_oid"
+STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
 Log = Dict[str, Tuple[List[bytes], List[bytes]]]
 """The removed and the added rows of each table."""
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
@@ -24,8 +24,8 @@ _VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
 """A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
 _RELATIONS = """
     SELECT oid, oid::regclass::text, translate(relkind::text, 'm', 'r'), false, 1, false FROM pg_class
-    WHERE relkind IN ('r', 'm', 'S') AND (oid >= %d OR oid IN ('%s'::regclass, '%s'::regclass))
-""" % (FIRST_OID, STAGED, NEXT_OID)
+    WHERE relkind IN ('r', 'm', 'S') AND (oid >= %d OR oid IN ('%s'::regclass, '%s'::regclass, '%s'::regclass))
+""" % (FIRST_OID, STAGED, NEXT_OID, RESULT)
 # Only a table takes rows, and some triggers and rules fire even on a replica.
 _SUSPENSIONS = """
     SELECT oid::regclass::text, relispopulated, format(statement, 'r', false, false, oid),
