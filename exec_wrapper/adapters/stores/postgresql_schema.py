@@ -28,7 +28,8 @@ _HIDE = """
 """
 _REVEAL = """
     UPDATE pg_trigger SET tgisinternal = false WHERE tgfoid = to_regproc('spare_capture.log_row') AND tgisinternal;
-    DELETE FROM pg_depend WHERE classid = 'pg_event_trigger'::regclass AND deptype = 'e';
+    DELETE FROM pg_depend WHERE classid = 'pg_event_trigger'::regclass AND deptype = 'e'
+    AND objid IN (SELECT oid FROM pg_event_trigger WHERE evtfoid = to_regproc('spare_capture.log_command'));
 """
 # A restored database always has the schema `public`, and a child table takes NOT NULL from its parents.
 _OMITTED_DEFINITIONS = """
