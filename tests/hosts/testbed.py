@@ -165,8 +165,14 @@ class Guest:
 
     def reap(self) -> None:
         """Wait for the guest's processes, which end with the test bed."""
-        if self._process is not None:
-            wait_for(f"{self.name} to stop", lambda: containers.thaw(self._controllers) or not self.is_on)
+
+        def has_stopped() -> bool:
+            containers.thaw(self._controllers)
+            # When the test bed ends, nspawn may be gone before the guest's processes are.
+            lists = (file for group in self._controllers for file in group.rglob("tasks"))
+            return not self.is_on and not any(file.read_text() for file in lists)
+
+        wait_for(f"{self.name} to stop", has_stopped)
         for group in self._controllers:
             _remove_cgroup(group)
 
