@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import re
 import select
 import shutil
 import subprocess
@@ -37,6 +38,8 @@ class DatabaseSite(Site):
         if mode != "spare":
             places += ["--front-hosts", ",".join(host.address for host in bed.start("first", "second"))]
         self.run("init", ".", "--service", "postgresql", "--driver", "lxc", "--mode", mode, *places)
+        description = self.directory / "service.toml"  # a build wants three times the disk's size to be free
+        description.write_text(re.sub("disk_mib = .*", "disk_mib = 2048", description.read_text()))
         shutil.copy(package, self.directory)
         build = [*SPARE, "image", "build", ".", "--directory", self.options[-1]]
         subprocess.run(build, cwd=self.directory, env=ENVIRONMENT, check=True)
@@ -45,7 +48,7 @@ class DatabaseSite(Site):
 def connect(front: Front, sslmode: str = "verify-full") -> psycopg.Connection[Any]:
     password = (front.site.directory / "secrets/password").read_text().strip()
     text = f"host={DOMAIN} hostaddr={ADDRESS} user=app sslmode={sslmode} sslrootcert={front.pebble.root_file}"
-    text += " gssencmode=disable connect_timeout=20 keepalives_idle=10"
+    text += " gssencmode=disable connect_timeout=20 keepalives_idle=10 keepalives_interval=5"
     return front.site.bed.call(lambda: psycopg.connect(text, password=password, autocommit=True))
 
 
@@ -98,7 +101,7 @@ def hand_over(front: Front) -> None:
         with session(front) as other:
             assert other.execute(TRY_LOCK).fetchone() == (False,)
         holder.run("systemctl restart spare-keepalived@shop")
-        assert select.select([idle], [], [], TIMEOUT_S)[0], "the client was not told"
+        assert select.select([idle], [], [], TIMEOUT_S)[0], "the client has not noticed"
         with pytest.raises(psycopg.OperationalError):
             idle.execute("SELECT 1")
     wait_for("the former holder's sessions", lambda: not holder.run("ss -Htn state established sport 7480"))
