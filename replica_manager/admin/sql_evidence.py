@@ -89,6 +89,8 @@ class SqlEvidence:
             elif kind == b"B":
                 _, name, rest = body.split(b"\0", 2)
                 yield self._statement(prepared.get(name), list(_parameters(rest)))
+        if request.action == requests.BATCH:
+            yield b"(the queries of several clients)"
 
     def _statement(self, text: bytes | None, parameters: list[bytes | None]) -> bytes:
         """If it names a credential, mask everything from its first string on, so that no form of quoting matters."""

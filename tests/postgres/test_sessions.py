@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
+from exec_wrapper.adapters.sql import requests
+from replica_manager.client.postgres import batches
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db
@@ -95,3 +97,24 @@ def test_what_is_not_supported_gets_0a000_and_aborts_the_transaction(db):
         db.execute("BEGIN; DELETE FROM t WHERE false")
         assert sqlstate(db, statement) == "0A000"
         assert db.execute("COMMIT").statusmessage == "ROLLBACK"
+
+
+def test_each_client_of_a_batch_gets_its_own_result_or_error(replicas, monkeypatch):
+    monkeypatch.setattr(batches, "QUICK_S", 600)
+    monkeypatch.setattr(batches, "GATHER_S", 600)
+    together = threading.Barrier(6, timeout=60)
+
+    def ask(number):
+        name = f"group {number // 4}"
+        with replicas.connect(application_name=name, prepare_threshold=None) as own:
+            for divisor in [1, 2, 3, number] * 3:
+                together.wait()
+                query = f"SELECT 60 / {divisor}, pg_backend_pid(), current_setting('application_name')"
+                if divisor:
+                    assert rows(own, query) == [(60 // divisor, own.info.backend_pid, name)]
+                else:
+                    assert sqlstate(own, query) == "22012"
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(ask, range(6)))
+    assert requests.BATCH in [request.action for request, _ in replicas.log]

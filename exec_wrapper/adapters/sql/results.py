@@ -83,7 +83,10 @@ class Result:
 
     def reply(self, page: int) -> Reply:
         """Return one page."""
-        if sum(len(str(self.facts.get(name))) for name in ("setup", "locks")) > requests.SESSION_BYTES_MAX:
+        if (
+            self.facts
+            and sum(len(str(self.facts.get(name))) for name in ("setup", "locks")) > requests.SESSION_BYTES_MAX
+        ):
             raise SESSION_TOO_LARGE()
         if self.output.size > PAGE_BYTES:
             self._require_turn()

@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Request
 from exec_wrapper.adapters.sql.wire import SqlError, message
+from replica_manager.client.postgres.batches import Batches
 from replica_manager.client.postgres.cell import Cell
 from replica_manager.client.postgres.listener import STOPPING
-from replica_manager.client.postgres.session import Session
+from replica_manager.client.postgres.session import Session, Shared
 from replica_manager.client.postgres.steps import Step, Steps, take_message
 from replica_manager.client.postgres.waiting import AdvisoryLocks, Turn
 from replica_manager.intake.port import IntakePort
@@ -23,7 +24,8 @@ class Database:
 
     def __init__(self, port: IntakePort, key: bytes, idle_s: float) -> None:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
-        self._cell, self._turn, self._locks, self._idle_s = Cell(port, key), Turn(), AdvisoryLocks(), idle_s
+        self._cell, self._turn = Cell(port, key), Turn()
+        self._shared = Shared(self._cell, Batches(self._cell), self._turn, AdvisoryLocks(), idle_s)
         self._sessions: dict[bytes, Session] = {}
         self._numbers = itertools.count()
         self._stopping = asyncio.Event()
@@ -53,7 +55,7 @@ class Database:
         """Serve a client until it leaves."""
         process_id = 1 + next(self._numbers) % (2**31 - 1)
         key = process_id.to_bytes(4) + os.urandom(4)
-        session = Session(self._cell, self._turn, self._locks, self._idle_s, process_id, parameters)
+        session = Session(self._shared, process_id, parameters)
         self._sessions[key] = session
         try:
             await _Connection(reader, writer, session).serve(key, self._stopping)

@@ -58,6 +58,8 @@ class Traits(NamedTuple):
     awaits_data: bool = False
     locked: frozenset[bytes] = frozenset()
     """Words that may name a table which others cannot read until the transaction ends."""
+    form: int = 0
+    """For a query: a hash of all but its constants."""
     refusal: SqlError | None = None
 
 
@@ -84,6 +86,7 @@ def traits_of(tokens: list[bytes]) -> Traits:
         may_write=not (is_query or first in _HARMLESS)
         or not _SIGNS_OF_WRITING.isdisjoint(tokens)
         or (outline.startswith(b"set transaction ") and b"write" in tokens),
+        form=hash(tuple(one for one in tokens if one[0] not in b"'0123456789")) if is_query else 0,
         begins=begins,
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,

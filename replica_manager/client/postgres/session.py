@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterable
 from itertools import chain
+from typing import NamedTuple
 
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, READ, TRY, Reply, Request
@@ -13,6 +14,7 @@ from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.sql.wire import CANCELED, SESSION_TOO_LARGE, SqlError, message
 from replica_manager.client.postgres import local_replies
+from replica_manager.client.postgres.batches import Batches
 from replica_manager.client.postgres.cell import Cell, Disagreement, UnknownOutcome
 from replica_manager.client.postgres.steps import Step
 from replica_manager.client.postgres.transcript import Transcript
@@ -25,14 +27,23 @@ _SAVEPOINT_COMMANDS = (b"savepoint", b"release", b"rollback")
 _ENDINGS = {b"commit": b"COMMIT", b"end": b"COMMIT", b"rollback": b"ROLLBACK", b"abort": b"ROLLBACK"}
 
 
+class Shared(NamedTuple):
+    """What the sessions of a front have in common."""
+
+    cell: Cell
+    batches: Batches
+    turn: Turn
+    locks: AdvisoryLocks
+    idle_s: float
+
+
 class Session:
     """A `SqlError` from a method ends the connection. Errors of statements are part of the answers."""
 
-    def __init__(
-        self, cell: Cell, turn: Turn, locks: AdvisoryLocks, idle_s: float, process_id: int, parameters: dict[str, str]
-    ) -> None:
+    def __init__(self, shared: Shared, process_id: int, parameters: dict[str, str]) -> None:
         """`parameters` are those of the startup message."""
-        self._cell, self._turn, self._locks, self._idle_s, self._process_id = cell, turn, locks, idle_s, process_id
+        self._cell, self._batches, self._turn, self._locks, self._idle_s = shared
+        self._process_id = process_id
         self._parameters = dict(sorted(parameters.items()))
         self._state = json.dumps([self._parameters, []]).encode()
         self._sequences: dict[str, object] = {}
@@ -40,7 +51,7 @@ class Session:
         self._cursors = local_replies.HeldCursors()
         self.status = IDLE
         self._is_in_block = False
-        self._transcript = Transcript(cell)
+        self._transcript = Transcript(self._cell)
         self._idle_since_s: float | None = None
         self._hindered_s = 0.0
         """How long the client of this transaction has been idle while others were waiting."""
@@ -177,7 +188,8 @@ class Session:
             request = await transcript.request(action, self._state, has_turn=needs_turn, reorders=reorders)
             self._interruptible = None if action == COMMIT else task
             try:
-                reply, output = await self._cell.execute(request)
+                form = statements[0].form if len(statements) == 1 and not needs_turn else 0
+                reply, output = await (self._batches.execute(request, form) if form else self._cell.execute(request))
             except Disagreement:
                 if reorders:
                     raise
