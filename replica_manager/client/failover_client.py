@@ -196,6 +196,7 @@ class FailoverClient:
         self._deciding: dict[ClientId, OnDecided] = {}
         self._waiting: set[asyncio.Future[Any]] = set()
         self._next_token = 1
+        self._timer_ms = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._pump_handle: asyncio.Handle | None = None
         self._is_closed = False
@@ -332,10 +333,12 @@ class FailoverClient:
             line.send(message)
 
     def _arm(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         due_ms = self.core.next_timer_ms
+        if self._timer is not None:
+            if due_ms == self._timer_ms and not self._is_closed:
+                return
+            self._timer.cancel()
+        self._timer, self._timer_ms = None, due_ms
         if due_ms != float("inf") and not self._is_closed:
             self._timer = self._loop.call_at(
                 self._loop.time() + max(0.0, due_ms - monotonic_ms()) / 1000, self._on_timer

@@ -330,11 +330,16 @@ class FailoverCore:
 
     def on_timer(self, now_ms: float) -> None:
         """Process the timeouts, retries and reconnections that are due."""
-        while self._timers and self._timers[0][0] <= now_ms:
-            due_ms, _, key = heapq.heappop(self._timers)
+        while self._timers:
+            due_ms, _, key = self._timers[0]
             operation = self._operations.get(key)
-            if operation is not None and operation.due_ms == due_ms:
+            if operation is None or operation.due_ms != due_ms:
+                heapq.heappop(self._timers)  # even before it is due, or each answered request would cost a wake-up
+            elif due_ms <= now_ms:
+                heapq.heappop(self._timers)
                 self._on_due(operation, now_ms)
+            else:
+                break
         self._output.extend(self._choice.on_timer(now_ms))
 
     def _on_due(self, operation: _Operation, now_ms: float) -> None:
