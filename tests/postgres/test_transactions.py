@@ -24,7 +24,7 @@ def _table(db):
 
 def test_a_replay_on_another_replica_repeats_ids_times_and_random_values(replicas, db):
     replicas.before_request = replicas.rotate
-    insert = "INSERT INTO t (note) VALUES (concat(clock_timestamp(), random(), gen_random_uuid())) RETURNING *"
+    insert = "INSERT INTO t (note) VALUES (concat(clock_timestamp(), random(), real_random())) RETURNING *"
     with db.transaction():
         seen = rows(db, insert) + rows(db, insert)
         with pytest.raises(psycopg.errors.DivisionByZero), db.transaction():

@@ -115,4 +115,8 @@ static void reseed_postgresql(void) {
     uint32_t block[16];
     random_block(SEED_STREAM, 0, 0, block);
     memcpy(state, block, 16);
+    if (!serves_sql) return;
+    /* From version 16 on, random_normal() and other functions share the generator of the built-in random(). */
+    union { double value; long datum; } seed = {(block[4] + block[5] / 0x1p32) / 0x1p32};
+    SERVER(long (*)(void *, uint32_t, long), "DirectFunctionCall1Coll")(SERVER(void *, "setseed"), 0, seed.datum);
 }
