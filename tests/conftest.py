@@ -26,6 +26,10 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
+# The variables of libpq would lead the tests to another database than their own.
+for _name in [name for name in os.environ if name.startswith("PG")]:
+    del os.environ[_name]
+
 LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser", "long")
 """What `make check` leaves out."""
 LONG_TIMEOUT_S = 1800
