@@ -5,18 +5,13 @@ so the domains must be containers or child processes.
 """
 
 import contextlib
-import os
 import random
 import shutil
-import subprocess
-import tempfile
 import threading
 import time
-import tomllib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Document, difference_lines, sentence_of
 from benchmarks.demo.load import await_event
@@ -26,17 +21,17 @@ from benchmarks.demo.verdict import publish
 from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
+from benchmarks.sql.cell import cell_document, running_front, tamper
+from benchmarks.sql.client import OWNER, SEARCH_PATH
 from images.catalog import Catalog
-from images.services.schema import FRONT_KEY, OWNER_PASSWORD
+from images.services.schema import OWNER_PASSWORD
 from replica_manager.admin.disputes import list_disputes, read_dispute
-from replica_manager.admin.services.description_check import CELL_FILE
-from replica_manager.admin.services.site import Site, open_site
+from replica_manager.admin.services.site import open_site
 from replica_manager.cli.image import ProgressLine
 from replica_manager.cli.streams import silence
-from replica_manager.hosts.new_cell import create_cell
-from replica_manager.lab.cell import LocalCell, config_text, spare_command, wait_until
+from replica_manager.lab.cell import LocalCell, config_text, wait_until
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.protocol.addresses import parse_address
 from replica_manager.system.processes import wait_for
 
 OWNERS, BALANCE, FALSE_BALANCE = ("alice", "bob", "carol"), 250, 1_000_000
@@ -56,8 +51,7 @@ UPDATE accounts SET balance = balance + 1 WHERE owner = '{1}';
 INSERT INTO transfers (payer, payee) VALUES ('{0}', '{1}');
 COMMIT;
 """
-# The setting turns off the triggers that capture changes, so the replica itself does not notice.
-_FALSIFY = "SET session_replication_role = replica; UPDATE accounts SET balance = {} WHERE owner = 'alice';"
+_FALSIFY = "UPDATE accounts SET balance = {} WHERE owner = 'alice';"
 
 Sql = Callable[[str], str]
 """Runs a script in a new connection, and returns its rows."""
@@ -65,7 +59,7 @@ Sql = Callable[[str], str]
 
 def run_postgresql_demo(settings: DemoSettings, report: Report) -> Document:
     """Run the demo; write and return the report. It raises the same errors as `run.run_demo`."""
-    if shutil.which("psql") is None:
+    if shutil.which("psql", path=SEARCH_PATH) is None:
         raise DemoFailed("this demo needs psql; install the package postgresql-client")
     address = parse_address(settings.publish or f"127.0.0.1:{free_port()}")
     with alone_in(settings.directory):
@@ -78,8 +72,10 @@ def run_postgresql_demo(settings: DemoSettings, report: Report) -> Document:
                 report(f"dashboard: {how_to_open}")
                 with waiting_for("the cell to serve", partial(cell_progress, cell), report) as tell:
                     cell.up(tell)
-                with _front(cell, site, address, report) as sql:
-                    document = _show(settings, cell, sql, report)
+                with running_front(cell, site, listen=address.text) as front:
+                    password = f"PGPASSWORD=$(cat {site.secrets_directory / OWNER_PASSWORD})"
+                    report(f"database:  {password} psql -h {address.host} -p {address.port} -U {OWNER}")
+                    document = _show(settings, cell, front.sql, report)
                     if settings.stays_up:
                         report("the cell keeps serving; press Ctrl-C to stop it and see the report")
                         with contextlib.suppress(KeyboardInterrupt), silence():
@@ -91,40 +87,9 @@ def run_postgresql_demo(settings: DemoSettings, report: Report) -> Document:
 
 
 def _cell_text(settings: DemoSettings, image: str) -> str:
-    with tempfile.TemporaryDirectory() as scratch:
-        create_cell(Path(scratch), POSTGRESQL, settings.driver, (), mode=settings.mode)
-        document = tomllib.loads(Path(scratch, CELL_FILE).read_text())
-    document["cell"] |= {"name": settings.cell_name, "state_dir": "cell"}
-    document["service"]["image"], document["hypervisor"]["image_dir"] = image, settings.images
+    document = cell_document(settings.cell_name, settings.mode, settings.driver, image, settings.images)
     document["recovery"] = {"dissent_interval_s": DISSENT_INTERVAL_S}
     return config_text(document)
-
-
-@contextlib.contextmanager
-def _front(cell: LocalCell, site: Site, address: Address, report: Report) -> Iterator[Sql]:
-    log, secrets = cell.file.with_name("front.log"), site.secrets_directory
-    command = spare_command("proxy", "-c", str(cell.file), "--state-dir", str(cell.paths.state("proxy", 1)))
-    command += ["--postgres-listen", address.text, "--postgres-key", str(secrets / FRONT_KEY)]
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as proxy:
-        try:
-            wait_until(lambda: proxy.poll() is not None or "listening for" in log.read_text(), "the proxy listens")
-            if proxy.returncode is not None:
-                raise DemoFailed(f"the proxy has not started: {log.read_text().strip()}")
-            psql = ["psql", "-h", address.host, "-p", str(address.port), "-U", "app"]
-            report(f"database:  PGPASSWORD=$(cat {secrets / OWNER_PASSWORD}) {' '.join(psql)}")
-            yield partial(_run_psql, psql, site.secret(OWNER_PASSWORD))
-        finally:
-            proxy.terminate()
-
-
-def _run_psql(psql: Sequence[str], password: str, script: str) -> str:
-    # The caller's PGHOSTADDR or PGSERVICE could lead to another database.
-    environment = {"PATH": f"{os.environ['PATH']}:{os.defpath}", "PGPASSWORD": password}
-    command = [*psql, "--no-psqlrc", "--quiet", "--tuples-only", "--no-align", "--set=ON_ERROR_STOP=1", "app"]
-    done = subprocess.run(command, input=script, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise DemoFailed(f"psql has failed: {done.stderr.strip()}")
-    return done.stdout.strip()
 
 
 def _show(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> Document:
@@ -151,8 +116,7 @@ def _show(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> 
 def _show_lie(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> Document:
     compare_states(cell, report)  # every replica now has the row
     domain, seen = cell.domain(0, "active"), set[int]()
-    inside = [*_entrance(cell, domain), "psql", "-U", "root"]
-    stored = int(_run_psql(inside, "", _FALSIFY.format(FALSE_BALANCE) + QUERY))
+    stored = int(tamper(cell, domain, _FALSIFY.format(FALSE_BALANCE) + QUERY))
     report(f"an intruder in {domain} has set alice's balance to {stored}")
 
     def alarms() -> list[str]:
@@ -172,17 +136,6 @@ def _show_lie(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report)
     for line in lines:
         report(f"  {line}")
     return {"domain": domain, "stored_balance": stored, "seen_balances": sorted(seen), "lines": lines}
-
-
-def _entrance(cell: LocalCell, domain: str) -> list[str]:
-    """Return the beginning of a command line that runs inside a domain."""
-    if cell.config.hypervisor.driver == "lxc":
-        return ["nsenter", "--all", "--root", "--wd", f"--target={cell.domain_pid(domain)}"]
-    for place in (Path(f"/proc/{process.pid}") for process in cell.processes()):
-        with contextlib.suppress(OSError):  # The process has exited.
-            if f"\0SPARE_DOMAIN={domain}\0".encode() in (place / "cmdline").read_bytes():
-                return ["nsenter", f"--mount={place}/ns/mnt", f"--pid={place}/ns/pid_for_children"]
-    raise DemoFailed(f"{domain} has no process")
 
 
 def _transfer(settings: DemoSettings, sql: Sql) -> int:

@@ -4,7 +4,7 @@ import subprocess
 import tempfile
 import tomllib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,6 +56,23 @@ def tamper(cell: LocalCell, domain: str, script: str) -> str:
 
     The triggers that capture changes are off, so the replica itself does not notice.
     """
-    spaces = ["--all", "--root", "--wd"] if cell.config.hypervisor.driver == "lxc" else ["--mount", "--net"]
-    command = ["nsenter", *spaces, f"--target={cell.domain_pid(domain)}", *PSQL, OWNER, "root"]
+    command = ["nsenter", *_namespaces_of(cell, domain), *PSQL, OWNER, "root"]
     return run_program(command, f"SET session_replication_role = replica; {script}")
+
+
+def _namespaces_of(cell: LocalCell, domain: str) -> list[str]:
+    if cell.config.hypervisor.driver == "lxc":
+        return ["--all", "--root", "--wd", f"--target={cell.domain_pid(domain)}"]
+    place = f"/proc/{first_process(cell, domain)}/ns"
+    return [f"--mount={place}/mnt", f"--pid={place}/pid_for_children"]
+
+
+def first_process(cell: LocalCell, domain: str) -> int:
+    """Like `LocalCell.domain_pid`, but also for a child process that runs an image."""
+    if cell.config.hypervisor.driver != "subprocess":
+        return cell.domain_pid(domain)
+    for process in cell.processes():
+        with suppress(OSError):  # The process has exited.
+            if f"\0SPARE_DOMAIN={domain}\0".encode() in Path(f"/proc/{process.pid}/cmdline").read_bytes():
+                return process.pid
+    raise LoadFailed(f"{domain} has no process")

@@ -23,7 +23,7 @@ from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, plain_settings, write_report
 from benchmarks.harness.run_directory import DATABASES, alone_in, replace_cell
 from benchmarks.harness.statistics import grouped, paired_ratios
-from benchmarks.sql.cell import SERVICE, cell_document, running_front
+from benchmarks.sql.cell import SERVICE, cell_document, first_process, running_front
 from benchmarks.sql.client import SEARCH_PATH, Endpoint
 from benchmarks.sql.standby import has_replayed, primary_and_standby
 from images.catalog import Catalog
@@ -103,7 +103,7 @@ def _cell_side(stack: ExitStack, site: Site, cell: MeasuredCell) -> Side:
     processes = [Component("front", "front", 0, front.pid, is_family=False)]
     processes += [Component(one.name, one.kind, one.member, one.identity.pid, False) for one in cell.records()]
     for name, row in cell.rows().items():
-        processes.append(Component(name, row["role"], row["server"], cell.domain_pid(name), is_family=True))
+        processes.append(Component(name, row["role"], row["server"], first_process(cell, name), is_family=True))
     return Side(front, processes, cell.is_done)
 
 

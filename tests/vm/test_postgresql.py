@@ -71,7 +71,7 @@ def phase(cell: PowerCell, name: str, forbidden: tuple[str, ...] = DIFFERENCES +
 
 def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
     """The domain is outvoted and replaced, and no other is."""
-    victim, before = cell.domain(1, "active"), in_use(cell)
+    victim, before = max(name for name, row in cell.rows().items() if row["role"] == "active"), in_use(cell)
     with phase(cell, "a falsified row", forbidden=()) as alarms:
         change = "UPDATE pgbench_branches SET bbalance = bbalance + 1000000 WHERE bid = 1 RETURNING bid"
         assert tamper(cell, victim, change) == "1"
@@ -145,6 +145,7 @@ def test_pgbench_through_every_fault(cell, site):
     with running_front(cell, site) as front:
         with phase(cell, "loading"):
             bank = Bank(cell.file.parent, front, SCALE)
+            require_equal_states(cell)  # A quorum has the rows now, but the victim needs them too.
         work = partial(bank.wait_for_commits, front)
         with bank.under_load(front):
             with phase(cell, "no fault"):
