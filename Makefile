@@ -4,7 +4,7 @@ PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.
 unexport PYTHONDONTWRITEBYTECODE
 
-TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki tests/vm/probe_site
+TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki postgresql tests/vm/probe_site
 IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres \
   wordpress mediawiki django django-jobs redmine git webdav node soul
 compile = $(PYTHON_BIN)/python packaging/compile_server.py
