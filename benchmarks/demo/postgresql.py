@@ -26,6 +26,7 @@ from benchmarks.sql.client import OWNER, SEARCH_PATH
 from images.catalog import Catalog
 from images.services.schema import OWNER_PASSWORD
 from replica_manager.admin.disputes import list_disputes, read_dispute
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.services.site import open_site
 from replica_manager.cli.image import ProgressLine
 from replica_manager.cli.streams import silence
@@ -129,7 +130,7 @@ def _show_lie(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report)
     if not wait_for(is_noticed, REQUEST_WAIT_S, POLL_S):
         raise DemoFailed(f"the cell has not noticed the falsified row in {domain}")
     lines = alarms()[:1]
-    for summary in [] if settings.is_byzantine else list_disputes(cell.config, 1):
+    for summary in list_disputes(cell.config, 1) if fault_model(cell.config.cell).has_cell_state else []:
         if (dispute := read_dispute(cell.config, summary.sequence)) and dispute.differences:
             lines += difference_lines(dispute)
     report(f"psql asks the cell for that balance, and gets {' and '.join(map(str, seen))}")

@@ -13,5 +13,6 @@ transactions therefore survive rewinds, recoveries and power cuts without any he
 
 Only a step that ends a writing transaction changes the state. All others are tried as unordered reads.
 
-The front imports `wire`, `requests` and `statements`, which need only the standard library.
+The front imports `wire`, `requests` and `statements`, which need only the standard library. Unlike the rest of
+the wrapper, this package needs Python 3.11, which every image of a `service.toml` has.
 """

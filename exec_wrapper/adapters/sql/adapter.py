@@ -3,7 +3,7 @@
 import logging
 import os
 from contextlib import suppress
-from typing import ContextManager, Iterator, Optional, Sequence
+from typing import TYPE_CHECKING, ContextManager, Iterator, Optional, Sequence, cast
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.adapter import GenericAdapter
@@ -14,10 +14,12 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
 from exec_wrapper.adapters.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.adapters.sql.results import Repeat
-from exec_wrapper.adapters.sql.store import SqlStore
 from exec_wrapper.adapters.sql.wire import CONFLICT, HEAD, SqlError
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
+
+if TYPE_CHECKING:
+    from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
 _logger = logging.getLogger(__name__)
 
@@ -36,7 +38,7 @@ class SqlAdapter(GenericAdapter):
         super().__init__(description)
         self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
         self.lanes = min(self.lanes, LANES_MAX - 2)
-        self._store = next(store for store in self._state.stores.values() if isinstance(store, SqlStore))
+        self._store = cast("SqlStore", self._state.stores["postgresql"])
         self._secret, self._schema_version = self._store.secret("front_key"), self._store.schema_version
         self._engine = Engine(description, self._store)
 

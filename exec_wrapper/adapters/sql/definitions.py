@@ -9,10 +9,12 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 
 import json
 from collections import Counter
-from typing import Dict, Iterable, List, NamedTuple, Set, Tuple
+from typing import TYPE_CHECKING, Dict, Iterable, List, NamedTuple, Set, Tuple
 
-from exec_wrapper.adapters.stores.postgresql_session import Session
 from exec_wrapper.adapters.stores.store import StoreError
+
+if TYPE_CHECKING:
+    from exec_wrapper.adapters.stores.postgresql_session import Session
 
 FIRST_OID = 1_000_000_000
 """The objects of clients get ids from here on; see preload/sql.c."""
@@ -87,7 +89,7 @@ class Definitions(NamedTuple):
 class Catalogs:
     """The system catalogs, as one connection of the store sees them."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: "Session") -> None:
         self._session = session
         self._statements: Dict[str, Tuple[str, str]] = {}
         selects = []

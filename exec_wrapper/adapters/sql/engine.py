@@ -8,7 +8,7 @@ from collections import deque
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Callable, Deque, Iterator, List, Optional, Set, Tuple
+from typing import TYPE_CHECKING, Callable, Deque, Iterator, List, Optional, Set, Tuple
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.shim import LANES_MAX, READ_ONLY, READ_WRITE, LanePage, Shim, SqlFields
@@ -17,8 +17,10 @@ from exec_wrapper.adapters.sql.backend import WAIT_S, Backend, Lane
 from exec_wrapper.adapters.sql.requests import COMMIT, IDLE, READ, Request
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.statements import name_of, split
-from exec_wrapper.adapters.sql.store import SqlStore
 from exec_wrapper.adapters.sql.wire import CANCELED, CONFLICT, SqlError
+
+if TYPE_CHECKING:
+    from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
 _CUSTOM_SETTING = re.compile(rb"(?<![\w.])\w{1,63}+(?:\.\w{1,63}+)++")
 _READ_COMMITTED = 1
@@ -42,7 +44,7 @@ class _Transaction:
 class Engine:
     """Several threads may call `run` at once, if none passes `is_alone`. `cancel` may be called at any time."""
 
-    def __init__(self, description: Description, store: SqlStore) -> None:
+    def __init__(self, description: Description, store: "SqlStore") -> None:
         self._store, self._timeout_s = store, description.request_timeout_ms / 1000
         directory = Path(description.run_directory)
         self._lanes = [

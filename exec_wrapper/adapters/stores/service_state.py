@@ -112,7 +112,9 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
     """
     if kind not in STORE_KINDS:
         raise StoreError("store %r has the unknown kind %r; use one of %s" % (name, kind, ", ".join(STORE_KINDS)))
-    module = importlib.import_module("exec_wrapper.adapters." + ("sql.store" if kind == "sql" else "stores." + kind))
+    module = importlib.import_module(
+        "exec_wrapper.adapters." + ("sql.postgresql_store" if kind == "sql" else "stores." + kind)
+    )
     store: Store = module.make_store(name, options, scratch) if kind == "files" else module.make_store(name, options)
     return store
 

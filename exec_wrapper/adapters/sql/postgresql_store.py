@@ -25,10 +25,10 @@ from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.shim import LanePage, SqlFields
 from exec_wrapper.adapters.sql import definitions
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
+from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
 from exec_wrapper.adapters.sql.requests import HOLD, PART_BYTES, unpack_part
 from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
-from exec_wrapper.adapters.sql.store_session import NEXT_OID, RESULT, STAGED, SqlSession
 from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.postgresql import PostgreSqlStore, _row_records, _sequence_records
