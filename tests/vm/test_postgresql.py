@@ -70,7 +70,10 @@ def phase(cell: PowerCell, name: str, forbidden: tuple[str, ...] = DIFFERENCES +
 
 
 def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
-    """The domain is outvoted and replaced, and no other is."""
+    """The domain is outvoted and replaced, and no other is accused.
+
+    If the other server's passive replica breaks the tie, that server lacks one for a moment, and renews it too.
+    """
     victim, before = max(name for name, row in cell.rows().items() if row["role"] == "active"), in_use(cell)
     with phase(cell, "a falsified row", forbidden=()) as alarms:
         change = "UPDATE pgbench_branches SET bbalance = bbalance + 1000000 WHERE bid = 1 RETURNING bid"
@@ -79,7 +82,10 @@ def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
         until(lambda: cell.is_whole() and victim not in in_use(cell), f"{victim} is replaced", BOOT_TIMEOUT_S)
         work()
     assert any(event["kind"] in DIFFERENCES for event in alarms)
-    assert {event["data"].get("domain", victim) for event in alarms} == before - in_use(cell) == {victim}, alarms
+    assert {event["data"].get("domain", victim) for event in alarms} == {victim}, alarms
+    changes = [event["data"] for event in cell.events("role_changed")]
+    tie_breakers = {one["domain"] for one in changes if one["reason"].startswith("offered")}
+    assert before - in_use(cell) - tie_breakers == {victim}
 
 
 def in_use(cell: PowerCell) -> set[str]:
