@@ -60,7 +60,7 @@ class Exchange:
             raise SqlError("08P01", "unsupported SASL mechanism, or malformed SCRAM message")
         header, bare, client_nonce = found.groups()
         is_bound = header.startswith(b"p")
-        # With "y", the client says that it saw no offer to bind. If we made one, somebody has removed it.
+        # With "y", the client says that it saw no offer to bind. If there was one, it was removed in transit.
         if is_bound != (mechanism == MECHANISM_PLUS) or (header.startswith(b"y") and self._certificate_hash):
             raise SqlError("28000", "the client and the server disagree on SCRAM channel binding")
         self._binding = b64encode(header + (self._certificate_hash if is_bound else b""))
