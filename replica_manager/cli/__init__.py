@@ -6,7 +6,12 @@ Owns:  command and option names, help texts, and the format of tables and JSON o
 Never: imports a command before it is used, so that `spare --help` stays fast.
 """
 
+import atexit
+import threading
+import time
 from typing import NoReturn
+
+_THREAD_START_TIMEOUT_S = 2.0
 
 
 def main() -> NoReturn:
@@ -14,7 +19,19 @@ def main() -> NoReturn:
     from replica_manager.cli.root import spare
     from replica_manager.cli.streams import prepare_streams, start_heartbeat
 
+    atexit.register(_await_starting_threads)
     prepare_streams()
     start_heartbeat()
     spare.main(prog_name="spare")
     raise AssertionError("the command group always exits")
+
+
+def _await_starting_threads() -> None:
+    """Wait until every thread has begun to run, which `Thread.start` does not ensure if Ctrl-C interrupts it.
+
+    Debian 12's Python crashes if a thread first runs while the interpreter shuts down. The wait is limited because
+    an interrupted `start` may also leave a thread listed that it never created.
+    """
+    deadline_s = time.monotonic() + _THREAD_START_TIMEOUT_S
+    while any(thread.ident is None for thread in threading.enumerate()) and time.monotonic() < deadline_s:
+        time.sleep(0.001)
