@@ -10,6 +10,7 @@ from benchmarks.sites.flows import DokuWiki, run_flow
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.admin.services.site import open_site
+from replica_manager.byzantine.recovery import OUTVOTED
 from replica_manager.lab.cell import LocalCell, kill_and_wait
 from tests.vm.probe_cell import PROBE_SITE, ProbeCell, Writers, repeating
 from tests.vm.site_cell import site_cell
@@ -84,7 +85,9 @@ def test_nondeterministic_pages_harm_no_other_client(directory: Path, catalog: C
                 assert flipped in ((200, f"{number}-0"), (200, f"{number}-1"))
                 assert site.fetch("/register") == flipped
         assert writers.errors == []
-        assert cell.events("domain_gone", "replacement_began") == []
+        assert cell.events("domain_gone") == []
+        # A flip outvotes correct domains, and the wall clock decides whether a server's turn has come (rule X9).
+        assert {event["data"]["reason"] for event in cell.events("replacement_began")} <= {OUTVOTED}
         crash_and_restart(cell)
         assert site.fetch("/register") == flipped
         writers.require_exactly_what_was_acknowledged()
