@@ -23,6 +23,8 @@ SITE = Path(__file__).with_name("token_site.py")
 WRAPPER = ["env", "PYTHONPATH={program}", "python3", "-m", "exec_wrapper", "--link", "unix:{channel}", SITE.stem]
 SPARE = (sys.executable, "-m", "replica_manager")
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), "COLUMNS": "1000"}
+# A restore runs WRAPPER on this machine, so `python3` must find the wrapper, as in an activated environment.
+ENVIRONMENT["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 UNITS = ("spare-server@0", "spare-server@1", "spare-witness@0")
 STATE = "/var/lib/spare/shop"
 RELEASE_0_1_0 = Path(__file__).parents[1] / "upgrade/recorded/version-2/program.tar.xz"
