@@ -56,13 +56,13 @@ def link_layers(source: Catalog, target: Catalog) -> None:
             (directory / layer.name).hardlink_to(layer)
 
 
-def start_build(recipe: str, catalog: Catalog, *, is_refresh: bool = False) -> "subprocess.Popen[bytes]":
-    """Start a build in a process of its own, and return when it has got as far as fetching packages."""
+def start_build(recipe: str, catalog: Catalog) -> "subprocess.Popen[bytes]":
+    """Start a build that uses no cached layer in a process of its own, and return when it fetches packages."""
     code = (
         "import sys; from pathlib import Path; from images.build import build; from images.catalog import Catalog;"
-        " build(sys.argv[1], Catalog(Path(sys.argv[2])), lambda progress: None, is_refresh=bool(sys.argv[3]))"
+        " build(sys.argv[1], Catalog(Path(sys.argv[2])), lambda progress: None, is_refresh=True)"
     )
-    command = [sys.executable, "-c", code, recipe, str(catalog.directory), "yes" if is_refresh else ""]
+    command = [sys.executable, "-c", code, recipe, str(catalog.directory)]
     builder = subprocess.Popen(command, stderr=subprocess.PIPE, cwd=PROJECT_ROOT)
     log = catalog.directory / ".logs" / f"{recipe}.log"
     deadline = time.monotonic() + TIMEOUT_S

@@ -36,7 +36,7 @@ def test_a_build_from_scratch_gives_the_same_image(
 ) -> None:
     """Packages are fetched and layers made again; every digest is equal.  What a killed build left is removed."""
     link_layers(project_catalog, fresh_catalog)
-    killed = start_build("key-value", fresh_catalog, is_refresh=True)
+    killed = start_build("key-value", fresh_catalog)
     end_build(killed, signal.SIGKILL, fresh_catalog)
     assert _work_directories(fresh_catalog)
     reports: list[BuildProgress] = []
