@@ -129,7 +129,14 @@ class Cell:
         wait_for("a healthy cell", lambda: time.sleep(10) or self._attempt("status").returncode == 0, PATIENCE_S)
 
     def active_domains(self) -> set[str]:
-        return {row["domain"] for row in self.ask("replicas")["domains"] if row["role"] == "active"}
+        """The command gives a server 5 s to respond, which is not always enough for an emulated one."""
+
+        def listing() -> str:
+            done = self._attempt("replicas -o json")
+            return done.stdout if done.returncode == 0 and "did not respond" not in done.stderr else ""
+
+        rows = json.loads(wait_for("the list of domains", listing))["domains"]
+        return {row["domain"] for row in rows if row["role"] == "active"}
 
     @contextlib.contextmanager
     def under_load(self) -> Iterator[None]:
