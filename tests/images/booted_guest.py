@@ -25,8 +25,8 @@ from exec_wrapper.protocol.wire import (
 )
 from images.catalog import Image
 
-BOOT_TIMEOUT_S = 240.0
-"""Three seconds on an idle machine; many times that on a busy one."""
+BOOT_TIMEOUT_S = 600.0
+"""An emulated guest with a database needs minutes when it shares its processor with other tests."""
 STATE_PART_BYTES_MAX = 65536
 STATE_FORMAT = 1
 
