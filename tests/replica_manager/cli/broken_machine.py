@@ -42,6 +42,7 @@ command = ["python3", "-m", "exec_wrapper", "--link", "unix:{channel}", "exec_wr
 [hypervisor]
 driver = "subprocess"
 isolation = "none"
+cpu_weight_background = 0.5  # causes a warning without privileges
 """
 GIVEN = "given→"
 """What every argument that is a path names."""
