@@ -133,7 +133,10 @@ class Cell:
 
         def listing() -> str:
             done = self._attempt("replicas -o json")
-            return done.stdout if done.returncode == 0 and "did not respond" not in done.stderr else ""
+            if "did not respond" in done.stderr:
+                return ""
+            assert done.returncode == 0, done.stderr
+            return done.stdout
 
         rows = json.loads(wait_for("the list of domains", listing))["domains"]
         return {row["domain"] for row in rows if row["role"] == "active"}
