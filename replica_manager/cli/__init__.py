@@ -6,7 +6,6 @@ Owns:  command and option names, help texts, and the format of tables and JSON o
 Never: imports a command before it is used, so that `spare --help` stays fast.
 """
 
-import atexit
 import threading
 import time
 from typing import NoReturn
@@ -19,10 +18,12 @@ def main() -> NoReturn:
     from replica_manager.cli.root import spare
     from replica_manager.cli.streams import prepare_streams, start_heartbeat
 
-    atexit.register(_await_starting_threads)
     prepare_streams()
-    start_heartbeat()
-    spare.main(prog_name="spare")
+    try:
+        start_heartbeat()
+        spare.main(prog_name="spare")
+    finally:
+        _await_starting_threads()
     raise AssertionError("the command group always exits")
 
 
