@@ -33,8 +33,11 @@ _SORTED_ROWS = 100_000
 """How many digests are sorted in memory at once; about 10 MB."""
 _CANDIDATES_MAX = 8
 """How many values of a new column are remembered in the search for the most common one."""
-_ENTRY = struct.Struct(">I32sIc")
-"""A row's table, digest and size, and its origin: `n` in the new content, `r` or `d` for its record in the journal."""
+_ENTRY = struct.Struct(">I32sIQc")
+"""A row's table, digest and size, the position of its batch, and its origin.
+
+The origin is `n` for the new content, and `r` or `d` for the kind of a record in the journal.
+"""
 _SURPLUS = struct.Struct(">32sq")
 """The digest of a row, and how much more often it occurs among the new rows than among the derived ones."""
 
@@ -129,8 +132,8 @@ class Migration:
 
     def _entries(self, plan: Plan, indexes: Mapping[bytes, int]) -> Iterator[bytes]:
         new = ((b"new", name, rows) for _, name, rows in _batches(self._content(), indexes))
-        for kind, name, rows in chain(_derived(self._journal, plan), new):
-            yield from [_ENTRY.pack(indexes[name], sha256(row).digest(), len(row) + 4, kind[:1]) for row in rows]
+        for at, (kind, name, rows) in enumerate(chain(_derived(self._journal, plan), new)):
+            yield from [_ENTRY.pack(indexes[name], sha256(row).digest(), len(row) + 4, at, kind[:1]) for row in rows]
 
     def _sorted(self, entries: Iterator[bytes]) -> Iterable[bytes]:
         runs = []
@@ -138,7 +141,7 @@ class Migration:
             runs.append(self._spool.add(run)())
         return heapq.merge(*runs)
 
-    def _compare(self, entries: Iterable[Tuple[int, bytes, int, bytes]]) -> _Comparison:
+    def _compare(self, entries: Iterable[Tuple[int, bytes, int, int, bytes]]) -> _Comparison:
         total, size, is_sound = 0, 0, True
 
         def differences() -> Iterator[bytes]:
@@ -146,12 +149,12 @@ class Migration:
             for (digest, row_size), group in groupby(entries, lambda entry: entry[1:3]):
                 counts = {b"n": 0, b"r": 0, b"d": 0}
                 for entry in group:
-                    counts[entry[3]] += 1
+                    counts[entry[4]] += 1
+                    is_sound &= counts[b"d"] <= counts[b"r"]  # A later insertion must not hide a missing row.
                 new, old = counts[b"n"], counts[b"r"] - counts[b"d"]
                 total += new * int.from_bytes(digest, "big")
                 if new != old:
                     size += abs(new - old) * row_size
-                    is_sound &= old >= 0
                     yield _SURPLUS.pack(digest, new - old)
 
         surplus = self._spool.add(differences())

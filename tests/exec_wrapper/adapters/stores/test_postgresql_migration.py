@@ -11,6 +11,7 @@ import pytest
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.journal import Journal, JournalError
 from exec_wrapper.adapters.stores.postgresql_migration import Derivation, Migration
+from exec_wrapper.adapters.stores.service_encoding import join_updates
 from exec_wrapper.adapters.stores.service_state import JOURNAL, ServiceState
 from exec_wrapper.adapters.stores.sql_records import Spool
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
@@ -192,3 +193,15 @@ def test_nothing_is_derived_from_a_journal_that_deletes_a_row_that_it_lacks(
         new = spool.add([pack_fields([b"rows", b"t", *rows[1:]])])
         records = Migration({b"t": Derivation(b"t", [])}, journal, new, spool).records(b"", lambda *_: True)
         assert [unpack_fields(record)[0] for record in records] == [b"migration", kind]
+
+
+def test_a_row_that_release_0_2_0_computed_again_and_then_rewrote_survives_a_migration(pair: Pair) -> None:
+    """The journal deletes `(1,99)`, which it lacks, and then inserts it. Only the order shows that `(1,1)` is gone."""
+    table = "CREATE TABLE g (a int, b int GENERATED ALWAYS AS (a) STORED)"
+    replicate(pair, table, "INSERT INTO g SELECT generate_series(1, 20)")
+    for kind in (b"delete", b"rows"):
+        update = join_updates({"postgresql": pack_fields([pack_fields([kind, b"public.g", b"(1,99)"])])})
+        for replica in pair:
+            replica.apply(SequencedUpdate(replica.state.cursor(), update))
+    replicate(pair, "CREATE INDEX ON t (n)")
+    assert pair[1].sql.run("SELECT b FROM g WHERE a = 1") == [(99,)]
