@@ -173,7 +173,7 @@ def test_the_coverage_of_a_test_is_measured(tmp_path: Path) -> None:
     for name in ("__init__", "mutants", "operators", "reach", "trial"):
         (tree / f"tests/mutation/{name}.py").write_text((ROOT / f"tests/mutation/{name}.py").read_text())
     mutants = (tree / "tests/mutation/mutants.py").read_text()
-    (tree / "tests/mutation/mutants.py").write_text(mutants.replace('"agreement/paxos/quorum.py"', '"core.py"'))
+    (tree / "tests/mutation/mutants.py").write_text(mutants + 'TARGETS = ("core.py",)\n')
     (tree / "tests/__init__.py").touch()
     for name, text in SMALL.items():
         (tree / name).write_text(text)
