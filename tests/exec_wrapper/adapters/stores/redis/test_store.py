@@ -137,8 +137,8 @@ def test_no_command_of_the_server_stops_the_relay(one: Instance) -> None:
         names = [entry[0] for entry in server.call(b"COMMAND") if entry[0] not in (b"post", b"host:")]
     for name in names:
         with one.connect() as client:
-            client.send([[name, *[b"1"] * count] for count in range(7)])
-            client.send([[b"QUIT"]])
+            # One write: `name` may be QUIT itself, and data that arrives after it resets the connection.
+            client.send([*([name, *[b"1"] * count] for count in range(7)), [b"QUIT"]])
             while client.socket.recv(1 << 16):
                 pass
     assert one.run("PING") == b"PONG"
