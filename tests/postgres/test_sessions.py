@@ -2,6 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import psycopg
 import pytest
@@ -99,22 +100,62 @@ def test_what_is_not_supported_gets_0a000_and_aborts_the_transaction(db):
         assert db.execute("COMMIT").statusmessage == "ROLLBACK"
 
 
-def test_each_client_of_a_batch_gets_its_own_result_or_error(replicas, monkeypatch):
+@pytest.fixture
+def ask_together(replicas, monkeypatch):
+    """Six clients in two groups each send `query(number, round)` at once. Return the process ids and the answers."""
     monkeypatch.setattr(batches, "QUICK_S", 600)
     monkeypatch.setattr(batches, "GATHER_S", 600)
+    monkeypatch.setattr(batches, "PAUSE_S", 0)
     together = threading.Barrier(6, timeout=60)
 
-    def ask(number):
-        name = f"group {number // 4}"
-        with replicas.connect(application_name=name, prepare_threshold=None) as own:
-            for divisor in [1, 2, 3, number] * 3:
-                together.wait()
-                query = f"SELECT 60 / {divisor}, pg_backend_pid(), current_setting('application_name')"
-                if divisor:
-                    assert rows(own, query) == [(60 // divisor, own.info.backend_pid, name)]
-                else:
-                    assert sqlstate(own, query) == "22012"
+    def answer(own, text):
+        together.wait()
+        try:
+            return rows(own, text)
+        except psycopg.Error as error:
+            return error.sqlstate
 
-    with ThreadPoolExecutor(6) as threads:
-        list(threads.map(ask, range(6)))
-    assert requests.BATCH in [request.action for request, _ in replicas.log]
+    def ask(query, number):
+        with replicas.connect(application_name=f"group {number // 4}", prepare_threshold=None) as own:
+            return own.info.backend_pid, [answer(own, query(number, one)) for one in range(12)]
+
+    def ask_together(query):
+        with ThreadPoolExecutor(6) as threads:
+            answers = list(threads.map(partial(ask, query), range(6)))
+        assert requests.BATCH in [request.action for request, _ in replicas.log]
+        return answers
+
+    return ask_together
+
+
+def test_each_client_of_a_batch_gets_its_own_result(replicas, ask_together):
+    query = "SELECT {} + n, current_setting('application_name'), gen_random_uuid() FROM generate_series(1, {}) n"
+    answers = ask_together(lambda number, _: query.format(100 * number, number))
+    for number, (_, results) in enumerate(answers):
+        expected = [(100 * number + n, f"group {number // 4}") for n in range(1, number + 1)]
+        assert [[row[:2] for row in result] for result in results] == [expected] * 12
+    drawn = [row[2] for _, results in answers for result in results for row in result]
+    assert len(set(drawn)) == len(drawn)
+    assert sum(request.tail.count(b"generate_series") for request, _ in replicas.log) == 6 * 12
+
+
+def test_an_error_in_a_batch_reaches_only_its_client(ask_together):
+    answers = ask_together(lambda number, one: f"SELECT 60 / {number if one % 4 == 3 else 1}")
+    for number, (_, results) in enumerate(answers):
+        assert results == ([[(60,)]] * 3 + [[(60 // number,)] if number else "22012"]) * 3
+
+
+def test_a_query_that_uses_its_session_is_not_answered_from_a_batch(db, ask_together):
+    body = "BEGIN RETURN pg_backend_pid(); EXCEPTION WHEN OTHERS THEN RETURN 0; END"
+    db.execute(f"CREATE FUNCTION own_id() RETURNS int LANGUAGE plpgsql AS $${body}$$")
+    for process_id, results in ask_together(lambda *_: "SELECT own_id()"):
+        assert results == [[(process_id,)]] * 12
+
+
+def test_a_setting_that_a_query_of_a_batch_changes_affects_only_its_session(ask_together):
+    query = (
+        "SELECT CASE {} WHEN 1 THEN set_config('lock_timeout', '7s', false) ELSE current_setting('lock_timeout') END"
+    )
+    answers = ask_together(lambda number, one: query.format(int(number < 3 and one == 5)))
+    for number, (_, results) in enumerate(answers):
+        assert results == [[("0",)]] * 5 + [[("7s" if number < 3 else "0",)]] * 7

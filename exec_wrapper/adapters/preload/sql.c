@@ -7,8 +7,9 @@
 
 #define FIRST_LOCAL_OID 16384
 #define FIRST_AGREED_OID 1000000000
-enum { LOGSTMT_DDL = 1, ROLE_REPLICA = 1, OAT_FUNCTION_EXECUTE = 4, XACT_EVENT_PRE_COMMIT = 5, SET_CONFIG_OID = 2078 };
-enum effect { CHANGED_SESSION = 1, COMMITTED = 2 };
+enum { LOGSTMT_DDL = 1, ROLE_REPLICA = 1, OAT_FUNCTION_EXECUTE = 4, XACT_EVENT_PRE_COMMIT = 5 };
+enum { SET_CONFIG_OID = 2078, READ_FILE_OID = 3293 };
+enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4 };
 
 #define SERVER(type, name) ({ \
     static void *found; \
@@ -66,6 +67,7 @@ static long on_utility(EIGHT_WORDS) {
 
 static void on_object_access(int access, uint32_t class, uint32_t object) {
     if (access != OAT_FUNCTION_EXECUTE) return;
+    if (object == READ_FILE_OID) page->effects |= READ_CONTEXT; /* see spare_context in install.sql */
     char *name = object >= FIRST_AGREED_OID ? SERVER(char *(*)(uint32_t), "get_func_name")(object) : NULL;
     if (object == SET_CONFIG_OID || (name && !strcmp(name, "set_limit"))) /* of pg_trgm */
         page->effects |= CHANGED_SESSION;

@@ -3,7 +3,7 @@
 import logging
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, ContextManager, Iterator, Optional, Sequence, cast
+from typing import TYPE_CHECKING, ContextManager, Optional, Sequence, cast
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.adapter import GenericAdapter
@@ -14,7 +14,7 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
 from exec_wrapper.adapters.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.adapters.sql.results import Repeat
-from exec_wrapper.adapters.sql.wire import CONFLICT, HEAD, SqlError
+from exec_wrapper.adapters.sql.wire import CONFLICT, SqlError
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
 
@@ -101,28 +101,12 @@ class SqlAdapter(GenericAdapter):
                 self._settle()
             if action == requests.VERIFIER:
                 return Reply(output=store.verifier(request.tail, context.timestamp_us))
-            if action == requests.BATCH:
-                outputs = list(self._answer_members(request, is_alone))
-                return Reply(output=b"".join(outputs), facts={"sizes": list(map(len, outputs))})
             result = self._engine.run(request, is_alone)
             if action == requests.COMMIT and (result.output.size > PAGE_BYTES or request.part or request.page):
                 store.postpone()  # After the commit, a replica could not produce the further pages.
             reply = result.reply(request.page)
             return self._commit_in_parts(request, reply, context) if store.ahead or request.part else reply
         return Reply()
-
-    def _answer_members(self, batch: Request, is_alone: bool) -> Iterator[bytes]:
-        rest, start = batch.tail, HEAD.size + 4
-        while rest:
-            end = start + int.from_bytes(rest[HEAD.size : start], "big")
-            member, rest, reply = (
-                Request(requests.READ, session=batch.session, tail=rest[start:end]),
-                rest[end:],
-                Reply(),
-            )
-            with suppress(SqlError, Repeat):
-                reply = self._engine.run(member, is_alone).reply(0)
-            yield reply.output if reply.fits_batch else b""
 
     def _commit_in_parts(self, request: Request, reply: Reply, context: RequestContext) -> Reply:
         """Take the hold, stage one part of the update, or apply it."""

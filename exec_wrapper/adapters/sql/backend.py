@@ -264,6 +264,7 @@ class Backend:
             self._awaited.popleft()
         if kind == b"Z":
             result.status, self._statement_index = whole[HEAD.size :], 0
+            result.ends.append(result.output.size)
             if result.status == requests.IDLE:
                 self._portals, self._may_have_redefined = {}, False
             return

@@ -14,7 +14,7 @@ from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.shim import LANES_MAX, READ_ONLY, READ_WRITE, LanePage, Shim, SqlFields
 from exec_wrapper.adapters.sql import requests, wire
 from exec_wrapper.adapters.sql.backend import WAIT_S, Backend, Lane
-from exec_wrapper.adapters.sql.requests import COMMIT, IDLE, READ, Request
+from exec_wrapper.adapters.sql.requests import COMMIT, IDLE, TRY, Request
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.statements import name_of, split
 from exec_wrapper.adapters.sql.wire import CANCELED, CONFLICT, SqlError
@@ -34,7 +34,7 @@ class _Transaction:
     """How far a connection has executed a transcript."""
 
     def __init__(self, backend: Backend, request: Request) -> None:
-        self.backend, self.attempt, self.writes = backend, request.attempt, request.action != READ
+        self.backend, self.attempt, self.writes = backend, request.attempt, request.action in (TRY, COMMIT)
         self.offset = 0
         self.result: Optional[Result] = None
         self.dotted_names: Set[bytes] = set()
@@ -107,8 +107,11 @@ class Engine:
         transaction = _Transaction(self._take(request, is_alone), request)
         try:
             result = self._replay(transaction, request, is_alone)
-            if result.status != IDLE:
+            is_batch = request.action == requests.BATCH
+            if result.status != IDLE or (is_batch and (result.facts or transaction.backend.lane.sql.effects)):
                 raise Repeat(requests.NEEDS_TURN)
+            if is_batch:
+                result.facts["ends"] = result.ends
             self._save_session(transaction, result)
         except BaseException:
             self._close(transaction.backend)
@@ -133,7 +136,7 @@ class Engine:
                 result.facts["is_strict"] = backend.lane.sql.isolation > _READ_COMMITTED
             return result
         self._save_session(known, result)
-        if request.action == requests.TRY:
+        if request.action == TRY:
             self.roll_back()
             return result
         if request.action == COMMIT:

@@ -36,13 +36,13 @@ RAISE = b"r"
 """A statement that fails. The client gets only its error."""
 GREET = b"g"
 """Asks for the ParameterStatus messages of a new session."""
-MEMBER = b"m"
-"""In a `BATCH`, precedes the transcript of each query, and has its length."""
 
 # Actions.
 READ, TRY, COMMIT = b"r", b"t", b"c"
 """Execute the last step: read-only; with writes but without committing; without restriction."""
-STAGE, UNSTAGE, CANCEL, VERIFIER, BATCH = b"s", b"u", b"x", b"v", b"b"
+BATCH = b"b"
+"""Like `READ`, for one step with the queries of several sessions. It has no effect unless all of them succeed."""
+STAGE, UNSTAGE, CANCEL, VERIFIER = b"s", b"u", b"x", b"v"
 
 # The status of a reply is that of ReadyForQuery, or one of the others.
 IDLE, IN_BLOCK, ABORTED = b"I", b"T", b"E"
@@ -124,16 +124,11 @@ class Reply(NamedTuple):
     sequences   the new values of `currval` and `lastval`
     cursors     the name of each cursor WITH HOLD, and where its rows start in the output
     warning     a text for the client
-    sizes       of each query's output in a `BATCH`; 0 if it must be sent by itself
+    ends        where the output of each query of a `BATCH` ends
     has_more    `UNSTAGE` must be repeated
     pages       their number
     parts       the number of parts of an update that is not yet applied
     """
-
-    @property
-    def fits_batch(self) -> bool:
-        """Whether a short output is all that the front needs."""
-        return self.status == IDLE and not self.facts and len(self.output) <= PAGE_BYTES // 100
 
     def encode(self) -> bytes:
         """Return the payload."""

@@ -73,6 +73,8 @@ class Result:
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
         self.done_count = 0
+        self.ends: List[int] = []
+        """The size of the output at each ReadyForQuery."""
         self.may_depend_on_order = False
         self._ordered_views, self._local_columns, self._has_turn = ordered_views, local_columns, has_turn
         self._first_row = b""

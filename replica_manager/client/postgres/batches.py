@@ -1,79 +1,112 @@
 """Sends the quick queries of several clients in one request, because a request costs more than such a query.
 
-The queries of a batch run one after the other, and cannot be canceled in the replicas. A query therefore joins one only
-if the last query of the same form was quick.
+A batch is one step, so its queries share their time and their connection, and cannot be canceled in the replicas. A
+query therefore joins one only if the last query of the same form was quick. If any query of a batch fails, or uses what
+belongs to its own session, each is sent again by itself.
 """
 
 import asyncio
 import time
 from contextlib import suppress
+from typing import NamedTuple
 
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Reply, Request
 from exec_wrapper.adapters.sql.results import Spool
-from exec_wrapper.adapters.sql.wire import SqlError, message
+from exec_wrapper.adapters.sql.wire import SqlError
 from replica_manager.client.postgres.cell import Cell
-from replica_manager.client.postgres.transcript import TAIL_BYTES
+from replica_manager.client.postgres.transcript import TAIL_BYTES, new_step
 
 QUICK_S = 0.02
 GATHER_S = 0.002
 """A query waits at most this long for the request before it."""
+PAUSE_S = 1.0
+"""How long all queries are sent by themselves after a batch has failed."""
+_OUTPUT_BYTES_MAX = requests.PAGE_BYTES // 100
 _FORMS_MAX = 4096
-_Member = tuple[Request, asyncio.Future[Reply | None]]
+
+
+class _Member(NamedTuple):
+    data: bytearray
+    form: int
+    output: asyncio.Future[bytes | None]
 
 
 class Batches:
-    """The queries outside transactions of one front."""
+    """The queries outside transactions of one front. A `form` is equal for queries that differ only in constants."""
 
     def __init__(self, cell: Cell) -> None:
         self._cell, self._loop = cell, asyncio.get_running_loop()
         self._quick: set[int] = set()
         self._waiting: dict[bytes, list[_Member]] = {}
         """By the state of their sessions."""
-        self._open_count = 0
+        self._waiting_bytes = self._running_count = 0
+        self._paused_until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
+    def join(self, session: bytes, data: bytearray, form: int) -> asyncio.Future[bytes | None] | None:
+        """Add a query to the next batch, if that pays. The result is its output, or None if it must be sent alone."""
+        is_useful = self._running_count and form in self._quick and len(data) < TAIL_BYTES / 2
+        if not is_useful or time.monotonic() < self._paused_until_s:
+            return None
+        if self._waiting_bytes + len(data) > TAIL_BYTES:
+            self._send_all()
+        member = _Member(data, form, self._loop.create_future())
+        self._waiting.setdefault(session, []).append(member)
+        self._waiting_bytes += len(data)
+        self._timer = self._timer or self._loop.call_later(GATHER_S, self._send_all)
+        return member.output
+
     async def execute(self, request: Request, form: int) -> tuple[Reply, Spool | None]:
-        """Like `Cell.execute`. `form` is equal for queries that differ only in their constants."""
-        started_s, is_quick = time.monotonic(), form in self._quick and 0 < len(request.tail) < TAIL_BYTES / 2
-        self._open_count += is_quick
+        """Like `Cell.execute`, for a query that is sent alone."""
+        started_s, is_quick = time.monotonic(), form in self._quick
+        self._running_count += is_quick
         try:
-            reply = await self._join(request) if is_quick and self._open_count > 1 else None
-            answer = (reply, None) if reply else await self._cell.execute(request)
+            reply, spool = await self._cell.execute(request)
         finally:
-            self._open_count -= is_quick
             self._quick.discard(form)
-            if self._waiting and self._open_count <= sum(map(len, self._waiting.values())):
-                self._send_all()
-        if time.monotonic() - started_s < QUICK_S and answer[0].fits_batch:
+            self._finish(is_quick)
+        is_plain = reply.status == requests.IDLE and not reply.facts and len(reply.output) <= _OUTPUT_BYTES_MAX
+        if is_plain and time.monotonic() - started_s < QUICK_S:
             if len(self._quick) >= _FORMS_MAX:
                 self._quick.clear()
             self._quick.add(form)
-        return answer
+        return reply, spool
 
-    def _join(self, request: Request) -> asyncio.Future[Reply | None]:
-        if sum(len(one.tail) for one, _ in self._waiting.get(request.session, ())) + len(request.tail) > TAIL_BYTES:
+    def _finish(self, count: int) -> None:
+        self._running_count -= count
+        if self._waiting and not self._running_count:
             self._send_all()
-        answer: asyncio.Future[Reply | None] = self._loop.create_future()
-        self._waiting.setdefault(request.session, []).append((request, answer))
-        self._timer = self._timer or self._loop.call_later(GATHER_S, self._send_all)
-        return answer
 
     def _send_all(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        waiting, self._waiting, self._timer = self._waiting, {}, None
+        waiting, self._waiting, self._waiting_bytes, self._timer = self._waiting, {}, 0, None
         for session, members in waiting.items():
-            self._cell.in_background(self._send(session, members))
+            if len(members) == 1:
+                _answer(members[0], None)
+            else:
+                self._running_count += 1
+                self._cell.in_background(self._send(session, members))
 
     async def _send(self, session: bytes, members: list[_Member]) -> None:
-        """A member without a reply is then sent by itself."""
-        reply, start = Reply(), 0
-        if len(members) > 1:
-            tail = b"".join(message(requests.MEMBER, len(one.tail).to_bytes(4)) + one.tail for one, _ in members)
-            with suppress(SqlError):
-                reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail))
-        for (_, answer), size in zip(members, reply.facts.get("sizes") or [0] * len(members), strict=True):
-            if not answer.done():
-                answer.set_result(Reply(output=reply.output[start : start + size]) if size else None)
-            start += size
+        started_s, reply = time.monotonic(), Reply()
+        tail = new_step() + b"".join(one.data for one in members)
+        with suppress(SqlError):
+            reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail))
+        ends, now_s = reply.facts.get("ends", ()), time.monotonic()
+        if len(ends) == len(members):
+            for member, start, end in zip(members, [0, *ends], ends, strict=False):
+                _answer(member, reply.output[start:end])
+        else:
+            self._paused_until_s = now_s + PAUSE_S
+            for member in members:
+                _answer(member, None)
+        if now_s - started_s >= QUICK_S:
+            self._quick.difference_update(one.form for one in members)
+        self._finish(1)
+
+
+def _answer(member: _Member, output: bytes | None) -> None:
+    if not member.output.done():  # Otherwise its client has canceled it, or has left.
+        member.output.set_result(output)

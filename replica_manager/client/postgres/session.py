@@ -120,6 +120,8 @@ class Session:
         if self.status != requests.COPYING:
             if step.data == _SYNC and self.status != requests.UNSYNCED:
                 return Reply(self.status), ()
+            if (batch := self._join_batch(step)) is not None and (shared := await batch) is not None:
+                return Reply(), [shared]
             self._transcript.begin_step(self._current_context(), step.data)
             if (output := self._answer_locally(step)) is not None:
                 return Reply(self.status), output
@@ -132,6 +134,12 @@ class Session:
                     self._transcript.drop_step(was_sent=False)
                 return reply._replace(status=self.status), [reply.output]
         return self._record(step, *await self._execute(step))
+
+    def _join_batch(self, step: Step) -> asyncio.Future[bytes | None] | None:
+        if self.status != IDLE or len(step.executed) != 1 or step.last_kind == b"H" or step.inspected:
+            return None
+        query = step.executed[0]
+        return None if query.may_write or self._turn.locked else self._batches.join(self._state, step.data, query.form)
 
     def _answer_locally(self, step: Step) -> Iterable[bytes] | None:
         head = local_replies.sole_statement(step)

@@ -13,6 +13,11 @@ TAIL_BYTES = 6 * 1024
 _ESSENTIAL_BYTES_MAX = 256 * 1024
 
 
+def new_step() -> bytes:
+    """Return the message that begins a step, with the time and the seed that it has in every execution."""
+    return message(requests.STEP, (time.time_ns() // 1000).to_bytes(8) + os.urandom(16))
+
+
 class Transcript:
     """Only the tail is in memory."""
 
@@ -29,9 +34,9 @@ class Transcript:
         self._context = b""
 
     def begin_step(self, context: bytes, data: bytes | bytearray) -> None:
-        """Append a step, with the time and the seed that it has in every execution."""
+        """Append a step."""
         self._step_start = len(self._tail)
-        self._tail += message(requests.STEP, (time.time_ns() // 1000).to_bytes(8) + os.urandom(16))
+        self._tail += new_step()
         if context != self._context or self.essential is not None:
             self._tail += message(requests.CONTEXT, context)
         self._context = context
