@@ -62,6 +62,7 @@
 #include "preload/strays.c"
 #include "preload/lanes.c"
 #include "preload/sql.c"
+#include "preload/temporary.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

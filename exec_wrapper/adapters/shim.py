@@ -47,6 +47,7 @@ class SqlFields(ctypes.Structure):
         ("effects", c_uint8),
         ("isolation", c_uint8),
         ("statement_timeout_ms", c_int32),
+        ("temporary_schema", c_uint32),
     )
 
 

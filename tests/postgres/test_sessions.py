@@ -89,11 +89,7 @@ def test_a_cursor_with_hold_outlives_its_transaction(db):
 
 
 def test_what_is_not_supported_gets_0a000_and_aborts_the_transaction(db):
-    warnings = []
-    db.add_notice_handler(lambda notice: warnings.append(notice.sqlstate))
-    db.execute("BEGIN; CREATE TEMP TABLE scratch AS SELECT 1 a; CREATE TABLE t AS TABLE scratch; COMMIT")
-    assert (warnings, sqlstate(db, "TABLE scratch")) == (["0A000"], "42P01")
-    assert sqlstate(db, "CREATE TEMP TABLE scratch ()") == "0A000"
+    db.execute("CREATE TABLE t AS SELECT 1 a")
     for statement in ("LISTEN a", "SELECT txid_current()", "SELECT ctid FROM t", "EXPLAIN TABLE t", "TABLE pg_locks"):
         db.execute("BEGIN; DELETE FROM t WHERE false")
         assert sqlstate(db, statement) == "0A000"

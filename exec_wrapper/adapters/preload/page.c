@@ -67,6 +67,7 @@ struct shared_page {
     uint8_t has_changed_catalog;
     uint8_t forbids_commit, effects, isolation;
     int32_t statement_timeout_ms;
+    uint32_t temporary_schema; /* a new connection takes this one, and then reports its own */
 };
 
 static struct shared_page *process_page;

@@ -19,6 +19,10 @@ enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4 };
 static long (*next_utility)(EIGHT_WORDS);
 static uint32_t *oid_counter, local_oid;
 
+static uint32_t temporary_schema(void);
+static void use_temporary_schema(uint32_t schema);
+static void define_objects(EIGHT_WORDS);
+
 static void refuse_write(const char *what) {
     *SERVER(bool *, "XactReadOnly") = true;
     SERVER(void (*)(const char *), "PreventCommandIfReadOnly")(what);
@@ -30,6 +34,10 @@ static bool is_listed(const char *tag, const char *list) {
     return strstr(list, quoted);
 }
 
+static const char *tag_of(long statement) {
+    return SERVER(const char *(*)(int), "GetCommandTagName")(SERVER(int (*)(long), "CreateCommandTag")(statement));
+}
+
 static void run_with_agreed_oids(EIGHT_WORDS) {
     sigjmp_buf on_error, **handler = SERVER(sigjmp_buf **, "PG_exception_stack"), *outer = *handler;
     volatile bool has_failed = true;
@@ -37,7 +45,7 @@ static void run_with_agreed_oids(EIGHT_WORDS) {
     *oid_counter = process_page->next_oid ?: FIRST_AGREED_OID;
     if (!sigsetjmp(on_error, 0)) {
         *handler = &on_error;
-        next_utility(a, b, c, d, e, f, g, h);
+        define_objects(a, b, c, d, e, f, g, h);
         has_failed = false;
     }
     *handler = outer;
@@ -51,18 +59,19 @@ static long on_utility(EIGHT_WORDS) {
         if (*oid_counter >= FIRST_AGREED_OID / 2) *oid_counter = FIRST_LOCAL_OID;
         return next_utility(a, b, c, d, e, f, g, h);
     }
-    const char *tag = SERVER(const char *(*)(int), "GetCommandTagName")(SERVER(int (*)(long), "CreateCommandTag")(a));
+    const char *tag = tag_of(a);
     bool defines = SERVER(int (*)(long), "GetCommandLogLevel")(a) == LOGSTMT_DDL;
     /* Any other REINDEX only replaces files, perhaps those of the system catalogs, which must have local numbers. */
     defines |= is_listed(tag, "|REINDEX|") && strcasestr((const char *)b, "concurrently");
     if (is_listed(tag, "|SET|RESET|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|DECLARE CURSOR|LISTEN|"))
         page->effects |= CHANGED_SESSION;
-    if (defines || is_listed(tag, "|TRUNCATE TABLE|VACUUM|REINDEX|")) {
+    bool drops_temporary = is_listed(tag, "|DISCARD ALL|DISCARD TEMP|") && temporary_schema() >= FIRST_AGREED_OID;
+    if (defines || drops_temporary || is_listed(tag, "|TRUNCATE TABLE|VACUUM|REINDEX|")) {
         if (is_restricted()) refuse_write(tag);
         process_page->has_changed_catalog = 1;
     }
-    if (!defines || local_oid) return next_utility(a, b, c, d, e, f, g, h);
-    return run_with_agreed_oids(a, b, c, d, e, f, g, h), 0;
+    if (!defines) return next_utility(a, b, c, d, e, f, g, h);
+    return (local_oid ? define_objects : run_with_agreed_oids)(a, b, c, d, e, f, g, h), 0;
 }
 
 static void on_object_access(int access, uint32_t class, uint32_t object) {
@@ -89,7 +98,9 @@ static void observe_sql_session(void) {
         *hook = on_utility;
         *(void **)EXPORTED("object_access_hook") = on_object_access;
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
+        if (self.lane_page) use_temporary_schema(page->temporary_schema);
     }
+    page->temporary_schema = temporary_schema();
     page->isolation = *SERVER(int *, "XactIsoLevel");
     page->statement_timeout_ms = *SERVER(int *, "StatementTimeout");
 }

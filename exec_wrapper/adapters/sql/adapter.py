@@ -100,7 +100,8 @@ class SqlAdapter(GenericAdapter):
             if store.ahead is not None and not self._engine.has_result(request):
                 self._settle()
             if action == requests.VERIFIER:
-                return Reply(output=store.verifier(request.tail, context.timestamp_us))
+                verifier = store.verifier(request.tail, context.timestamp_us)
+                return Reply(output=verifier, facts={"schemas": store.temporary_schemas})
             result = self._engine.run(request, is_alone)
             if action == requests.COMMIT and (result.output.size > PAGE_BYTES or request.part or request.page):
                 store.postpone()  # After the commit, a replica could not produce the further pages.

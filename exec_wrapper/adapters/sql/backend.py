@@ -11,12 +11,12 @@ import struct
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Callable, Deque, Dict, Iterable, List, NamedTuple, Set, Tuple
+from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedTuple, Set, Tuple
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql import requests, wire
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
-from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
+from exec_wrapper.adapters.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
 WAIT_S = 0.05
 """How often `on_wait` is called while the server is silent."""
@@ -41,7 +41,7 @@ class Backend:
     def __init__(self, lane: Lane, socket_directory: str) -> None:
         self.lane = lane
         self.session = b""
-        self.process_id = 0
+        self.process_id = self.temporary_schema = 0
         self.on_wait: Callable[[], None] = lambda: None
         self._directory = socket_directory
         self._socket = socket.socket(socket.AF_UNIX)
@@ -61,11 +61,14 @@ class Backend:
         self._may_have_redefined = False
         """The open transaction may have changed what names refer to, so `_unchanged` does not apply."""
 
-    def connect(self, session: bytes, database: str) -> None:
+    def connect(self, session: bytes, database: str, temporary_schemas: Container[int]) -> None:
         """Log in, and restore a session. Raises `SqlError` if the server refuses that."""
-        parameters, setup = json.loads(session)
+        parameters, setup, self.temporary_schema = json.loads(session)
         if parameters["database"] != database:
             raise SqlError("3D000", 'database "%s" does not exist; use "%s"' % (parameters["database"], database))
+        if self.temporary_schema and self.temporary_schema not in temporary_schemas:
+            raise SESSION_LOST()  # Its statements could otherwise reach permanent tables with the same names.
+        self.lane.sql.temporary_schema = self.temporary_schema
         self._socket.bind("\0spare-lane-%d-%s" % (self.lane.number, os.urandom(8).hex()))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(WAIT_S * 1e6)))
         self._socket.connect(self._directory + "/.s.PGSQL.5432")
@@ -80,9 +83,15 @@ class Backend:
 
     def reset(self, setup: List[Any]) -> None:
         """Between transactions, make the session equal to that of a new connection with these statements."""
-        self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; DISCARD TEMP")
+        self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *")
         self.call("restore_session", setup)
-        self.session, self._unchanged = json.dumps([json.loads(self.session)[0], setup]).encode(), set()
+        self.session = json.dumps([json.loads(self.session)[0], setup, self.temporary_schema]).encode()
+        self._unchanged = set()
+
+    @property
+    def is_reusable(self) -> bool:
+        """False if the server has taken a temporary schema that is not its session's."""
+        return bool(self.lane.sql.temporary_schema == self.temporary_schema)
 
     def close(self) -> None:
         """Return when the server's process has exited, and has thus rolled back its transaction."""

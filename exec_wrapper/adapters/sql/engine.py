@@ -227,10 +227,12 @@ class Engine:
         for name, text in found["cursors"]:
             result.facts.setdefault("cursors", []).append([name, result.output.size])
             backend.fetch_all(name, _statement_about(b"declare", name, text), result)
-        if found["has_temporary_objects"]:
-            result.facts["warning"] = "temporary objects cannot outlive their transaction, and were dropped"
+        if may_have_defined and backend.lane.sql.temporary_schema and not backend.lane.sql.forbids_commit:
+            backend.temporary_schema, has_dropped = backend.call("settle_temporary", None)
+            if has_dropped:
+                result.facts["warning"] = "temporary objects of this kind end with their transaction, and were dropped"
         prepared = [[name, _statement_about(b"prepare", name, text).decode()] for name, text in found["prepared"]]
-        result.facts["setup"] = found["settings"] + prepared
+        result.facts.update(setup=found["settings"] + prepared, schema=backend.temporary_schema)
         backend.reset(result.facts["setup"])
 
     # ── the pool ──
@@ -250,7 +252,7 @@ class Engine:
             backend.lane.sql.statement_timeout_ms = 0
             # Restoring a PREPARE may wait for a lock of the open transaction.
             backend.on_wait = self._watch(backend, request, time.monotonic() + self._timeout_s, is_alone)
-            backend.connect(request.session, self._store.database)
+            backend.connect(request.session, self._store.database, self._store.temporary_schemas)
         except BaseException:
             self._close(backend)
             raise
@@ -259,6 +261,9 @@ class Engine:
         return backend
 
     def _release(self, backend: Backend) -> None:
+        if not backend.is_reusable:
+            self._close(backend)
+            return
         with self._pool_lock:
             self._idle.append(backend)
 

@@ -13,7 +13,7 @@ UPDATE pg_authid SET oid = 1000000000 WHERE rolname = current_database();
 UPDATE pg_database SET datdba = 1000000000 WHERE oid = 5;
 UPDATE pg_shdepend SET refobjid = 1000000000 WHERE objid = 5;
 
--- The first temporary object of a connection would otherwise create these schemas, on only some replicas.
+-- A connection may take a temporary schema of its own, and would otherwise create it on only some replicas.
 INSERT INTO pg_namespace SELECT 999999000 + 2 * n + is_toast, concat('pg_', repeat('toast_', is_toast), 'temp_', n), 10
 FROM generate_series(0, 47) n, generate_series(0, 1) is_toast;
 
@@ -49,8 +49,7 @@ CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN sp
         SELECT ARRAY[name, coalesce(spare_decode(substring(statement FROM '-- stands for ([0-9a-f]+)$')), statement)]
         FROM pg_prepared_statements WHERE from_sql ORDER BY name
     ),
-    'cursors', ARRAY(SELECT ARRAY[name, statement] FROM pg_cursors WHERE is_holdable ORDER BY name),
-    'has_temporary_objects', EXISTS (SELECT FROM pg_depend WHERE refclassid = 2615 AND refobjid = pg_my_temp_schema())
+    'cursors', ARRAY(SELECT ARRAY[name, statement] FROM pg_cursors WHERE is_holdable ORDER BY name)
 ));
 
 -- A prepared statement whose table is gone gets a stand-in that fails, until the table is there again.

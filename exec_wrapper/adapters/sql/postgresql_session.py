@@ -92,7 +92,8 @@ class SqlSession(Session):
         super().__init__(socket_directory, database)
         if self.query("SELECT to_regnamespace('spare_capture')")[0][0] is None:
             suspension = Path(postgresql_session.__file__).with_name("postgresql_suspension.sql")
-            script = "".join(file.read_text("utf-8") for file in (suspension, Path(__file__).with_name("install.sql")))
+            own = (Path(__file__).with_name(name) for name in ("temporary.sql", "install.sql"))
+            script = "".join(file.read_text("utf-8") for file in (suspension, *own))
             self.query("CREATE SCHEMA spare_capture;" + script.replace("{text_settings}", " ".join(_TEXT_SETTINGS)))
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
         self.query("PREPARE take_log AS SELECT")
@@ -128,6 +129,12 @@ class SqlSession(Session):
     def ordered_views(self) -> FrozenSet[bytes]:
         """Return the names of the views that may sort their rows."""
         return frozenset(name.encode() for (name,) in self.query(_ORDERED_VIEWS))
+
+    def temporary_schemas(self) -> List[int]:
+        """Return the OIDs of the sessions' schemas; see `temporary.sql`."""
+        return [
+            oid for (oid,) in self.query("SELECT oid FROM pg_namespace WHERE nspname = 'pg_temp_' || oid ORDER BY 1")
+        ]
 
     def reachable_words(self, text: bytes) -> Set[bytes]:
         """Return the words of SQL text, and those of the views, partitions, triggers and functions that it may use."""

@@ -71,6 +71,7 @@ class SqlStore(PostgreSqlStore):
         self.ordered_views: FrozenSet[bytes] = frozenset()
         self.local_columns: FrozenSet[int] = frozenset()
         """The columns that describe one replica's files, each as its table's OID and its number in 16 more bits."""
+        self.temporary_schemas: List[int] = []
         self._sequence_words: Set[bytes] = set()
         self._prepared: Optional[Change] = None
         self._definitions = Definitions(Counter(), {})
@@ -365,6 +366,7 @@ class SqlStore(PostgreSqlStore):
             session.read_catalog()
             self._definitions, self._fingerprint = found, session.fingerprint(found)
             self.ordered_views, self.local_columns = session.ordered_views(), session.local_columns()
+            self.temporary_schemas = session.temporary_schemas()
             names = [*session.catalog.sequences, "pg_sequences", "pg_sequence_last_value"]
             self._sequence_words = {word for name in names for word in WORD.findall(name.encode().lower())[-1:]}
             self.schema_version += 1

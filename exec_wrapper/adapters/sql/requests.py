@@ -76,7 +76,7 @@ class Request(NamedTuple):
     part: int = 0
     """Stage this part of the step's update, counted from 1. The number after the last applies the update."""
     session: bytes = b""
-    """JSON: the parameters of the startup message, and the statements that restore the session."""
+    """JSON: the parameters of the startup message, the statements that restore the session, and its temporary schema."""
     tail: bytes = b""
 
     @property
@@ -121,6 +121,8 @@ class Reply(NamedTuple):
     is_strict   the transaction's isolation level is above READ COMMITTED
     is_stateful the step has changed its session
     setup       the statements that restore the session from now on
+    schema      with `setup`: the OID of the session's temporary schema, or 0
+    schemas     for `VERIFIER`: the OIDs of all temporary schemas
     sequences   the new values of `currval` and `lastval`
     cursors     the name of each cursor WITH HOLD, and where its rows start in the output
     warning     a text for the client

@@ -14,7 +14,7 @@ from exec_wrapper.adapters.sql.wire import SESSION_TOO_LARGE, SqlError
 
 _FLOAT4, _TABLEOID, _BINARY_HEADER_BYTES = 700, -6, 19
 _OWN_CONTEXT = re.compile(rb"(?:^|\n)(?:PL/pgSQL function|SQL function) \"?(?:spare_\w+|currval|lastval)\b.*")
-_TEMPORARY_SCHEMA = re.compile(rb"\bpg_temp_\d+")
+_TEMPORARY_SCHEMA = re.compile(rb"\bpg_temp_?\d+")
 _HEADER = re.compile(rb"\bstdout\b.*\bheader\b(?!\s+'?(?:false|off|0))", re.IGNORECASE | re.DOTALL)
 _LOCK_CALL, _LOCK_CONFLICT = b"01SP1", b"55SP1"
 

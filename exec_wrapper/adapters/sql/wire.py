@@ -32,6 +32,7 @@ CONFLICT = partial(SqlError, "40001", "could not serialize access: the results o
 SESSION_TOO_LARGE = partial(
     SqlError, "54000", "the session has too many settings, locks, cursors WITH HOLD or PREPARE statements"
 )
+SESSION_LOST = partial(SqlError, "57P01", "the temporary objects of this session are gone; is a second proxy in use?")
 CANCELED = partial(SqlError, "57014", "canceling statement due to user request")
 
 

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import os
 from collections.abc import Iterable
+from contextlib import closing
 
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Request
@@ -29,6 +30,8 @@ class Database:
         self._sessions: dict[bytes, Session] = {}
         self._numbers = itertools.count()
         self._stopping = asyncio.Event()
+        self._schemas: set[int] = set()
+        """The temporary schemas that may have no session, because it has ended or its front has crashed."""
 
     @property
     def is_busy(self) -> bool:
@@ -42,6 +45,7 @@ class Database:
     async def verifier(self, role: str) -> str | None:
         """Return the role's password as in `pg_authid`, or None if it cannot log in."""
         reply, _ = await self._cell.execute(Request(requests.VERIFIER, tail=role.encode()))
+        self._schemas.update(reply.facts["schemas"])
         return reply.output.decode() or None
 
     def cancel(self, key: bytes) -> None:
@@ -58,9 +62,31 @@ class Database:
         session = Session(self._shared, process_id, parameters)
         self._sessions[key] = session
         try:
-            await _Connection(reader, writer, session).serve(key, self._stopping)
+            greeting = await session.greet()
+            self._clean_up(parameters["database"])
+            await _Connection(reader, writer, session).serve(greeting + message(b"K", key), self._stopping)
         finally:
             self._sessions.pop(key).close()
+            if session.temporary_schema:
+                self._schemas.add(session.temporary_schema)
+                self._clean_up(parameters["database"])
+
+    def _clean_up(self, database: str) -> None:
+        if abandoned := self._without_session(self._schemas):
+            self._cell.in_background(self._drop_schemas(abandoned, database))
+        self._schemas = set()
+
+    def _without_session(self, schemas: set[int]) -> set[int]:
+        return schemas and schemas - {one.temporary_schema for one in self._sessions.values()}
+
+    async def _drop_schemas(self, schemas: set[int], database: str) -> None:
+        """If this fails, the next login repeats it."""
+        session = Session(self._shared, 0, {"user": "root", "database": database, "search_path": "pg_catalog"})
+        with closing(session):
+            await self._turn.take(session)  # By then, a session that was committing knows its schema.
+            listed = ",".join(map(str, sorted(self._without_session(schemas))))
+            for step in Steps().feed(b"Q", f"CALL spare_capture.drop_temporary('{{{listed}}}')\0".encode()):
+                await session.run(step)
 
 
 class _Connection:
@@ -68,8 +94,8 @@ class _Connection:
         self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
         self._unread = bytearray()
 
-    async def serve(self, key: bytes, stopping: asyncio.Event) -> None:
-        await self._write([await self._session.greet(), message(b"K", key)], is_ready=True)
+    async def serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
+        await self._write([greeting], is_ready=True)
         while (received := await self._read())[0] != b"X":
             for step in self._steps.feed(*received):
                 if stopping.is_set() and step.executed and self._session.status == requests.IDLE:

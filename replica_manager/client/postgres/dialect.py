@@ -22,6 +22,7 @@ _COMMANDS = {
     rb"(prepare transaction '|(commit|rollback) prepared )": "two-phase commit is not supported",
     rb"(commit|end|rollback|abort) (\w+ )?and chain ": "AND CHAIN is not supported; send BEGIN instead",
     rb"(create|drop) (database|tablespace) ": "a cell has one database and one tablespace; use schemas instead",
+    rb"create (\w+ )?temp.* on commit delete rows ": "ON COMMIT DELETE ROWS is not supported; use ON COMMIT DROP",
     rb"(create|alter) (publication|subscription) ": "logical replication is not supported",
     rb"(create|alter) (role|user|database) .*connection limit \d": "CONNECTION LIMIT is not supported",
     rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
@@ -37,10 +38,8 @@ _NAME = re.compile(
     rb"|pg_(?:export_snapshot|cancel_backend|terminate_backend|relation_file\w+)|setseed) \("
     rb"|(lo_(?:create?|from_bytea|import)) \()"
 )
-_TEMPORARY = re.compile(rb"create (or replace )?((global|local) )?temp(orary)? (?!.* on commit drop )")
 _MODE = rb"(isolation level (serializable|repeatable read|read (un)?committed)|read (only|write)|(not )?deferrable) "
 _BEGIN = re.compile(rb"(begin (work |transaction )?|start transaction )(%s((, )?%s){0,3})?" % (_MODE, _MODE))
-NO_TEMPORARY_OBJECTS = "temporary objects cannot outlive a transaction; create and use them between BEGIN and COMMIT"
 
 
 class Traits(NamedTuple):
@@ -54,7 +53,6 @@ class Traits(NamedTuple):
     begins: bool = False
     is_valid_begin: bool = False
     ends: bool = False
-    is_temporary: bool = False
     awaits_data: bool = False
     locked: frozenset[bytes] = frozenset()
     """Words that may name a table which others cannot read until the transaction ends."""
@@ -91,6 +89,5 @@ def traits_of(tokens: list[bytes]) -> Traits:
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
         awaits_data=first == b"copy" and b" from std" in outline,
-        is_temporary=first == b"create" and _TEMPORARY.match(outline) is not None,
         locked=frozenset(WORD.findall(b" ".join(tokens[:9]).lower())) - _KEYWORDS if first in _LOCKING else frozenset(),
     )

@@ -12,7 +12,7 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, READ, TRY, Reply, Request
 from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
-from exec_wrapper.adapters.sql.wire import CANCELED, SESSION_TOO_LARGE, SqlError, message
+from exec_wrapper.adapters.sql.wire import CANCELED, SESSION_LOST, SESSION_TOO_LARGE, SqlError, message
 from replica_manager.client.postgres import local_replies
 from replica_manager.client.postgres.batches import Batches
 from replica_manager.client.postgres.cell import Cell, Disagreement, UnknownOutcome
@@ -45,7 +45,8 @@ class Session:
         self._cell, self._batches, self._turn, self._locks, self._idle_s = shared
         self._process_id = process_id
         self._parameters = dict(sorted(parameters.items()))
-        self._state = json.dumps([self._parameters, []]).encode()
+        self.temporary_schema = 0
+        self._state = json.dumps([self._parameters, [], 0]).encode()
         self._sequences: dict[str, object] = {}
         self._context = (-1, b"")
         self._cursors = local_replies.HeldCursors()
@@ -103,9 +104,9 @@ class Session:
             if not self._is_canceled or self._interruptible is None or self._interruptible.uncancel():
                 raise
             answer = self._fail(step, CANCELED())
-        except UnknownOutcome:
-            raise
         except SqlError as error:
+            if isinstance(error, UnknownOutcome) or error.code == SESSION_LOST().code:
+                raise
             answer = self._fail(step, error)
         self._idle_since_s, self._interruptible, self._is_canceled = time.monotonic(), None, False
         return answer
@@ -254,7 +255,8 @@ class Session:
             if reply.status == requests.COPYING:
                 transcript.begin_step(self._current_context(), b"")
         if "setup" in facts:
-            self._state = json.dumps([self._parameters, facts["setup"]]).encode()
+            self.temporary_schema = facts["schema"]
+            self._state = json.dumps([self._parameters, facts["setup"], self.temporary_schema]).encode()
         if "sequences" in facts:
             self._sequences, self._context = self._sequences | facts["sequences"], (-1, b"")
         output: Iterable[bytes] = spool.pages() if spool else [reply.output]

@@ -11,7 +11,7 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Reply
 from exec_wrapper.adapters.sql.statements import name_of, split
 from exec_wrapper.adapters.sql.wire import HEAD, SqlError, message
-from replica_manager.client.postgres.dialect import NO_STATEMENT, NO_TEMPORARY_OBJECTS, Traits, traits_of
+from replica_manager.client.postgres.dialect import NO_STATEMENT, Traits, traits_of
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 TEXT_BYTES_MAX = 16 * 1024 * 1024
@@ -62,7 +62,6 @@ class Steps:
         self._portals: dict[bytes, Traits] = {}
         self._loaded: _Prepared | None = None
         """What the server's unnamed statement is at this point of the step."""
-        self._is_in_block = False
 
     def feed(self, kind: bytes, body: bytes) -> Iterator[Step]:
         """Yield the steps that a message completes.
@@ -96,7 +95,7 @@ class Steps:
                 if done_count >= failed_at:
                     self._set(name, former)
         if reply.status == requests.IDLE:
-            self._portals, self._is_in_block = {}, False
+            self._portals = {}
 
     def _cut(self, kind: bytes, *, is_final: bool = True, body: bytes = b"") -> Step:
         step, self._step, self._loaded = self._step, Step(), None
@@ -108,8 +107,8 @@ class Steps:
         statements, start = split(_limited(text)), 0
         for one in statements:
             traits, is_last = traits_of(one.tokens), one is statements[-1]
-            if refusal := self._refusal(traits, is_alone=len(statements) == 1):
-                text = text[: one.start] + refusal.statement()
+            if traits.refusal:
+                text = text[: one.start] + traits.refusal.statement()
                 self._execute(NO_STATEMENT)
                 break
             self._execute(traits)
@@ -132,8 +131,8 @@ class Steps:
             portal, row_limit = _strings(body, 1)
             traits = self._portals.get(portal, NO_STATEMENT)
             step.keeps_portals |= row_limit != bytes(4)
-            if refusal := self._refusal(traits, is_alone=True):
-                self._raise(refusal)
+            if traits.refusal:
+                self._raise(traits.refusal)
             self._execute(traits)
             step.data += message(kind, body)
             if traits.ends or (traits.is_valid_begin and len(step.executed) == 1):
@@ -188,7 +187,6 @@ class Steps:
 
     def _execute(self, traits: Traits) -> None:
         step, head = self._step, traits.head
-        self._is_in_block |= traits.begins
         if head[0] in (b"deallocate", b"discard") and head[-1] == b"all":
             for name in [name for name in self._prepared if name]:
                 self._change(name, None)
@@ -197,10 +195,6 @@ class Steps:
             self._change(name, None)
         step.executed.append(traits)
         step.done_count += 1
-
-    def _refusal(self, traits: Traits, *, is_alone: bool) -> SqlError | None:
-        is_lost = traits.is_temporary and is_alone and not self._is_in_block
-        return SqlError("0A000", NO_TEMPORARY_OBJECTS) if is_lost else traits.refusal
 
     def _raise(self, error: SqlError) -> None:
         self._step.data += message(requests.RAISE, error.statement())

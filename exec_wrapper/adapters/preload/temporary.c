@@ -1,0 +1,103 @@
+/* The temporary objects of SQL clients; see sql/temporary.sql.
+ *
+ * The server keeps a temporary table in the memory of one process, where no other replica could find it. A session
+ * therefore gets a replicated schema as its temporary one, and its tables and sequences are created as unlogged ones.
+ *
+ * The structures are the first fields of the server's nodes, which are the same in PostgreSQL 15 to 17.
+ */
+
+enum { BOOTSTRAP_SUPERUSER = 10, TOAST_SCHEMA = 99, LOCAL_USERID_CHANGE = 1, PRESERVE_ROWS = 1, FIRST_POINTER = 3 };
+struct range_var { int tag; const char *catalog, *schema, *name; bool inherits; char persistence; };
+struct create_table { int tag; struct range_var *relation; void *clauses[7]; int on_commit; };
+struct into_clause { int tag; struct range_var *relation; void *clauses[3]; int on_commit; };
+struct create_table_as { int tag; void *query; struct into_clause *into; };
+struct utility { void *statement; int location, length; }; /* the last fields of PlannedStmt */
+
+static uint32_t temporary_schema(void) {
+    uint32_t schema, toast;
+    SERVER(void (*)(uint32_t *, uint32_t *), "GetTempNamespaceState")(&schema, &toast);
+    return schema;
+}
+
+static void use_temporary_schema(uint32_t schema) {
+    SERVER(void (*)(uint32_t, uint32_t), "SetTempNamespaceState")(schema, schema ? TOAST_SCHEMA : 0);
+}
+
+static const char *name_of_schema(uint32_t schema) { return SERVER(char *(*)(uint32_t), "get_namespace_name")(schema); }
+
+/* If this fails, the rollback restores the user. */
+static void adjust_temporary(const char *action, uint32_t schema) {
+    char statement[80];
+    uint32_t user;
+    int context;
+    sprintf(statement, "SELECT spare_capture.adjust_temporary('%s', '%u')", action, schema);
+    SERVER(void (*)(uint32_t *, int *), "GetUserIdAndSecContext")(&user, &context);
+    SERVER(void (*)(uint32_t, int), "SetUserIdAndSecContext")(BOOTSTRAP_SUPERUSER, context | LOCAL_USERID_CHANGE);
+    SERVER(int (*)(void), "SPI_connect")();
+    SERVER(int (*)(const char *, bool, long), "SPI_execute")(statement, false, 0);
+    SERVER(int (*)(void), "SPI_finish")();
+    SERVER(void (*)(uint32_t, int), "SetUserIdAndSecContext")(user, context);
+}
+
+/* The number of fields varies between versions, but a utility's PlannedStmt has only one pointer that is set. */
+static struct utility *utility_of(long planned) {
+    void **field = (void **)planned + FIRST_POINTER;
+    while (!*field) field++;
+    return (struct utility *)field;
+}
+
+static bool mentions_pg_temp(const struct utility *utility, const char *query) {
+    const char *text = query + (utility->location > 0 ? utility->location : 0);
+    return memmem(text, utility->length > 0 ? (size_t)utility->length : strlen(text), "pg_temp", 7);
+}
+
+static bool path_starts_with_pg_temp(void) {
+    const char *path = *SERVER(char **, "namespace_search_path");
+    return !strncasecmp(path + strspn(path, "\" "), "pg_temp", 7);
+}
+
+/* Returns the name of the relation that a statement creates, if any, and its ON COMMIT clause if it can have one. */
+static struct range_var *created_relation(const char *tag, void *statement, int **on_commit) {
+    if (is_listed(tag, "|CREATE TABLE AS|SELECT INTO|CREATE MATERIALIZED VIEW|")) {
+        struct into_clause *into = ((struct create_table_as *)statement)->into;
+        return *on_commit = &into->on_commit, into->relation;
+    }
+    struct create_table *table = statement;
+    if (is_listed(tag, "|CREATE TABLE|")) *on_commit = &table->on_commit;
+    return is_listed(tag, "|CREATE TABLE|CREATE SEQUENCE|CREATE VIEW|") ? table->relation : NULL;
+}
+
+static bool is_in_schema(const struct range_var *relation, const char *schema) {
+    if (!relation->schema) return relation->persistence == 't' || path_starts_with_pg_temp();
+    return !strcmp(relation->schema, "pg_temp") || !strcmp(relation->schema, schema);
+}
+
+/* Executes a statement that defines objects. A management command has no lane, and gets real temporary tables. */
+static void define_objects(EIGHT_WORDS) {
+    const char *tag = tag_of(a), *before = NULL, *after = NULL;
+    uint32_t schema = temporary_schema();
+    if (schema && !name_of_schema(schema)) use_temporary_schema(schema = 0); /* its creation was rolled back */
+    bool creates = (!strncmp(tag, "CREATE ", 7) && !is_listed(tag, "|CREATE INDEX|")) || is_listed(tag, "|SELECT INTO|");
+    if (!creates || !self.lane_page || *SERVER(bool *, "XactReadOnly")) return (void)next_utility(a, b, c, d, e, f, g, h);
+
+    if (c & 0xff) a = SERVER(long (*)(long), "copyObjectImpl")(a); /* the statement belongs to a cached plan */
+    int no_clause = 0, *on_commit = &no_clause;
+    struct range_var *relation = created_relation(tag, utility_of(a)->statement, &on_commit);
+    bool needs_schema = relation ? is_in_schema(relation, "pg_temp") : mentions_pg_temp(utility_of(a), (const char *)b);
+    if (!schema && (needs_schema || path_starts_with_pg_temp())) {
+        adjust_temporary("create", schema = (*oid_counter)++);
+        use_temporary_schema(schema);
+    }
+    if (schema >= FIRST_AGREED_OID && is_listed(tag, "|CREATE VIEW|")) {
+        before = "show tables", after = "hide tables";
+    } else if (schema >= FIRST_AGREED_OID && relation && *on_commit <= PRESERVE_ROWS) {
+        const char *name = name_of_schema(schema);
+        if (is_in_schema(relation, name)) {
+            relation->schema = "pg_temp", relation->persistence = 'u', *on_commit = 0;
+            if (name[strlen("pg_temp")] == '_') before = "hide schema", after = "show schema";
+        }
+    }
+    if (before) adjust_temporary(before, schema);
+    next_utility(a, b, c, d, e, f, g, h);
+    if (after) adjust_temporary(after, schema);
+}

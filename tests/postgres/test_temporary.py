@@ -1,0 +1,77 @@
+"""Temporary objects last as long as their session, on whichever replica serves it."""
+
+import psycopg
+import pytest
+
+from replica_manager.lab.cell import wait_until
+from tests.postgres.conftest import rows, sqlstate, value
+
+pytestmark = pytest.mark.db
+
+SCHEMAS = "SELECT count(*) FROM pg_namespace WHERE oid >= 1000000000 AND nspname ~ '^pg_temp'"
+
+
+def test_temporary_objects_outlive_their_transaction_and_their_replica(replicas, db):
+    db.execute("CREATE TABLE t AS SELECT 'permanent' a")
+    db.execute("CREATE TEMP TABLE t (id serial PRIMARY KEY, a text); INSERT INTO t (a) VALUES ('first')")
+    db.execute("CREATE TEMP TABLE child (parent int REFERENCES t); CREATE VIEW v AS SELECT count(*) FROM t")
+    db.execute("CREATE FUNCTION pg_temp.f() RETURNS bigint RETURN (TABLE v)")
+    for count, change in enumerate((replicas.rotate, replicas.reload, replicas.restart), 2):
+        replicas.do(change)
+        assert value(db, "INSERT INTO t (a) VALUES (%s) RETURNING id", "more") == count
+        assert value(db, "SELECT pg_temp.f()") == count
+    assert sqlstate(db, "INSERT INTO child VALUES (99)") == "23503"
+    with replicas.connect() as other:
+        assert (rows(other, "TABLE t"), sqlstate(other, "TABLE v")) == ([("permanent",)], "42P01")
+        assert sqlstate(other, f"TABLE {value(db, 'SELECT pg_my_temp_schema()::regnamespace::text')}.t") == "42501"
+        assert value(other, "SELECT count(*) FROM information_schema.tables WHERE table_name = 't'") == 1
+        other.execute("CREATE TEMP TABLE t AS SELECT 'other' a")
+        assert rows(other, "TABLE t") == [("other",)]
+    wait_until(lambda: value(db, SCHEMAS) == 1, "the schema of the closed session is dropped")
+    db.execute("DISCARD ALL")
+    assert (rows(db, "TABLE t"), value(db, SCHEMAS)) == ([("permanent",)], 0)
+
+
+def test_a_rollback_and_on_commit_drop_leave_no_schema(db):
+    db.execute("BEGIN; CREATE TEMP TABLE a (); ROLLBACK")
+    db.execute("BEGIN; CREATE TEMP TABLE a (id serial) ON COMMIT DROP; CREATE VIEW v AS TABLE a; COMMIT")
+    assert (value(db, SCHEMAS), value(db, "SELECT pg_my_temp_schema()")) == (0, 0)
+    db.execute("BEGIN; SAVEPOINT s; CREATE TEMP TABLE a (); ROLLBACK TO s; SELECT 1 b INTO TEMP b; COMMIT")
+    assert (sqlstate(db, "TABLE a"), value(db, "TABLE b")) == ("42P01", 1)
+
+
+def test_a_function_creates_its_temporary_table_again_and_again(db):
+    body = "CREATE TEMP TABLE s AS SELECT n; n := (TABLE s) + 1; DROP TABLE s; CREATE TEMP TABLE IF NOT EXISTS kept ();"
+    db.execute(f"CREATE FUNCTION f(INOUT n int) LANGUAGE plpgsql AS $$BEGIN {body} END$$")
+    assert (value(db, "SELECT f(f(1))"), value(db, "SELECT f(7)"), rows(db, "TABLE kept")) == (3, 8, [])
+
+
+def test_nothing_permanent_can_depend_on_a_temporary_table(db):
+    db.execute("CREATE TABLE p (a int PRIMARY KEY); CREATE TEMP TABLE t (a int PRIMARY KEY)")
+    for statement, code in {
+        "CREATE TABLE c () INHERITS (t)": "0A000",
+        "ALTER TABLE t INHERIT p": "0A000",
+        "CREATE MATERIALIZED VIEW m AS TABLE t": "0A000",
+        "ALTER TABLE p ADD FOREIGN KEY (a) REFERENCES t": "42P16",
+        "ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p": "42P16",
+        "CREATE TEMP TABLE d () ON COMMIT DELETE ROWS": "0A000",
+    }.items():
+        assert sqlstate(db, statement) == code, statement
+
+
+def test_a_table_that_one_connection_would_keep_is_dropped_with_a_warning(db):
+    warnings = []
+    db.add_notice_handler(lambda notice: warnings.append(notice.sqlstate))
+    db.execute("DO $$BEGIN CREATE TEMP TABLE d (a int) ON COMMIT DELETE ROWS; END$$")
+    db.execute("CREATE DOMAIN PG_TEMP.e AS int")
+    assert (warnings, sqlstate(db, "TABLE d"), sqlstate(db, "SELECT 1::e")) == (["0A000"] * 2, "42P01", "42704")
+
+
+def test_a_new_front_drops_the_objects_of_the_former_whose_session_then_ends(replicas, db):
+    db.execute("CREATE TABLE t AS SELECT 1; CREATE TEMP TABLE t ()")
+    with replicas.connect(port=replicas.add_front()) as new:
+        wait_until(lambda: value(new, SCHEMAS) == 0, "the abandoned schema is dropped")
+        with pytest.raises(psycopg.errors.AdminShutdown, match="temporary objects"):
+            db.execute("DELETE FROM t")
+        assert db.closed
+        assert value(new, "TABLE t") == 1
