@@ -93,12 +93,16 @@ _OPERATING_ERRORS = ("08", "40", "53", "55", "57", "58")
 """The classes of SQLSTATE that depend on the server's condition: connections, locks, space, shutdown and I/O."""
 _FETCHED_ROWS = 200
 _TOO_LARGE = "54000"
-_COMPRESSION_METHODS = ("pglz", "lz4")
 _COMPRESSED_INSERTION = (
-    "SET LOCAL default_toast_compression = %s; CREATE TEMP TABLE compressed AS SELECT * FROM %s;"
-    " INSERT INTO %s OVERRIDING SYSTEM VALUE TABLE pg_temp.compressed; DROP TABLE pg_temp.compressed;"
-    " RESET default_toast_compression"
+    "SET LOCAL default_toast_compression = pglz;"
+    " CREATE TEMP TABLE pglz WITH (toast_tuple_target = 128) AS SELECT * FROM {given};"
+    " SET LOCAL default_toast_compression = lz4;"
+    " CREATE TEMP TABLE lz4 WITH (toast_tuple_target = 128) AS SELECT * FROM {given};"
+    " RESET default_toast_compression;"
+    " INSERT INTO {name} OVERRIDING SYSTEM VALUE SELECT {values} FROM pg_temp.pglz, pg_temp.lz4;"
+    " DROP TABLE pg_temp.pglz, pg_temp.lz4"
 )
+_SMALLER_VALUE = "CASE WHEN pg_column_size(pglz.{0}) <= pg_column_size(lz4.{0}) THEN pglz.{0} ELSE lz4.{0} END"
 # A nested value that is read back must also be readable by the statements that write it, which use more of the stack.
 _REDUCE_STACK = (
     "SELECT set_config('max_stack_depth', (pg_size_bytes(current_setting('max_stack_depth')) / 1100)::text, true)"
@@ -370,15 +374,14 @@ class Session:
         """See `_attempt`. A row that is too large for its table or an index is compressed as the service may have.
 
         The session chooses the method, and a value that is copied from another table stays compressed as it was there,
-        whatever the options of its new column.
+        whatever the options of its new column. Each value therefore gets the method that suits it best.
         """
         rejection = self._rejection(self._insertion(name, rows) + afterwards)
         if rejection != _TOO_LARGE or len(rows) > 1:
             return rejection is None
-        insertions = (
-            _COMPRESSED_INSERTION % (method, self._given(name, rows), name) for method in _COMPRESSION_METHODS
-        )
-        return any(self._attempt(insertion + afterwards) for insertion in insertions)
+        values = ",".join(map(_SMALLER_VALUE.format, self._table(name).columns))
+        insertion = _COMPRESSED_INSERTION.format(given=self._given(name, rows), name=name, values=values)
+        return self._attempt(insertion + afterwards)
 
     def _insert_all(self, name: str, rows: List[bytes]) -> None:
         """Insert rows in their order, or raise the error of the first that fails however it is compressed."""
