@@ -9,7 +9,7 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Dict, Iterable, List, NamedTuple, Set, Tuple
+from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, NamedTuple, Set, Tuple
 
 from exec_wrapper.adapters.stores.store import StoreError
 
@@ -20,6 +20,8 @@ FIRST_OID = 1_000_000_000
 """The objects of clients get ids from here on; see preload/sql.c."""
 Rows = Counter[Tuple[str, str]]
 """Each row with the name of its catalog."""
+Unbuilt = List[Tuple[int, int, str]]
+"""Indexes that must be built before their tables are used: the OIDs of the table and the index, and its name."""
 LOCAL_COLUMNS = {
     "pg_class": {
         "relfilenode": "0",
@@ -38,7 +40,9 @@ _OF_CLIENTS = "({0} >= %d OR {0} IN (5, 2200))" % FIRST_OID
 _FILTERS = {
     "pg_depend": _OF_CLIENTS.format("objid"),
     "pg_shdepend": _OF_CLIENTS.format("objid"),
-    "pg_auth_members": "greatest(roleid, member) >= %d" % FIRST_OID,
+    # A client that may create roles can also grant, revoke and describe the built-in ones.
+    "pg_auth_members": "true",
+    "pg_shdescription": "(objoid = 5 OR classoid = 'pg_authid'::regclass)",
     "pg_db_role_setting": "setrole <> 'root'::regrole",
 }
 _COLUMNS = """
@@ -63,6 +67,13 @@ _REQUIREMENTS = """
     FROM pg_depend WHERE objid >= {0} AND refobjid BETWEEN 12000 AND {0} - 1
 """.format(FIRST_OID)
 _FILES = "SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= %d AND relfilenode <> 0" % FIRST_OID
+# The store itself rewrites the rows of generated columns, and of some with a variable length. Changing the type of the
+# latter without a new file does not affect the text of their values.
+_VERSIONS = """
+    SELECT attrelid, attnum::oid, xmin::text FROM pg_attribute
+    WHERE attrelid >= {0} AND attnum > 0 AND attlen > 0 AND attgenerated = ''
+    UNION ALL SELECT enumtypid, oid, xmin::text FROM pg_enum
+""".format(FIRST_OID)
 # An update of its row in `pg_class` makes the server forget what it has cached about a relation.
 _ADJUST = """
     UPDATE pg_class SET relfilenode = CASE WHEN relfilenode = 0 AND relkind IN ('r', 'm', 't', 'S', 'i')
@@ -72,7 +83,7 @@ _ADJUST = """
         SELECT oid FROM pg_statistic_ext WHERE stxrelid <> ALL (%(changed)s::oid[]));
     SELECT spare_capture.remove_file(file) FROM unnest(%(removed)s::oid[]) file;
     SELECT spare_capture.create_file(c) FROM pg_class c WHERE oid = ANY (%(emptied)s::oid[]);
-    SELECT indrelid, indexrelid::regclass::text FROM pg_index JOIN pg_class ON oid = indexrelid
+    SELECT indrelid, indexrelid, indexrelid::regclass::text FROM pg_index JOIN pg_class ON oid = indexrelid
     WHERE relkind = 'i' AND (relfilenode = spare_capture.displaced(oid) OR indrelid = ANY (%(emptied)s::oid[]))
     ORDER BY relnamespace <> 99, num_nonnulls(indexprs, indpred)
 """
@@ -84,6 +95,8 @@ class Definitions(NamedTuple):
     rows: Rows
     files: Dict[int, int]
     """The file of each table and sequence. It changes when the content is replaced, which no trigger reports."""
+    versions: FrozenSet[Tuple[int, int, str]] = frozenset()
+    """Columns and labels after the OID of their table or enum. An entry changes even if its change is reversed."""
 
 
 class Catalogs:
@@ -106,39 +119,42 @@ class Catalogs:
             selects.append("SELECT '%s', %s %s" % (name, image, rows))
             self._statements[name] = (
                 "DELETE %s AND %s = ANY (%%s) RETURNING %s" % (rows, image, returned),
-                "INSERT INTO %s (%s) SELECT %s FROM jsonb_array_elements(%%s) r"
-                % (name, ",".join(written), ",".join(values)),
+                "INSERT INTO %s (%s) SELECT %s FROM jsonb_array_elements(%%s) r RETURNING %s"
+                % (name, ",".join(written), ",".join(values), image),
             )
         session.query("PREPARE definitions AS (%s) UNION ALL %s" % (_REQUIREMENTS, " UNION ALL ".join(selects)))
 
     def read(self) -> Definitions:
         """Return the current definitions."""
         files = {oid: file for oid, file, is_index in self._session.query(_FILES) if not is_index}
-        return Definitions(Counter(self._session.query("EXECUTE definitions")), files)
+        rows = Counter(self._session.query("EXECUTE definitions"))
+        return Definitions(rows, files, frozenset(self._session.query(_VERSIONS)))
 
-    def write(self, current: Rows, wanted: Rows, emptied: List[int]) -> List[Tuple[int, str]]:
-        """Within a transaction, change the definitions, and give the `emptied` relations new files.
-
-        Return the indexes that must be built before their tables are used, each after the OID of its table.
-        """
+    def write(self, current: Rows, wanted: Rows, emptied: List[int]) -> Unbuilt:
+        """Within a transaction, change the definitions, and give the `emptied` relations new files."""
         for name, row in wanted - current:
             if name == _REQUIRED and row.startswith("PostgreSQL "):
                 require(current, wanted)
-        changed: Dict[str, List[str]] = {}
-        for name, row in difference(current, wanted):
-            changed.setdefault(name, []).append(row)
+        changed = difference(current, wanted)
         remaining = {int(json.loads(row)[0]) for name, row in wanted if name == "pg_class"}.difference(emptied)
         removed = [file for oid, file, _ in self._session.query(_FILES) if oid not in remaining]
+        self.write_rows(changed, wanted)
+        values = {"changed": [*reshaped(changed), *emptied], "removed": removed, "emptied": emptied}
+        return self._session.query(_ADJUST, {"first": FIRST_OID, **values})  # type: ignore[arg-type]
+
+    def write_rows(self, subjects: Iterable[Tuple[str, str]], wanted: Rows) -> None:
+        """Within a transaction, delete some rows, and insert each of them as often as it is wanted."""
+        changed: Dict[str, List[str]] = {}
+        for name, row in subjects:
+            changed.setdefault(name, []).append(row)
         names = [name for name in self._statements if name in changed]
         saved = {name: self._session.query(self._statements[name][0], [changed[name]]) for name in names}
         for name in names:
             local, initial = {key: rest for key, *rest in saved[name]}, [*LOCAL_COLUMNS.get(name, {}).values()]
-            rows = [json.loads(row) for row in sorted(changed[name]) for _ in range(wanted[name, row])]
-            self._session.query(
-                self._statements[name][1], [json.dumps([row + local.get(row[0], initial) for row in rows])]
-            )
-        values = {"changed": [*reshaped(difference(current, wanted)), *emptied], "removed": removed, "emptied": emptied}
-        return self._session.query(_ADJUST, {"first": FIRST_OID, **values})  # type: ignore[arg-type]
+            rows = [row for row in sorted(changed[name]) for _ in range(wanted[name, row])]
+            complete = [row + local.get(row[0], initial) for row in map(json.loads, rows)]
+            if [row for (row,) in self._session.query(self._statements[name][1], [json.dumps(complete)])] != rows:
+                raise StoreError("the system catalog %s differs from what was written to it" % name)
 
 
 def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:

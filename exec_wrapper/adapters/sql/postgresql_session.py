@@ -4,17 +4,18 @@
 
 import hashlib
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
+from typing import Collection, Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
 from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.stores import postgresql_session
 from exec_wrapper.adapters.stores.postgresql_catalog import read_catalog
-from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session
+from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session, _is_operating_error
+from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
 Log = Dict[str, Tuple[List[bytes], List[bytes]]]
@@ -35,6 +36,52 @@ _SUSPENSIONS = """
     WHERE relkind = 'm' OR relkind = 'r' AND oid IN (
         SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R')
         UNION SELECT ev_class FROM pg_rewrite WHERE ev_enabled IN ('A', 'R'))
+"""
+# The planner evaluates the constant parts of a table's valid indexes and of its statistics objects, which may fail.
+_EXPRESSIONS = """
+    SELECT indrelid, format(statement, false, indexrelid), format(statement, indisvalid, indexrelid)
+    FROM pg_index, concat('UPDATE pg_index SET indisvalid = %L WHERE indexrelid = %s;') statement
+    WHERE num_nonnulls(indexprs, indpred) > 0 AND indrelid IN (SELECT relation FROM spare_capture.index_functions)
+    UNION ALL SELECT stxrelid, format(statement, spare_capture.displaced(stxrelid), oid, stxrelid),
+        format(statement, stxrelid, oid, stxrelid)
+    FROM pg_statistic_ext, concat('UPDATE pg_statistic_ext SET stxrelid = %s WHERE oid = %s;',
+        'UPDATE pg_class SET relname = relname WHERE oid = %s;') statement WHERE stxexprs IS NOT NULL
+"""
+_PLAIN_STORAGE = """
+    SELECT format(statement, 'x', attrelid, attnum), format(statement, 'p', attrelid, attnum)
+    FROM pg_attribute JOIN pg_type t ON t.oid = atttypid,
+        concat('UPDATE pg_attribute SET attstorage = %%L WHERE attrelid = %%s AND attnum = %%s;') statement
+    WHERE attrelid = %s AND attstorage = 'p' AND typstorage <> 'p'
+"""
+_SET_EXPRESSIONS = """
+    UPDATE pg_index SET indexprs = spare_capture.to_pg_node_tree(%s), indpred = spare_capture.to_pg_node_tree(%s),
+        indisvalid = %s WHERE indexrelid = %s
+"""
+_NULL_PREDICATE = (
+    "{CONST :consttype 16 :consttypmod -1 :constcollid 0 :constlen 1 :constbyval true :constisnull true :location -1"
+    " :constvalue <>}"
+)
+# The text of these types is a name that can become ambiguous or unknown. They may be at any depth of a column's type.
+_NAMING_TABLES = """
+    WITH RECURSIVE parts (whole, part) AS MATERIALIZED (
+        SELECT oid, unnest(ARRAY[typelem, typbasetype]) FROM pg_type WHERE typelem <> 0 OR typbasetype <> 0
+        UNION ALL SELECT reltype, atttypid FROM pg_attribute JOIN pg_class ON oid = attrelid WHERE attnum > 0
+        UNION ALL SELECT unnest(ARRAY[rngtypid, rngmultitypid]), rngsubtype FROM pg_range
+    ), naming (type) AS (
+        SELECT unnest('{regproc, regprocedure, regoper, regcollation, aclitem}'::regtype[])::oid
+        UNION SELECT whole FROM naming JOIN parts ON part = type
+    ) SELECT oid FROM pg_class JOIN naming ON type = reltype WHERE oid = ANY (%s::oid[])
+"""
+# A value that may be moved out of its row takes at most 24 bytes there. A page has 7,936 for the values of any row.
+_WIDE_TABLES = """
+    SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid JOIN pg_type t ON t.oid = atttypid
+    WHERE attrelid = ANY (%s::oid[]) AND attnum > 0 AND relkind IN ('r', 'm') GROUP BY 1 HAVING sum(CASE
+        WHEN attlen > 0 THEN attlen + CASE attalign WHEN 'd' THEN 7 ELSE 3 END
+        WHEN typstorage = 'p' OR attstorage = 'p' AND reltoastrelid = 0 THEN 8192 ELSE 24 END) > 7936
+"""
+_MISSING_VALUES = """
+    SELECT attrelid, array_agg(array_to_string(attmissingval, '') ORDER BY attnum) FROM pg_attribute
+    WHERE attrelid = ANY (%s::oid[]) AND attnum > 0 AND NOT attisdropped GROUP BY 1 HAVING bool_or(atthasmissing)
 """
 _TAKE_LOG = """
     SET plan_cache_mode = force_generic_plan; DEALLOCATE take_log; PREPARE take_log (bigint, bigint) AS
@@ -100,6 +147,9 @@ class SqlSession(Session):
         self._names: Dict[int, str] = {}
         self.catalogs = Catalogs(self)
         self.has_cached_sequences = False
+        self.guards = ""
+        """The statements that guard all functions of indexes."""
+        self._naming: Optional[Set[str]] = None
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
         self._due: Dict[str, float] = {"": _VACUUM_ALL_ROWS}
@@ -114,7 +164,13 @@ class SqlSession(Session):
             self._unpopulated.update([] if is_populated else [name])
         reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
         self.query(_TAKE_LOG % reads)
-        self._names = {table.oid: name for name, table in tables.items()}
+        self._names, self._naming = {table.oid: name for name, table in tables.items()}, None
+        for oid, suspend, restore in self.query(_EXPRESSIONS):
+            if name := self._names.get(oid):
+                suspensions = {**tables[name].suspensions, suspend: restore}
+                tables[name] = tables[name]._replace(suspensions=suspensions, calls_functions=True)
+        statements = {one for table in tables.values() for one in table.suspensions}
+        self.guards = "".join(sorted(one for one in statements if one.startswith("SELECT spare_capture.guard(")))
         self.has_cached_sequences = bool(self.query("SELECT 1 FROM pg_sequence WHERE seqcache > 1 LIMIT 1"))
         self._changes[""] += _VACUUM_ROWS_MIN
 
@@ -155,6 +211,17 @@ class SqlSession(Session):
         """See `Session`."""
         return iter(()) if name in self._unpopulated else super().read_rows(name)
 
+    def read_unindexed(self, name: str, unbuilt: List[int]) -> Iterator[bytes]:
+        """Within a transaction, yield the rows of a table that is `suspended` and has indexes without a file."""
+        if name not in self._unpopulated:
+            with self._without_indexes(name, unbuilt):
+                yield from self._fetch(name)
+
+    def files(self, name: str) -> List[int]:
+        """Return the OIDs of a table and of its TOAST table."""
+        select = "SELECT array_remove(ARRAY[oid, reltoastrelid], 0::oid) FROM pg_class WHERE oid = %d"
+        return list(self.query(select % self.tables[name].oid)[0][0])
+
     def take_log(self, mark: int, bytes_max: int) -> Tuple[Optional[Log], Dict[str, str]]:
         """Like `History.take_log` and `sequences` in one round trip. A log that exceeds the limit is left as it is."""
         fits, taken, values = self.query("EXECUTE take_log (%d, %d)" % (mark, bytes_max))[0]
@@ -184,11 +251,83 @@ class SqlSession(Session):
         super().delete(name, rows)
         self.count_changes(name, len(rows))
 
+    def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
+        """See `Session`. A value stays outside its row if its column gets `STORAGE PLAIN` later."""
+        if super()._attempt_insertion(name, rows, afterwards):
+            return True
+        if len(rows) > 1 or not (plain := dict(self.query(_PLAIN_STORAGE, [self.tables[name].oid]))):
+            return False
+        with self._suspending(plain):
+            return super()._attempt_insertion(name, rows, afterwards)
+
+    def build_indexes(self, unbuilt: Unbuilt, emptied: Container[int]) -> Dict[str, List[int]]:
+        """Build indexes of tables that are `suspended`. Return those that fail for stored rows, by their tables."""
+        failed: Dict[str, List[int]] = {}
+        for table, index, name in unbuilt:
+            if self._attempt("REINDEX INDEX " + name):
+                continue
+            if table not in emptied:
+                failed.setdefault(self._names[table], []).append(index)
+                continue
+            # A constant part of an expression fails, so `insert` would leave every row out of this index.
+            saved = self.query("SELECT indexprs, indpred, indisvalid FROM pg_index WHERE indexrelid = %d" % index)[0]
+            self.query(_SET_EXPRESSIONS, [None, _NULL_PREDICATE, False, index])
+            self.query("REINDEX INDEX " + name)
+            self.query(_SET_EXPRESSIONS, [*saved, index])
+        return failed
+
     def rebuild_indexes_of(self, tables: Container[int]) -> None:
         """Like `rebuild_indexes`, for some tables."""
         for name, table in self.tables.items():
             if table.calls_functions and table.oid in tables:
                 self._attempt("REINDEX TABLE " + name)
+
+    # ── checks ──
+
+    @contextmanager
+    def trial(self, subject: str) -> Iterator[None]:
+        """Run a transaction that is always rolled back. Raise `UnsupportedChange` if it fails to write `subject`."""
+        self.query("BEGIN")
+        try:
+            yield
+        except (psycopg2.Error, StoreError) as error:
+            if isinstance(error, psycopg2.Error) and _is_operating_error(error):
+                raise
+            # Other messages may quote a value.
+            reason = str(error).split("\n")[0] if isinstance(error, StoreError) else type(error).__name__
+            raise UnsupportedChange("other replicas could not write %s (%s)" % (subject, reason)) from error
+        finally:
+            self.query("ROLLBACK")
+
+    def reads_back(self, name: str, rows: List[bytes]) -> bool:
+        """See `Session`. While a function is guarded, its name stands for another OID, so no row may contain it."""
+        if not super().reads_back(name, rows):
+            return False
+        if not rows or not self.guards or name not in self.naming_tables():
+            return True
+        with self.trial("table " + name), self._suspending(self.tables[name].domain_suspensions):
+            # The server reads the rows when the cursor is declared, and prints them when they are fetched.
+            self.query("DECLARE named CURSOR FOR SELECT ROW(given.*)::text FROM " + self._given(name, rows))
+            return [row.encode() for (row,) in self.query(self.guards + "FETCH ALL named")] == rows
+
+    def naming_tables(self) -> Set[str]:
+        """Return the tables whose rows may cease to read back when a function, an operator or a role changes."""
+        if self._naming is None:
+            oids = [table.oid for table in self.tables.values() if not table.has_plain_types]
+            self._naming = {self._names[oid] for (oid,) in self.query(_NAMING_TABLES, [oids])} if oids else set()
+        return self._naming
+
+    def wide_tables(self, oids: Collection[int]) -> List[str]:
+        """Return those of the tables whose rows may be too large for a page."""
+        return sorted(self._names[oid] for (oid,) in self.query(_WIDE_TABLES, [list(oids)]))
+
+    def missing_values(self, oids: Collection[int]) -> Dict[str, bytes]:
+        """For those of the tables that have any, return a row of the values that added columns have in older rows."""
+        return {
+            self._names[oid]: self.query("SELECT ROW(%s)::text" % ",".join(map(self._literal, values)))[0][0].encode()
+            for oid, values in self.query(_MISSING_VALUES, [list(oids)])
+            if oid in self._names
+        }
 
     # ── vacuuming ──
 

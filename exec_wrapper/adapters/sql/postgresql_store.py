@@ -41,6 +41,7 @@ REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
 """After this time without a new part, a transcript counts as abandoned by a front that has crashed."""
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
+_NAMED_CATALOGS = ("pg_proc", "pg_operator", "pg_authid")
 _IS_UNUSED = "SELECT pg_filenode_relation(0, %d) IS NULL"
 _UNSTAGED = """
     SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
@@ -192,6 +193,7 @@ class SqlStore(PostgreSqlStore):
         """Between transactions, read the change for the next `capture`. Return the sequences that have moved."""
         with self._errors():
             session, old, before = self._session, self._definitions, self._sequences
+            guards = session.guards
             if self.has_changed_catalog:
                 self._save_next_oid()
                 self._read_definitions()
@@ -207,6 +209,7 @@ class SqlStore(PostgreSqlStore):
                 self._prepared, self.ahead = Change(pack_fields(forward), pack_fields(backward)), None
             else:
                 self._history.clear()
+                self._require_loadable(old.rows, guards != session.guards)
                 self._prepare_large(self._large_change(old, before))
             session.maintain()
         return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
@@ -260,11 +263,9 @@ class SqlStore(PostgreSqlStore):
             for name, table in list(self._session.tables.items()):
                 if table.oid < FIRST_OID or not words.issuperset(WORD.findall(name.encode().lower())[1:]):
                     continue
-                select = "SELECT real_pg_table_size(oid), array_remove(ARRAY[oid, reltoastrelid], 0::oid)"
-                size, files = self._session.query(select + " FROM pg_class WHERE oid = %d" % table.oid)[0]
-                if size <= REORDERED_BYTES_MAX:
+                if self._session.query("SELECT real_pg_table_size(%d)" % table.oid)[0][0] <= REORDERED_BYTES_MAX:
                     with spooled(_row_records(b"rows", name, self._session.read_rows(name))) as rows:
-                        emptying = _definition_records(Counter(), Counter(), files)
+                        emptying = _definition_records(Counter(), Counter(), self._session.files(name))
                         self._replace(chain(emptying, rows), self._definitions.rows)
                     with suppress(psycopg2.DatabaseError):
                         self._session.query("ANALYZE " + name)
@@ -400,9 +401,11 @@ class SqlStore(PostgreSqlStore):
         session, new = self._session, self._definitions
         changed = definitions.difference(old.rows, new.rows)
         emptied = {oid for oid, file in new.files.items() if old.files.get(oid) != file}
-        reshaped, logged = definitions.reshaped(changed), session.logged_tables()
+        touched = {oid for oid, _, _ in new.versions - old.versions}
+        reshaped, logged = definitions.reshaped(changed) | touched, session.logged_tables()
         for oid, (toast, depends_on_definitions) in logged.items():
-            if oid in reshaped or (changed and depends_on_definitions):  # The logged rows may have an earlier form.
+            # The logged rows may have an earlier form.
+            if oid in reshaped or ((changed or touched) and depends_on_definitions):
                 emptied.update(filter(None, (oid, toast)))
         yield from _definition_records(old.rows, new.rows, emptied)
         for name, table in session.tables.items():
@@ -415,6 +418,31 @@ class SqlStore(PostgreSqlStore):
         # Sequences may have exchanged their names.
         yield from _sequence_records({k: v for k, v in self._sequences.items() if old is not new or sequences[k] != v})
 
+    def _require_loadable(self, old: Rows, has_other_guards: bool) -> None:
+        """Refuse definitions that `_replace` cannot write, or with which it cannot write the rows that are stored."""
+        session, new = self._session, self._definitions.rows
+        changed = definitions.difference(old, new)
+        if not changed:
+            return
+        with session.trial("the new definitions"):
+            session.catalogs.write_rows(new - old, new)
+        altered = definitions.reshaped(row for row in changed if row[0] == "pg_attribute")
+        for name, row in sorted(session.missing_values(altered).items()):
+            self._require_readable(name, [row])
+        affects_names = has_other_guards or any(name in _NAMED_CATALOGS for name, _ in changed)
+        for name in sorted(session.naming_tables()) if altered or affects_names else ():
+            if affects_names or session.tables[name].oid in altered:
+                with spooled(_row_records(b"rows", name, session.read_rows(name))) as records:
+                    for record in records:
+                        self._require_readable(name, unpack_fields(record)[2:])
+        for name in session.wide_tables(altered):
+            with session.trial("the rows of table " + name), session.suspended([name]):
+                self._refill({name: []}, new)
+
+    def _require_readable(self, name: str, rows: List[bytes]) -> None:
+        if not self._session.reads_back(name, rows):
+            raise UnsupportedChange("table %s has a value that PostgreSQL cannot read back" % name)
+
     def _prepare_large(self, records: Iterable[bytes]) -> None:
         update = Spool()
         for record in records:
@@ -422,8 +450,7 @@ class SqlStore(PostgreSqlStore):
         for kind, name, *rows in map(unpack_fields, read_fields(update.pages())):
             if kind in (b"rows", b"delete"):
                 self._session.count_changes(name.decode(), len(rows))
-                if not self._session.reads_back(name.decode(), rows):
-                    raise UnsupportedChange("table %s has a value that PostgreSQL cannot read back" % name.decode())
+                self._require_readable(name.decode(), rows)
         if update.size > PART_BYTES:
             self.ahead = update
         else:
@@ -448,12 +475,24 @@ class SqlStore(PostgreSqlStore):
             definitions.require(session.catalogs.read().rows, +wanted)
             session.read_catalog()
             with session.suspended(session.tables):
-                for _, index in unbuilt:
-                    session.query("REINDEX INDEX " + index)
+                if failed := session.build_indexes(unbuilt, emptied):
+                    self._refill(failed, +wanted)
                 for one in fields:
                     self._write([one])
                 session.rebuild_indexes_of(emptied)
         self._start_capture()
+
+    def _refill(self, unbuilt: Dict[str, List[int]], rows: Rows) -> None:
+        """Move the rows of suspended tables to new files with `Session.insert`, which tolerates more than REINDEX.
+
+        `unbuilt` has each table with those of its indexes that have no file. `rows` are the current definitions.
+        """
+        session = self._session
+        files = [oid for name in unbuilt for oid in session.files(name)]
+        tables = (_row_records(b"rows", name, session.read_unindexed(name, unbuilt[name])) for name in unbuilt)
+        with spooled(chain.from_iterable(tables)) as records:
+            session.build_indexes(session.catalogs.write(rows, rows, files), files)
+            self._write(map(unpack_fields, records))
 
 
 def _merged(records: List[List[bytes]]) -> bytes:
