@@ -155,3 +155,10 @@ def test_a_setting_that_a_query_of_a_batch_changes_affects_only_its_session(ask_
     answers = ask_together(lambda number, one: query.format(int(number < 3 and one == 5)))
     for number, (_, results) in enumerate(answers):
         assert results == [[("0",)]] * 5 + [[("7s" if number < 3 else "0",)]] * 7
+
+
+def test_advisory_lock_functions_return_what_those_of_postgresql_do(db):
+    locks = "pg_advisory_lock(1), pg_advisory_xact_lock_shared(2, 3), pg_advisory_unlock_all()"
+    assert rows(db, f"SELECT {locks}") == [("", "", "")]
+    db.execute("BEGIN; SELECT pg_advisory_xact_lock(5), pg_advisory_lock(6)")
+    assert rows(db, "SELECT pg_advisory_unlock(5), pg_advisory_unlock(6)") == [(False, True)]

@@ -112,7 +112,7 @@ BEGIN
             PERFORM pg_sleep('infinity');  -- until the adapter closes the connection
         END IF;
         RETURN false;
-    ELSE
+    ELSIF function NOT LIKE '%xact%' THEN
         PERFORM real_pg_advisory_xact_lock_shared(0, hashtext(lock));  -- for an unlock in the same step
     END IF;
     RAISE INFO '% %', function, lock USING ERRCODE = '01SP1';
@@ -146,6 +146,8 @@ DECLARE
         END IF;
         RETURN NULL;
     END $$ $f$;
+    -- A function in the language SQL would return null instead of void.
+    void_call text := $f$ RETURNS void STRICT LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_catalog.spare_lock(%L, %s); END $$ $f$;
     name text; n int; kind text;
 BEGIN
     -- The settings make the text of a row independent of the session, and cost more than all the rest.
@@ -168,16 +170,14 @@ BEGIN
     EXCEPTION WHEN object_not_in_prerequisite_state THEN
         RETURN coalesce(currval(last), real_lastval());
     END $$ $f$);
-    CALL spare_capture.define(7007, 'pg_advisory_unlock_all', '',
-        $f$ RETURNS void RETURN pg_sleep(0 * spare_lock('unlock_all', '')::int) $f$);
+    CALL spare_capture.define(7007, 'pg_advisory_unlock_all', '', format(void_call, 'unlock_all', $$''$$));
     FOR name, n IN SELECT * FROM unnest('{advisory_lock, advisory_lock_shared, advisory_xact_lock,
         advisory_xact_lock_shared, try_advisory_lock, try_advisory_lock_shared, try_advisory_xact_lock,
         try_advisory_xact_lock_shared, advisory_unlock, advisory_unlock_shared}'::text[]) WITH ORDINALITY
     LOOP
-        kind := CASE WHEN n <= 4 THEN 'RETURNS void STRICT RETURN pg_sleep(0 * spare_lock(%L, %s)::int)'
-            ELSE 'RETURNS boolean STRICT RETURN spare_lock(%L, %s)' END;
-        CALL spare_capture.define(7010 + n, 'pg_' || name, 'bigint', format(kind, name, '$1::text'));
-        CALL spare_capture.define(7020 + n, 'pg_' || name, 'int, int', format(kind, name, $$concat($1, ',', $2)$$));
+        kind := CASE WHEN n <= 4 THEN void_call ELSE 'RETURNS boolean STRICT RETURN spare_lock(%L, %s)' END;
+        CALL spare_capture.define(7010 + n, 'pg_' || name, 'bigint', format(kind, name, '$1::pg_catalog.text'));
+        CALL spare_capture.define(7020 + n, 'pg_' || name, 'int, int', format(kind, name, $$pg_catalog.concat($1, ',', $2)$$));
     END LOOP;
     FOR name, kind, n IN SELECT * FROM unnest(
         '{table, indexes, total_relation, relation, relation, database, database}'::text[],

@@ -76,7 +76,7 @@ class Request(NamedTuple):
     part: int = 0
     """Stage this part of the step's update, counted from 1. The number after the last applies the update."""
     session: bytes = b""
-    """JSON: the parameters of the startup message, the statements that restore the session, and its temporary schema."""
+    """JSON: the startup parameters, the statements that restore the session, and the OID of its temporary schema."""
     tail: bytes = b""
 
     @property
