@@ -24,6 +24,8 @@ PAUSE_S = 1.0
 """How long all queries are sent by themselves after a batch has failed."""
 _OUTPUT_BYTES_MAX = requests.PAGE_BYTES // 100
 _FORMS_MAX = 4096
+_OVERLAP_MIN = 4
+"""A batch of at least this size is sent early if it is as large as the running ones, to keep all processors busy."""
 
 
 class _Member(NamedTuple):
@@ -40,7 +42,9 @@ class Batches:
         self._quick: set[int] = set()
         self._waiting: dict[bytes, list[_Member]] = {}
         """By the state of their sessions."""
-        self._waiting_bytes = self._running_count = 0
+        self._waiting_bytes = 0
+        self._running_count = 0
+        """The quick queries that have been sent and not answered."""
         self._paused_until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -55,6 +59,8 @@ class Batches:
         self._waiting.setdefault(session, []).append(member)
         self._waiting_bytes += len(data)
         self._timer = self._timer or self._loop.call_later(GATHER_S, self._send_all)
+        if len(self._waiting[session]) >= max(_OVERLAP_MIN, self._running_count):
+            self._send_all()
         return member.output
 
     async def execute(self, request: Request, form: int) -> tuple[Reply, Spool | None]:
@@ -86,7 +92,7 @@ class Batches:
             if len(members) == 1:
                 _answer(members[0], None)
             else:
-                self._running_count += 1
+                self._running_count += len(members)
                 self._cell.in_background(self._send(session, members))
 
     async def _send(self, session: bytes, members: list[_Member]) -> None:
@@ -104,7 +110,7 @@ class Batches:
                 _answer(member, None)
         if now_s - started_s >= QUICK_S:
             self._quick.difference_update(one.form for one in members)
-        self._finish(1)
+        self._finish(len(members))
 
 
 def _answer(member: _Member, output: bytes | None) -> None:
