@@ -23,7 +23,10 @@ PACKAGES = (
     *("python3-libvirt", "binutils", "gcc", "libc6-dev", "python3-dev", "procps", "iproute2", "e2fsprogs", "mount"),
     *("mariadb-server", "postgresql", "python3-pymysql", "python3-psycopg2"),
 )
-_LIBRARIES = ("pytest", "pytest-timeout", "hypothesis", "hatchling", "packaging", "redis", "mypy", "setuptools")
+_LIBRARIES = (
+    *("pytest", "pytest-timeout", "hypothesis", "hatchling", "packaging", "mypy", "setuptools"),
+    *("redis", "psycopg[binary]"),
+)
 """What the tests of stores and the build of the package need, besides SPARE's dependencies."""
 
 

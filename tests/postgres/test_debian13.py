@@ -1,0 +1,12 @@
+"""The shim uses internals of the server, so the tests that depend on them also run with PostgreSQL 17."""
+
+import pytest
+
+from tests.hosts import debian13
+
+pytestmark = [pytest.mark.db, pytest.mark.long, pytest.mark.timeout(1800)]
+
+
+def test_sessions_transactions_and_schema_changes_work_with_postgresql_17():
+    files = [f"tests/postgres/test_{name}.py" for name in ("temporary", "sessions", "schema", "transactions")]
+    assert debian13.run("python3", "-m", "pytest", "-q", *files) == 0
