@@ -46,8 +46,10 @@ def test_a_function_creates_its_temporary_table_again_and_again(db):
     assert (value(db, "SELECT f(f(1))"), value(db, "SELECT f(7)"), rows(db, "TABLE kept")) == (3, 8, [])
 
 
-def test_nothing_permanent_can_depend_on_a_temporary_table(db):
+def test_uses_that_would_outlive_or_leave_the_session_are_refused(db):
     db.execute("CREATE TABLE p (a int PRIMARY KEY); CREATE TEMP TABLE t (a int PRIMARY KEY)")
+    db.execute("CREATE FUNCTION PG_TEMP.f(int) RETURNS int IMMUTABLE RETURN $1")
+    db.execute("CREATE FUNCTION plant() RETURNS int LANGUAGE plpgsql AS $$BEGIN CREATE TEMP TABLE p (); END$$")
     for statement, code in {
         "CREATE TABLE c () INHERITS (t)": "0A000",
         "ALTER TABLE t INHERIT p": "0A000",
@@ -55,6 +57,9 @@ def test_nothing_permanent_can_depend_on_a_temporary_table(db):
         "ALTER TABLE p ADD FOREIGN KEY (a) REFERENCES t": "42P16",
         "ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p": "42P16",
         "CREATE TEMP TABLE d () ON COMMIT DELETE ROWS": "0A000",
+        "ALTER TABLE t SET LOGGED": "0A000",
+        "CREATE UNIQUE INDEX ON t (pg_temp.f(a))": "0A000",
+        "CREATE MATERIALIZED VIEW m AS SELECT plant()": "42501",
     }.items():
         assert sqlstate(db, statement) == code, statement
 
@@ -63,7 +68,7 @@ def test_a_table_that_one_connection_would_keep_is_dropped_with_a_warning(db):
     warnings = []
     db.add_notice_handler(lambda notice: warnings.append(notice.sqlstate))
     db.execute("DO $$BEGIN CREATE TEMP TABLE d (a int) ON COMMIT DELETE ROWS; END$$")
-    db.execute("CREATE DOMAIN PG_TEMP.e AS int")
+    db.execute(r'CREATE DOMAIN U&"pg\005ftemp".e AS int')
     assert (warnings, sqlstate(db, "TABLE d"), sqlstate(db, "SELECT 1::e")) == (["0A000"] * 2, "42P01", "42704")
 
 
@@ -75,3 +80,39 @@ def test_a_new_front_drops_the_objects_of_the_former_whose_session_then_ends(rep
             db.execute("DELETE FROM t")
         assert db.closed
         assert value(new, "TABLE t") == 1
+
+
+@pytest.mark.long
+def test_the_end_of_a_session_spares_the_extension_of_its_table(replicas, db):
+    db.execute("CREATE EXTENSION citext; CREATE TABLE p AS SELECT 'kept'::citext")
+    with replicas.connect() as other:
+        other.execute("CREATE TEMP TABLE t (a int); ALTER EXTENSION citext ADD TABLE t")
+    wait_until(lambda: value(db, SCHEMAS) == 0, "the schema of the closed session is dropped")
+    assert rows(db, "TABLE p") == [("kept",)]
+
+
+@pytest.mark.long
+def test_the_search_path_decides_whether_a_table_is_temporary(replicas, db):
+    db.execute("SET search_path = pg_temp_3, public; CREATE TABLE p AS SELECT 1")
+    db.execute("SET search_path = missing, pg_temp, public; CREATE TABLE t (id serial)")
+    assert value(db, "INSERT INTO t DEFAULT VALUES RETURNING id") == 1
+    with replicas.connect() as other:
+        assert (value(other, "TABLE p"), sqlstate(other, "TABLE t")) == (1, "42P01")
+
+
+@pytest.mark.long
+def test_a_concurrent_refresh_and_a_read_only_default_leave_temporary_tables_working(db):
+    db.execute("CREATE MATERIALIZED VIEW m AS SELECT 1 a; CREATE UNIQUE INDEX ON m (a)")
+    db.execute("BEGIN; REFRESH MATERIALIZED VIEW CONCURRENTLY m; CREATE TEMP TABLE t AS TABLE m; COMMIT")
+    db.execute("REFRESH MATERIALIZED VIEW CONCURRENTLY m")
+    assert value(db, "TABLE t") == 1
+    db.execute("DROP TABLE t; SET default_transaction_read_only = on")
+    assert value(db, SCHEMAS) == 0
+
+
+@pytest.mark.long
+def test_a_temporary_table_may_have_the_name_of_a_type_or_a_catalog(replicas, db):
+    db.execute("CREATE TABLE log (r regclass); CREATE TEMP TABLE text (a int); CREATE TEMP TABLE pg_am ()")
+    db.execute("INSERT INTO log VALUES ('pg_am'); SET work_mem = '5MB'")
+    replicas.do(replicas.rotate)
+    assert rows(db, "SELECT r = 'pg_am'::regclass, pg_try_advisory_lock(1) FROM log") == [(True, True)]

@@ -48,13 +48,13 @@ static struct utility *utility_of(long planned) {
 
 static bool mentions_pg_temp(const struct utility *utility, const char *query) {
     const char *text = query + (utility->location > 0 ? utility->location : 0);
-    return memmem(text, utility->length > 0 ? (size_t)utility->length : strlen(text), "pg_temp", 7);
+    size_t size = utility->length > 0 ? (size_t)utility->length : strlen(text);
+    for (size_t at = 0; at < size; at++)
+        if (!strncasecmp(text + at, "pg_temp", 7)) return true;
+    return false;
 }
 
-static bool path_starts_with_pg_temp(void) {
-    const char *path = *SERVER(char **, "namespace_search_path");
-    return !strncasecmp(path + strspn(path, "\" "), "pg_temp", 7);
-}
+static bool path_mentions_pg_temp(void) { return strcasestr(*SERVER(char **, "namespace_search_path"), "pg_temp"); }
 
 /* Returns the name of the relation that a statement creates, if any, and its ON COMMIT clause if it can have one. */
 static struct range_var *created_relation(const char *tag, void *statement, int **on_commit) {
@@ -67,35 +67,46 @@ static struct range_var *created_relation(const char *tag, void *statement, int 
     return is_listed(tag, "|CREATE TABLE|CREATE SEQUENCE|CREATE VIEW|") ? table->relation : NULL;
 }
 
-static bool is_in_schema(const struct range_var *relation, const char *schema) {
-    if (!relation->schema) return relation->persistence == 't' || path_starts_with_pg_temp();
-    return !strcmp(relation->schema, "pg_temp") || !strcmp(relation->schema, schema);
+static bool is_declared_temporary(const struct range_var *relation) {
+    return relation->persistence == 't' || (relation->schema && !strcmp(relation->schema, "pg_temp"));
 }
 
-/* Executes a statement that defines objects. A management command has no lane, and gets real temporary tables. */
+static bool is_created_in(const struct range_var *relation, uint32_t schema) {
+    if (relation->schema) return !strcmp(relation->schema, "pg_temp") || !strcmp(relation->schema, name_of_schema(schema));
+    if (relation->persistence == 't') return true;
+    return path_mentions_pg_temp() && SERVER(uint32_t (*)(const void *), "RangeVarGetCreationNamespace")(relation) == schema;
+}
+
+/* A management command has no lane, and gets the server's own temporary tables. In the last two cases, the server
+ * must see that an object is temporary, so that it refuses it. */
+static bool may_create_temporary(const char *tag) {
+    bool creates = !strncmp(tag, "CREATE ", 7) || is_listed(tag, "|SELECT INTO|REFRESH MATERIALIZED VIEW|");
+    return creates && !is_listed(tag, "|CREATE INDEX|") && self.lane_page && !*SERVER(bool *, "XactReadOnly") &&
+           !SERVER(bool (*)(void), "InSecurityRestrictedOperation")();
+}
+
+/* Executes a statement that defines objects. A schema that turns out to be needless is dropped after the commit. */
 static void define_objects(EIGHT_WORDS) {
     const char *tag = tag_of(a), *before = NULL, *after = NULL;
     uint32_t schema = temporary_schema();
     if (schema && !name_of_schema(schema)) use_temporary_schema(schema = 0); /* its creation was rolled back */
-    bool creates = (!strncmp(tag, "CREATE ", 7) && !is_listed(tag, "|CREATE INDEX|")) || is_listed(tag, "|SELECT INTO|");
-    if (!creates || !self.lane_page || *SERVER(bool *, "XactReadOnly")) return (void)next_utility(a, b, c, d, e, f, g, h);
+    if (!may_create_temporary(tag)) return (void)next_utility(a, b, c, d, e, f, g, h);
 
-    if (c & 0xff) a = SERVER(long (*)(long), "copyObjectImpl")(a); /* the statement belongs to a cached plan */
+    bool is_cached = (uint8_t)c; /* the argument readOnlyTree */
+    if (is_cached) a = SERVER(long (*)(long), "copyObjectImpl")(a);
     int no_clause = 0, *on_commit = &no_clause;
     struct range_var *relation = created_relation(tag, utility_of(a)->statement, &on_commit);
-    bool needs_schema = relation ? is_in_schema(relation, "pg_temp") : mentions_pg_temp(utility_of(a), (const char *)b);
-    if (!schema && (needs_schema || path_starts_with_pg_temp())) {
+    if (!schema && (path_mentions_pg_temp() || is_listed(tag, "|REFRESH MATERIALIZED VIEW|") ||
+                    (relation ? is_declared_temporary(relation) : mentions_pg_temp(utility_of(a), (const char *)b)))) {
         adjust_temporary("create", schema = (*oid_counter)++);
         use_temporary_schema(schema);
     }
     if (schema >= FIRST_AGREED_OID && is_listed(tag, "|CREATE VIEW|")) {
         before = "show tables", after = "hide tables";
-    } else if (schema >= FIRST_AGREED_OID && relation && *on_commit <= PRESERVE_ROWS) {
-        const char *name = name_of_schema(schema);
-        if (is_in_schema(relation, name)) {
-            relation->schema = "pg_temp", relation->persistence = 'u', *on_commit = 0;
-            if (name[strlen("pg_temp")] == '_') before = "hide schema", after = "show schema";
-        }
+    } else if (schema >= FIRST_AGREED_OID && relation && *on_commit <= PRESERVE_ROWS && is_created_in(relation, schema)) {
+        relation->schema = "pg_temp", relation->persistence = 'u', *on_commit = 0;
+        bool is_hidden = strncmp(name_of_schema(schema), "pg_temp_", 8); /* by an outer statement */
+        if (!is_hidden) before = "hide schema", after = "show schema";
     }
     if (before) adjust_temporary(before, schema);
     next_utility(a, b, c, d, e, f, g, h);

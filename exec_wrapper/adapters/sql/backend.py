@@ -107,9 +107,11 @@ class Backend:
             os.close(self._context_file)
             self._context_path.unlink(missing_ok=True)
 
-    def call(self, function: str, argument: Any) -> Any:
+    def call(self, function: str, argument: Any, writes: bool = False) -> Any:
         """Call a function of `install.sql` between transactions. JSON in hexadecimal is valid in every encoding."""
         statement = "SELECT pg_catalog.spare_%s('%s')" % (function, json.dumps(argument).encode().hex())
+        if writes:  # The session's default may be read-only.
+            statement = "SET TRANSACTION READ WRITE;" + statement
         return json.loads(bytes.fromhex(self.query(statement.encode()).decode()))
 
     def query(self, statement: bytes) -> bytes:

@@ -228,7 +228,7 @@ class Engine:
             result.facts.setdefault("cursors", []).append([name, result.output.size])
             backend.fetch_all(name, _statement_about(b"declare", name, text), result)
         if may_have_defined and backend.lane.sql.temporary_schema and not backend.lane.sql.forbids_commit:
-            backend.temporary_schema, has_dropped = backend.call("settle_temporary", None)
+            backend.temporary_schema, has_dropped = backend.call("settle_temporary", None, writes=True)
             if has_dropped:
                 result.facts["warning"] = "temporary objects of this kind end with their transaction, and were dropped"
         prepared = [[name, _statement_about(b"prepare", name, text).decode()] for name, text in found["prepared"]]

@@ -55,10 +55,10 @@ CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN sp
 -- A prepared statement whose table is gone gets a stand-in that fails, until the table is there again.
 -- A setting that fails, such as a role, ends the session.
 CREATE FUNCTION spare_restore_session(setup text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE item jsonb; name text; statement text;
+DECLARE item pg_catalog.jsonb; name pg_catalog.text; statement pg_catalog.text;
 BEGIN
     -- An item is a setting's statement, or the name and the statement of a PREPARE.
-    FOREACH item IN ARRAY ARRAY(SELECT jsonb_array_elements(spare_decode(setup)::jsonb)) LOOP
+    FOREACH item IN ARRAY ARRAY(SELECT jsonb_array_elements(spare_decode(setup)::pg_catalog.jsonb)) LOOP
         name := item ->> -2;
         statement := coalesce(item ->> 1, item #>> '{}');
         BEGIN
@@ -94,7 +94,8 @@ CREATE FUNCTION spare_context() RETURNS jsonb SECURITY DEFINER RETURN coalesce(s
 ), E'\n', 1), '{}')::jsonb;
 
 -- The front keeps the advisory locks, and learns of each call from a notice. A lock is its key and "s" or "x".
-CREATE FUNCTION spare_lock(function text, key text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE FUNCTION spare_lock(function text, key text) RETURNS boolean LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     lock text := key || CASE WHEN function LIKE '%shared' THEN 's' ELSE 'x' END;
     context jsonb := spare_context();
@@ -152,18 +153,21 @@ DECLARE
 BEGIN
     -- The settings make the text of a row independent of the session, and cost more than all the rest.
     CALL spare_capture.define(7001, 'spare_log_plain_row', '', log_row);
-    CALL spare_capture.define(7002, 'spare_log_row', '', log_row || $f$ {text_settings} $f$);
+    CALL spare_capture.define(7002, 'spare_log_row', '',
+        log_row || $f$ {text_settings} SET search_path = pg_catalog, pg_temp $f$);
     -- The built-in generator is seeded once for each connection. This one draws from the stream of the step.
     CALL spare_capture.define(7003, 'random', '', $f$ RETURNS float8
         RETURN ('x' || right(gen_random_uuid()::text, 12))::bit(48)::bigint::float8 / 281474976710656 $f$);
     CALL spare_capture.define(7004, 'pg_backend_pid', '', $f$ RETURNS int STABLE
         RETURN coalesce((spare_context() ->> 'pid')::int, real_pg_backend_pid()) $f$);
-    CALL spare_capture.define(7005, 'currval', 'regclass', $f$ RETURNS bigint STRICT LANGUAGE plpgsql AS $$ BEGIN
+    CALL spare_capture.define(7005, 'currval', 'regclass', $f$ RETURNS bigint STRICT LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
         RETURN real_currval($1);
     EXCEPTION WHEN object_not_in_prerequisite_state THEN
         RETURN coalesce((spare_context() -> 'sequences' ->> $1::oid::text)::bigint, real_currval($1));
     END $$ $f$);
-    CALL spare_capture.define(7006, 'lastval', '', $f$ RETURNS bigint LANGUAGE plpgsql AS $$
+    CALL spare_capture.define(7006, 'lastval', '', $f$ RETURNS bigint LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
     DECLARE last oid := (SELECT oid FROM pg_class WHERE oid = (spare_context() -> 'sequences' ->> 'last')::oid);
     BEGIN
         RETURN real_lastval();

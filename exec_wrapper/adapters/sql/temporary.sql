@@ -40,16 +40,24 @@ BEGIN
     ) links (source, target, code, reason), pg_class s, pg_class t
     WHERE s.oid = source AND t.oid = target AND s.relpersistence <> 't'
         AND (s.relnamespace = own) <> (t.relnamespace = own) LIMIT 1;
+    PERFORM spare_fail('0A000', 'a temporary table cannot be logged') FROM pg_class
+    WHERE relnamespace = own AND relpersistence = 'p' AND relkind IN ('r', 'S') LIMIT 1;
+    -- Passive replicas maintain an index without the session, and so could not call the function.
+    PERFORM spare_fail('0A000', 'an index cannot use a temporary function or operator')
+    FROM pg_depend uses JOIN pg_index ON (uses.classid, uses.objid) = ('pg_class'::regclass, indexrelid)
+    JOIN pg_depend place ON (place.classid, place.objid) = (uses.refclassid, uses.refobjid)
+    WHERE (place.refclassid, place.refobjid) = ('pg_namespace'::regclass, own)
+        AND place.classid IN ('pg_proc'::regclass, 'pg_operator'::regclass) LIMIT 1;
 END $$;
 CREATE EVENT TRIGGER spare_keep_temporary_apart ON ddl_command_end EXECUTE FUNCTION spare_capture.keep_temporary_apart();
 
-CREATE PROCEDURE spare_capture.drop_temporary(schemas oid[]) LANGUAGE plpgsql
+CREATE PROCEDURE spare_capture.drop_temporary(own oid) LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp SET client_min_messages = error AS $$
-DECLARE name text;
 BEGIN
-    FOR name IN SELECT nspname FROM pg_namespace WHERE oid = ANY (schemas) AND nspname = 'pg_temp_' || oid ORDER BY oid LOOP
-        EXECUTE format('DROP SCHEMA %I CASCADE', name);
-    END LOOP;
+    -- Dropping a member of an extension would drop the extension too, and all that uses it.
+    DELETE FROM pg_depend WHERE deptype = 'e' AND objid >= 1000000000
+        AND (pg_identify_object(classid, objid, 0)).schema = 'pg_temp_' || own;
+    EXECUTE format('DROP SCHEMA IF EXISTS %I CASCADE', 'pg_temp_' || own);
 END $$;
 
 -- After a commit, drops what only this connection could use, and the schema if it is empty; see `Backend.call`.
@@ -67,7 +75,7 @@ BEGIN
         has_dropped := true;
     END LOOP;
     IF NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 2615 AND refobjid = own) THEN
-        CALL spare_capture.drop_temporary(ARRAY[own]);
+        CALL spare_capture.drop_temporary(own);
         own := 0;
     END IF;
     RETURN spare_encode(jsonb_build_array(own::bigint, has_dropped));

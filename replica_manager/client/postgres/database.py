@@ -31,7 +31,7 @@ class Database:
         self._numbers = itertools.count()
         self._stopping = asyncio.Event()
         self._schemas: set[int] = set()
-        """The temporary schemas that may have no session, because it has ended or its front has crashed."""
+        """The temporary schemas to examine. One has no session if that has ended, or its front has crashed."""
 
     @property
     def is_busy(self) -> bool:
@@ -72,21 +72,21 @@ class Database:
                 self._clean_up(parameters["database"])
 
     def _clean_up(self, database: str) -> None:
-        if abandoned := self._without_session(self._schemas):
-            self._cell.in_background(self._drop_schemas(abandoned, database))
-        self._schemas = set()
+        schemas, self._schemas = self._schemas, set()
+        for schema in schemas:
+            if not self._is_in_use(schema):
+                self._cell.in_background(self._drop_schema(schema, database))
 
-    def _without_session(self, schemas: set[int]) -> set[int]:
-        return schemas and schemas - {one.temporary_schema for one in self._sessions.values()}
+    def _is_in_use(self, schema: int) -> bool:
+        return any(one.temporary_schema == schema for one in self._sessions.values())
 
-    async def _drop_schemas(self, schemas: set[int], database: str) -> None:
+    async def _drop_schema(self, schema: int, database: str) -> None:
         """If this fails, the next login repeats it."""
         session = Session(self._shared, 0, {"user": "root", "database": database, "search_path": "pg_catalog"})
         with closing(session):
             await self._turn.take(session)  # By then, a session that was committing knows its schema.
-            listed = ",".join(map(str, sorted(self._without_session(schemas))))
-            for step in Steps().feed(b"Q", f"CALL spare_capture.drop_temporary('{{{listed}}}')\0".encode()):
-                await session.run(step)
+            if not self._is_in_use(schema):
+                await session.run(next(Steps().feed(b"Q", b"CALL spare_capture.drop_temporary('%d')\0" % schema)))
 
 
 class _Connection:
