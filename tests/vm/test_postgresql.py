@@ -185,3 +185,20 @@ def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell,
         assert appenders.anomalies() == []
         assert 0 < len(appenders.conflicts) < 240, "the fronts must overlap, and most transactions must commit"
     require_equal_states(cell)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["spare", "rebft"])
+def test_a_temporary_table_survives_a_recovery_and_a_power_cut_but_not_its_session(cell, site):
+    count = "SELECT count(*) FROM pg_class WHERE relname = 'scratch'"
+    with running_front(cell, site) as front:
+        with connect(front) as db:
+            db.execute("CREATE TEMP TABLE scratch (id serial PRIMARY KEY)")
+            insert = partial(db.execute, "INSERT INTO scratch DEFAULT VALUES")
+            insert()
+            recover(cell, insert)
+            cut_power(cell)
+            insert()
+            assert db.execute("TABLE scratch").fetchall() == [(1,), (2,), (3,)]
+        until(lambda: front.sql(count) == "0", "the table is dropped")
+    require_equal_states(cell)
