@@ -191,10 +191,15 @@ def test_a_full_listener_refuses_sessions_but_takes_cancellations() -> None:
 
 
 @both_loops
-def test_a_session_learns_that_the_proxy_stops(run: Run, certificate: SiteCertificate) -> None:
+def test_an_idle_session_learns_that_the_proxy_stops(run: Run, certificate: SiteCertificate) -> None:
+    async def stop() -> None:
+        front.listener.close()
+        await until(lambda: not front.listener.connections)
+
     def client() -> None:
         with contextlib.closing(front.connect()) as session:
-            front.loop.call_soon_threadsafe(front.listener.close)
+            # A query that arrived before the stop would make the session busy, and a busy session gets no message.
+            asyncio.run_coroutine_threadsafe(stop(), front.loop).result(TIMEOUT_S)
             assert (
                 b"the proxy is stopping"
                 in session.pgconn.exec_(b"SELECT 1").error_message + session.pgconn.error_message
