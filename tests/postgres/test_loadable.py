@@ -2,6 +2,7 @@
 
 import pytest
 
+from exec_wrapper.adapter_contract import state_parts
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db
@@ -161,3 +162,22 @@ def test_a_change_that_other_replicas_could_not_copy_is_refused(replicas, db, ca
     assert sqlstate(db, change) == "0A000"
     use_copies(replicas)
     assert rows(db, "TABLE t") == [(1, "1"), (2, "2")]
+
+
+@long
+def test_a_load_that_fails_does_not_change_later_object_ids(replicas, db):
+    def fail_after(records):
+        yield from records
+        raise OSError("the transfer was interrupted")
+
+    adapter = replicas.adapters[0]
+    store = adapter._store
+    earlier = replicas.do(state_parts, adapter)
+    db.execute("CREATE TABLE u (a text PRIMARY KEY)")
+    later = replicas.do(lambda: list(store.snapshot_records()))
+    replicas.do(lambda: [one.set_state(1, 1, iter(earlier)) for one in replicas.adapters])
+    with pytest.raises(Exception, match="interrupted"):
+        replicas.do(store.take_state, fail_after(later))
+    replicas.do(adapter.set_state, 1, 1, iter(earlier))
+    db.execute("CREATE TABLE u (a text PRIMARY KEY)")
+    replicas.assert_equal()

@@ -164,6 +164,7 @@ class SqlStore(PostgreSqlStore):
     def take_state(self, records: Iterator[bytes]) -> None:
         """See `Store`."""
         self.ahead, self._prepared, self._deferred = None, None, []
+        self._page.has_changed_catalog = True  # A load that fails leaves dead catalog rows; see `_free_oids`.
         with self._errors():
             self._replace(records, None)
             self._session.maintain()
