@@ -23,7 +23,9 @@ ORDER_S_MAX, DOMAIN_S_MAX = 120, 20
 COLLISIONS_MAX = 2
 COLLISION_PAUSE_S = (1.0, 5.0)
 REASON_CHARACTERS_MAX = 600
-_COLLISION = re.compile(r"orderNotReady|must be pending|only status pending|does not belong to")
+_COLLISION = re.compile(
+    r"orderNotReady|must be pending|only status pending|does not belong to|registration .*error:serverInternal"
+)
 _TIME = re.compile(r"^\d{4}/\d\d/\d\d \d\d:\d\d:\d\d ", re.MULTILINE)
 _PASSED_ON = ("PATH", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy")
 
@@ -32,7 +34,8 @@ def order(settings: CertificateSettings, files: Mapping[str, bytes]) -> Chain:
     """Return a new certificate with a new key.
 
     A directory may give two hosts with one account the same pending order. The host that comes second cannot finalize
-    it, or gets the certificate for the other's key. That is no failed validation, so it orders again at once.
+    it, or gets the certificate for the other's key. If both register the new account at once, the directory may also
+    fail to save it for the second. None of this is a failed validation, so that host orders again at once.
 
     Raises:
         CertificateFailure: with lego's reason.

@@ -286,11 +286,12 @@ def test_certificates_of_one_day_are_renewed_at_different_times_before_a_third_i
     [
         ("echo '2026/01/02 03:04:05 acme: error: 403 :: urn:ietf:params:acme:error:orderNotReady' >&2; exit 1", 2),
         ('cp "$HERE/mixed" "$ROOT/certificates/shop.test.pem"; exit', 2),
+        ("printf 'Could not complete registration\\n\\tacme: error: 500 :: acme:error:serverInternal' >&2; exit 1", 2),
         ("echo '2026/01/02 03:04:05 acme: error: 429 :: urn:ietf:params:acme:error:rateLimited' >&2; exit 1", 1),
     ],
-    ids=["finalized by the other host", "issued for the other host's key", "refused"],
+    ids=["finalized by the other host", "issued for the other host's key", "registered twice", "refused"],
 )
-def test_only_an_order_that_another_host_has_taken_is_repeated_at_once(
+def test_only_an_order_that_collides_with_another_hosts_is_repeated_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first_run: str, runs: int
 ) -> None:
     """Pebble never gives two clients one order, as Let's Encrypt does, so a script stands in for lego."""
