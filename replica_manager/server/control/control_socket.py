@@ -302,19 +302,17 @@ class ControlSocket:
                 await asyncio.wait((item, hang_up), return_when=asyncio.FIRST_COMPLETED)
                 if hang_up.done():
                     raise ConnectionResetError("the client has disconnected")
-                if item.result() is _END:
-                    await _write(writer, Response(request.id, end=True))
-                    return
-                if isinstance(item.result(), Failure):
-                    await _write(writer, Response(request.id, error=item.result()))
-                    return
-                await _write(writer, Response(request.id, item=item.result()))
+                if (result := item.result()) is _END or isinstance(result, Failure):
+                    break
+                await _write(writer, Response(request.id, item=result))
         finally:
             # Cancel the pending item too: a generator cannot be closed while it is running.
             await _cancel(item)
             await _cancel(hang_up)
             if isinstance(items, AsyncGenerator):
                 await items.aclose()
+        # The client may now send its next request, so `hang_up` must no longer be reading.
+        await _write(writer, Response(request.id, end=True) if result is _END else Response(request.id, error=result))
 
 
 def checked_parameters(parameters: object, kind: type[ValueT], context: str) -> ValueT:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -14,9 +15,9 @@ from hypothesis import strategies as st
 
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.protocol.control_errors import AlreadyRuns, ControlTimeout, ControlUnavailable, RequestRefused
-from replica_manager.protocol.control_messages import REQUEST_BYTES_MAX
+from replica_manager.protocol.control_messages import REQUEST_BYTES_MAX, Request, encode
 from replica_manager.records.events.log import EventLog
-from replica_manager.server.control.control_socket import CONNECTIONS_MAX, ControlSocket
+from replica_manager.server.control.control_socket import CONNECTIONS_MAX, LOCAL, Caller, ControlSocket
 from replica_manager.server.control.event_stream import events_handler
 from tests.replica_manager.conftest import LoopThread
 
@@ -137,6 +138,28 @@ def test_streams_end_by_themselves_by_refusal_or_by_hanging_up(served: Served) -
         stream = client.stream("count", to=1, wait=True)
         assert next(stream) == 0
     assert served.stopped_streams.wait(30)
+
+
+@pytest.mark.parametrize("refuse", [False, True])
+def test_a_request_that_arrives_at_once_after_a_stream_is_read_whole(served: Served, refuse: bool) -> None:
+    """During a stream, the server reads a byte to notice a hang-up. That must not be the next request's first."""
+    responses: list[dict[str, Any]] = []
+
+    async def converse() -> None:
+        reader, writer = asyncio.StreamReader(), Mock(drain=AsyncMock())
+
+        def receive(line: bytes) -> None:
+            responses.append(json.loads(line))
+            if responses[-1]["id"] == 1 and "item" not in responses[-1]:
+                reader.feed_data(encode(Request(2, "echo", {"a": 1})))
+                reader.feed_eof()
+
+        writer.write, writer.transport.is_closing.return_value = receive, False
+        reader.feed_data(encode(Request(1, "count", {"to": 1, "refuse": refuse})))
+        await served.socket.serve(reader, writer, Caller("root", LOCAL))
+
+    served.loop.run(converse())
+    assert responses[2:] == [{"id": 2, "result": {"a": 1}}]
 
 
 def test_a_stream_ends_with_the_socket_even_while_nothing_comes(served: Served) -> None:
