@@ -96,6 +96,16 @@ def test_what_is_not_supported_gets_0a000_and_aborts_the_transaction(db):
         assert db.execute("COMMIT").statusmessage == "ROLLBACK"
 
 
+def test_file_numbers_are_refused_also_in_a_function_but_the_name_is_free(db):
+    db.execute("CREATE TABLE t AS SELECT 1 relfilenode")
+    db.execute("""CREATE FUNCTION file() RETURNS oid LANGUAGE plpgsql
+        AS $$ BEGIN RETURN (SELECT relfilenode FROM pg_class WHERE relname = 't'); END $$""")
+    for statement in ("SELECT file()", "CREATE TABLE saved AS SELECT relfilenode FROM pg_class"):
+        assert sqlstate(db, statement) == "0A000"
+    assert value(db, "SELECT relfilenode FROM t") == 1
+    assert db.execute("SELECT * FROM pg_class WHERE relname = 't'").fetchone()[7] == 0
+
+
 @pytest.fixture
 def ask_together(replicas, monkeypatch):
     """Six clients in two groups each send `query(number, round)` at once. Return the process ids and the answers."""

@@ -100,6 +100,25 @@ def test_the_search_path_decides_whether_a_table_is_temporary(replicas, db):
         assert (value(other, "TABLE p"), sqlstate(other, "TABLE t")) == (1, "42P01")
 
 
+def test_a_read_only_transaction_writes_to_temporary_objects_and_to_no_others(replicas, db):
+    db.execute("CREATE TABLE p (id serial); CREATE TEMP TABLE t (id int GENERATED ALWAYS AS IDENTITY, a text)")
+    db.execute("CREATE TEMP SEQUENCE s; CREATE FUNCTION pg_temp.draw() RETURNS bigint RETURN nextval('s')")
+    db.execute("CREATE TEMP SEQUENCE kept; SET default_transaction_read_only = on")
+    db.execute("INSERT INTO t (a) VALUES ('inserted'), ('deleted'); DELETE FROM t WHERE id = 2")
+    with db.cursor().copy("COPY t (a) FROM STDIN") as copy:
+        copy.write("copied\n")
+    db.execute("BEGIN; UPDATE t SET a = upper(a); SELECT setval('kept', 7); COMMIT")
+    db.execute("BEGIN; DELETE FROM t; SELECT nextval('kept'); ROLLBACK")
+    db.execute("DO $$ DECLARE n int := nextval('kept'); BEGIN END $$")
+    for write in ("SELECT nextval('p_id_seq')", "INSERT INTO p VALUES (1)"):
+        assert sqlstate(db, f"INSERT INTO t (a) VALUES ('undone'); {write}") == "25006"
+    # The front sends this query as a read, which must not advance the sequence on the active replicas alone.
+    assert [value(db, "SELECT nextval('s')"), value(db, "SELECT pg_temp.draw()")] == [1, 2]
+    replicas.do(replicas.rotate)
+    assert rows(db, "SELECT pg_temp.draw(), nextval('kept')") == [(3, 10)]
+    assert (rows(db, "TABLE t"), rows(db, "TABLE p")) == ([(1, "INSERTED"), (3, "COPIED")], [])
+
+
 @pytest.mark.long
 def test_a_concurrent_refresh_and_a_read_only_default_leave_temporary_tables_working(db):
     db.execute("CREATE MATERIALIZED VIEW m AS SELECT 1 a; CREATE UNIQUE INDEX ON m (a)")

@@ -9,19 +9,23 @@
 #define FIRST_AGREED_OID 1000000000
 enum { LOGSTMT_DDL = 1, ROLE_REPLICA = 1, OAT_FUNCTION_EXECUTE = 4, XACT_EVENT_PRE_COMMIT = 5 };
 enum { SET_CONFIG_OID = 2078, READ_FILE_OID = 3293 };
-enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4 };
+enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4, SPOILED_CONNECTION = 8 };
+enum { ERROR_LEVEL = 21, FEATURE_NOT_SUPPORTED = ('A' - '0') << 6 };
 
 #define SERVER(type, name) ({ \
     static void *found; \
     if (!found) found = EXPORTED(name); \
     (__typeof__(type))found; })
 
-static long (*next_utility)(EIGHT_WORDS);
+static long (*next_utility)(EIGHT_WORDS), (*next_planner)(EIGHT_WORDS), (*next_executor_start)(EIGHT_WORDS);
 static uint32_t *oid_counter, local_oid;
+static bool has_marked_temporary;
 
 static uint32_t temporary_schema(void);
 static void use_temporary_schema(uint32_t schema);
 static void define_objects(EIGHT_WORDS);
+static void mark_temporary(void);
+static long on_executor_start(EIGHT_WORDS);
 
 static void refuse_write(const char *what) {
     *SERVER(bool *, "XactReadOnly") = true;
@@ -70,8 +74,21 @@ static long on_utility(EIGHT_WORDS) {
         if (is_restricted()) refuse_write(tag);
         process_page->has_changed_catalog = 1;
     }
+    if (is_listed(tag, "|DO|CALL|COPY|")) mark_temporary();
     if (!defines) return next_utility(a, b, c, d, e, f, g, h);
     return (local_oid ? define_objects : run_with_agreed_oids)(a, b, c, d, e, f, g, h), 0;
+}
+
+/* Each replica numbers its own files, so a stored number would be wrong as soon as another replica serves the client. */
+static long on_planner(EIGHT_WORDS) {
+    if (self.lane_page && b && strcasestr((const char *)b, "relfilenode") &&
+        strstr(SERVER(char *(*)(long), "nodeToString")(a), ":relid 1259 ")) { /* pg_class */
+        SERVER(bool (*)(int, const char *), "errstart")(ERROR_LEVEL, NULL);
+        SERVER(int (*)(int), "errcode")(FEATURE_NOT_SUPPORTED);
+        SERVER(int (*)(const char *, ...), "errmsg")("relfilenode is not supported, because it differs between replicas");
+        SERVER(void (*)(const char *, int, const char *), "errfinish")("sql.c", 0, __func__);
+    }
+    return next_planner(a, b, c, d, e, f, g, h);
 }
 
 static void on_object_access(int access, uint32_t class, uint32_t object) {
@@ -89,17 +106,24 @@ static void on_transaction(int event) {
     page->effects |= COMMITTED;
 }
 
+static void *chain_hook(void **hook, void *own, void *standard) {
+    void *next = *hook ?: standard;
+    return *hook = own, next;
+}
+
 /* A backend calls this whenever it sends, so for the first time before its first statement. */
 static void observe_sql_session(void) {
     if (!next_utility) {
-        void **hook = EXPORTED("ProcessUtility_hook");
         oid_counter = *(uint32_t **)(EXPORTED("TransamVariables") ?: EXPORTED("ShmemVariableCache"));
-        next_utility = *hook ?: EXPORTED("standard_ProcessUtility");
-        *hook = on_utility;
+        next_utility = chain_hook(EXPORTED("ProcessUtility_hook"), on_utility, EXPORTED("standard_ProcessUtility"));
+        next_planner = chain_hook(EXPORTED("planner_hook"), on_planner, EXPORTED("standard_planner"));
+        next_executor_start =
+            chain_hook(EXPORTED("ExecutorStart_hook"), on_executor_start, EXPORTED("standard_ExecutorStart"));
         *(void **)EXPORTED("object_access_hook") = on_object_access;
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
         if (self.lane_page) use_temporary_schema(page->temporary_schema);
     }
+    has_marked_temporary = false;
     page->temporary_schema = temporary_schema();
     page->isolation = *SERVER(int *, "XactIsoLevel");
     page->statement_timeout_ms = *SERVER(int *, "StatementTimeout");

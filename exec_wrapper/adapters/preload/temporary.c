@@ -12,6 +12,9 @@ struct create_table { int tag; struct range_var *relation; void *clauses[7]; int
 struct into_clause { int tag; struct range_var *relation; void *clauses[3]; int on_commit; };
 struct create_table_as { int tag; void *query; struct into_clause *into; };
 struct utility { void *statement; int location, length; }; /* the last fields of PlannedStmt */
+struct query_description { int operation; void *planned; const char *text; };
+struct relation { uint32_t file[3]; void *storage; int references, backend; bool is_local_temporary; };
+struct tuple_table { void *description, **rows; uint64_t count; };
 
 static uint32_t temporary_schema(void) {
     uint32_t schema, toast;
@@ -111,4 +114,41 @@ static void define_objects(EIGHT_WORDS) {
     if (before) adjust_temporary(before, schema);
     next_utility(a, b, c, d, e, f, g, h);
     if (after) adjust_temporary(after, schema);
+}
+
+/* ---- A read-only transaction may write to temporary objects. A step that may only read never gets here. ---- */
+
+static bool writes_only_temporary(void) {
+    return *SERVER(bool *, "XactReadOnly") && !is_restricted() && temporary_schema() >= FIRST_AGREED_OID;
+}
+
+/* For sequences and COPY, the server consults a flag in its cache of relations. The flag would also let a step that may
+ * only read advance a sequence, so the connection must serve no other transaction. */
+static void mark_temporary(void) {
+    if (has_marked_temporary || !writes_only_temporary()) return;
+    has_marked_temporary = true, page->effects |= SPOILED_CONNECTION;
+    SERVER(int (*)(void), "SPI_connect")();
+    SERVER(int (*)(const char *, bool, long), "SPI_execute")("SELECT oid FROM pg_catalog.pg_class"
+        " WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()", false, 0);
+    const struct tuple_table *found = *SERVER(struct tuple_table **, "SPI_tuptable");
+    for (uint64_t at = 0; at < found->count; at++) {
+        const char *oid = SERVER(char *(*)(void *, void *, int), "SPI_getvalue")(found->rows[at], found->description, 1);
+        struct relation *relation = SERVER(void *(*)(uint32_t), "RelationIdGetRelation")(strtoul(oid, NULL, 10));
+        relation->is_local_temporary = true;
+        SERVER(void (*)(void *), "RelationClose")(relation);
+    }
+    SERVER(int (*)(void), "SPI_finish")();
+}
+
+/* The server permits the write to a temporary table, but would refuse the trigger that logs it; see sql/install.sql.
+ * After an error, the rollback makes the transaction read-only again. */
+static long on_executor_start(EIGHT_WORDS) {
+    static const char LOGS_ROW[] = "INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, ";
+    mark_temporary();
+    if (!writes_only_temporary() || strncmp(((struct query_description *)a)->text, LOGS_ROW, sizeof LOGS_ROW - 1) ||
+        !SERVER(bool (*)(void), "superuser")()) /* A client could send the same text, followed by a write of its own. */
+        return next_executor_start(a, b, c, d, e, f, g, h);
+    *SERVER(bool *, "XactReadOnly") = false;
+    next_executor_start(a, b, c, d, e, f, g, h);
+    return *SERVER(bool *, "XactReadOnly") = true;
 }
