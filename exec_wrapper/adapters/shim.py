@@ -37,7 +37,7 @@ class _Sleep(ctypes.Structure):
 class SqlFields(ctypes.Structure):
     """The part of a page that preload/sql.c uses."""
 
-    CHANGED_SESSION, COMMITTED, READ_CONTEXT, SPOILED_CONNECTION = 1, 2, 4, 8
+    CHANGED_SESSION, COMMITTED, READ_CONTEXT, MARKED_TEMPORARY = 1, 2, 4, 8
     """The bits of `effects`."""
 
     _fields_ = (

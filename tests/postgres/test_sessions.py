@@ -100,9 +100,10 @@ def test_file_numbers_are_refused_also_in_a_function_but_the_name_is_free(db):
     db.execute("CREATE TABLE t AS SELECT 1 relfilenode")
     db.execute("""CREATE FUNCTION file() RETURNS oid LANGUAGE plpgsql
         AS $$ BEGIN RETURN (SELECT relfilenode FROM pg_class WHERE relname = 't'); END $$""")
-    for statement in ("SELECT file()", "CREATE TABLE saved AS SELECT relfilenode FROM pg_class"):
+    db.execute("CREATE VIEW files AS SELECT relfilenode AS number FROM pg_class")
+    for statement in ("SELECT file()", "TABLE files", "CREATE TABLE saved AS SELECT relfilenode FROM pg_class"):
         assert sqlstate(db, statement) == "0A000"
-    assert value(db, "SELECT relfilenode FROM t") == 1
+    assert value(db, "SELECT t.relfilenode FROM t, pg_class WHERE relname IN ('t', 'relfilenode')") == 1
     assert db.execute("SELECT * FROM pg_class WHERE relname = 't'").fetchone()[7] == 0
 
 

@@ -108,7 +108,8 @@ def test_a_read_only_transaction_writes_to_temporary_objects_and_to_no_others(re
     with db.cursor().copy("COPY t (a) FROM STDIN") as copy:
         copy.write("copied\n")
     db.execute("BEGIN; UPDATE t SET a = upper(a); SELECT setval('kept', 7); COMMIT")
-    db.execute("BEGIN; DELETE FROM t; SELECT nextval('kept'); ROLLBACK")
+    db.execute("BEGIN; DELETE FROM t; SET LOCAL client_min_messages = log; SET LOCAL debug_print_plan = on")
+    db.execute("PREPARE q (bigint) AS SELECT $1; EXECUTE q (nextval('kept')); ROLLBACK")
     db.execute("DO $$ DECLARE n int := nextval('kept'); BEGIN END $$")
     for write in ("SELECT nextval('p_id_seq')", "INSERT INTO p VALUES (1)"):
         assert sqlstate(db, f"INSERT INTO t (a) VALUES ('undone'); {write}") == "25006"

@@ -8,8 +8,8 @@
 #define FIRST_LOCAL_OID 16384
 #define FIRST_AGREED_OID 1000000000
 enum { LOGSTMT_DDL = 1, ROLE_REPLICA = 1, OAT_FUNCTION_EXECUTE = 4, XACT_EVENT_PRE_COMMIT = 5 };
-enum { SET_CONFIG_OID = 2078, READ_FILE_OID = 3293 };
-enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4, SPOILED_CONNECTION = 8 };
+enum { PG_CLASS_OID = 1259, SET_CONFIG_OID = 2078, READ_FILE_OID = 3293 };
+enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4, MARKED_TEMPORARY = 8 };
 enum { ERROR_LEVEL = 21, FEATURE_NOT_SUPPORTED = ('A' - '0') << 6 };
 
 #define SERVER(type, name) ({ \
@@ -19,7 +19,7 @@ enum { ERROR_LEVEL = 21, FEATURE_NOT_SUPPORTED = ('A' - '0') << 6 };
 
 static long (*next_utility)(EIGHT_WORDS), (*next_planner)(EIGHT_WORDS), (*next_executor_start)(EIGHT_WORDS);
 static uint32_t *oid_counter, local_oid;
-static bool has_marked_temporary;
+static unsigned pg_class_plans;
 
 static uint32_t temporary_schema(void);
 static void use_temporary_schema(uint32_t schema);
@@ -74,21 +74,35 @@ static long on_utility(EIGHT_WORDS) {
         if (is_restricted()) refuse_write(tag);
         process_page->has_changed_catalog = 1;
     }
-    if (is_listed(tag, "|DO|CALL|COPY|")) mark_temporary();
+    if (is_listed(tag, "|DO|CALL|COPY|EXECUTE|FETCH|MOVE|")) mark_temporary();
     if (!defines) return next_utility(a, b, c, d, e, f, g, h);
     return (local_oid ? define_objects : run_with_agreed_oids)(a, b, c, d, e, f, g, h), 0;
 }
 
+static void on_planned_relation(void *planner, uint32_t relation) { pg_class_plans += relation == PG_CLASS_OID; }
+
+/* Searches the text of a plan for the columns that it reads from pg_class. `relfilenode` is 15, and `*` has them all. */
+static bool names_relfilenode(const char *plan) {
+    while ((plan = strstr(plan, ":relid 1259 "))) {
+        const char *next = strstr(++plan, ":relid "), *columns = strstr(plan, ":selectedCols (b");
+        if (!columns || (next && next < columns)) continue;
+        size_t size = strcspn(columns, ")");
+        if (memmem(columns, size, " 15", 3) && !memmem(columns, size, " 8 9 10 11 12 13 14 15 16 17 18 ", 32)) return true;
+    }
+    return false;
+}
+
 /* Each replica numbers its own files, so a stored number would be wrong as soon as another replica serves the client. */
 static long on_planner(EIGHT_WORDS) {
-    if (self.lane_page && b && strcasestr((const char *)b, "relfilenode") &&
-        strstr(SERVER(char *(*)(long), "nodeToString")(a), ":relid 1259 ")) { /* pg_class */
+    unsigned earlier = pg_class_plans;
+    long plan = next_planner(a, b, c, d, e, f, g, h);
+    if (self.lane_page && pg_class_plans != earlier && names_relfilenode(SERVER(char *(*)(long), "nodeToString")(plan))) {
         SERVER(bool (*)(int, const char *), "errstart")(ERROR_LEVEL, NULL);
         SERVER(int (*)(int), "errcode")(FEATURE_NOT_SUPPORTED);
         SERVER(int (*)(const char *, ...), "errmsg")("relfilenode is not supported, because it differs between replicas");
         SERVER(void (*)(const char *, int, const char *), "errfinish")("sql.c", 0, __func__);
     }
-    return next_planner(a, b, c, d, e, f, g, h);
+    return plan;
 }
 
 static void on_object_access(int access, uint32_t class, uint32_t object) {
@@ -119,11 +133,11 @@ static void observe_sql_session(void) {
         next_planner = chain_hook(EXPORTED("planner_hook"), on_planner, EXPORTED("standard_planner"));
         next_executor_start =
             chain_hook(EXPORTED("ExecutorStart_hook"), on_executor_start, EXPORTED("standard_ExecutorStart"));
+        *(void **)EXPORTED("get_relation_info_hook") = on_planned_relation;
         *(void **)EXPORTED("object_access_hook") = on_object_access;
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
         if (self.lane_page) use_temporary_schema(page->temporary_schema);
     }
-    has_marked_temporary = false;
     page->temporary_schema = temporary_schema();
     page->isolation = *SERVER(int *, "XactIsoLevel");
     page->statement_timeout_ms = *SERVER(int *, "StatementTimeout");

@@ -116,20 +116,23 @@ static void define_objects(EIGHT_WORDS) {
     if (after) adjust_temporary(after, schema);
 }
 
-/* ---- A read-only transaction may write to temporary objects. A step that may only read never gets here. ---- */
+/* ---- A read-only transaction may write to temporary objects, unless its step was sent as a read. ---- */
+
+static const char LIST_TEMPORARY[] =
+    "SELECT oid FROM pg_catalog.pg_class WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()";
+static const char LOG_ROW[] = "INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, "; /* see sql/install.sql */
 
 static bool writes_only_temporary(void) {
     return *SERVER(bool *, "XactReadOnly") && !is_restricted() && temporary_schema() >= FIRST_AGREED_OID;
 }
 
-/* For sequences and COPY, the server consults a flag in its cache of relations. The flag would also let a step that may
- * only read advance a sequence, so the connection must serve no other transaction. */
+/* For sequences and COPY, the server consults a flag in its cache of relations. The flag would also let a later read
+ * advance a sequence, so the connection must serve no other transaction. */
 static void mark_temporary(void) {
-    if (has_marked_temporary || !writes_only_temporary()) return;
-    has_marked_temporary = true, page->effects |= SPOILED_CONNECTION;
+    if (!writes_only_temporary()) return;
+    page->effects |= MARKED_TEMPORARY;
     SERVER(int (*)(void), "SPI_connect")();
-    SERVER(int (*)(const char *, bool, long), "SPI_execute")("SELECT oid FROM pg_catalog.pg_class"
-        " WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()", false, 0);
+    SERVER(int (*)(const char *, bool, long), "SPI_execute")(LIST_TEMPORARY, false, 0);
     const struct tuple_table *found = *SERVER(struct tuple_table **, "SPI_tuptable");
     for (uint64_t at = 0; at < found->count; at++) {
         const char *oid = SERVER(char *(*)(void *, void *, int), "SPI_getvalue")(found->rows[at], found->description, 1);
@@ -140,15 +143,16 @@ static void mark_temporary(void) {
     SERVER(int (*)(void), "SPI_finish")();
 }
 
-/* The server permits the write to a temporary table, but would refuse the trigger that logs it; see sql/install.sql.
- * After an error, the rollback makes the transaction read-only again. */
+/* The server permits a write to a temporary table, but would refuse the trigger that logs it. That trigger runs as the
+ * superuser, which no client is. After an error, the rollback makes the transaction read-only again. */
 static long on_executor_start(EIGHT_WORDS) {
-    static const char LOGS_ROW[] = "INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, ";
-    mark_temporary();
-    if (!writes_only_temporary() || strncmp(((struct query_description *)a)->text, LOGS_ROW, sizeof LOGS_ROW - 1) ||
-        !SERVER(bool (*)(void), "superuser")()) /* A client could send the same text, followed by a write of its own. */
-        return next_executor_start(a, b, c, d, e, f, g, h);
-    *SERVER(bool *, "XactReadOnly") = false;
+    const char *text = ((struct query_description *)a)->text;
+    if (!writes_only_temporary() || !strcmp(text, LIST_TEMPORARY)) return next_executor_start(a, b, c, d, e, f, g, h);
+    if (!strncmp(text, LOG_ROW, sizeof LOG_ROW - 1) && SERVER(bool (*)(void), "superuser")())
+        *SERVER(bool *, "XactReadOnly") = false;
+    else
+        mark_temporary();
     next_executor_start(a, b, c, d, e, f, g, h);
-    return *SERVER(bool *, "XactReadOnly") = true;
+    *SERVER(bool *, "XactReadOnly") = true;
+    return 0;
 }

@@ -90,9 +90,9 @@ class Backend:
 
     @property
     def is_reusable(self) -> bool:
-        """False if the server has taken a temporary schema that is not its session's, or if the shim says so."""
+        """False if the server has taken a temporary schema that is not its session's, or marked objects as writable."""
         fields = self.lane.sql
-        return fields.temporary_schema == self.temporary_schema and not fields.effects & SqlFields.SPOILED_CONNECTION
+        return fields.temporary_schema == self.temporary_schema and not fields.effects & SqlFields.MARKED_TEMPORARY
 
     def close(self) -> None:
         """Return when the server's process has exited, and has thus rolled back its transaction."""
