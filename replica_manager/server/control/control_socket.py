@@ -312,7 +312,8 @@ class ControlSocket:
             if isinstance(items, AsyncGenerator):
                 await items.aclose()
         # The client may now send its next request, so `hang_up` must no longer be reading.
-        await _write(writer, Response(request.id, end=True) if result is _END else Response(request.id, error=result))
+        last = Response(request.id, error=result) if isinstance(result, Failure) else Response(request.id, end=True)
+        await _write(writer, last)
 
 
 def checked_parameters(parameters: object, kind: type[ValueT], context: str) -> ValueT:
