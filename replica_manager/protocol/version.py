@@ -13,12 +13,13 @@ Never: guesses the meaning of a newer version.
 | 2 | 0.1.0 | after a restart no vote depends on a server that may crash; a halted roll-out waits for joining servers |
 | 3 | 0.2.0 | the entries with tags from 29 on, and the sections that they add to the cell state |
 | 3 | 0.2.0 | members announce their addresses when a link opens; unordered reads |
-| 4 | unreleased | the entries with tags from 60 on |
-| 4 | unreleased | members compare their clocks; an operator can set the service's time back |
-| 4 | unreleased | members announce planned stops |
-| 4 | unreleased | a returning server resumes with its own disks |
+| 4 | 0.3.0 | the entries with tags from 60 on |
+| 4 | 0.3.0 | members compare their clocks; an operator can set the service's time back |
+| 4 | 0.3.0 | members announce planned stops |
+| 4 | 0.3.0 | a returning server resumes with its own disks |
+| 5 | unreleased | the entries with tags from 80 on |
 
-Version 4 may change until it is released. A released version never changes, and is recorded in
+Version 5 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
 
 See docs/decisions.md, 0026.
@@ -28,7 +29,7 @@ from typing import NamedTuple
 
 OLDEST_VERSION = 1
 """The oldest version that this release can use and read."""
-NEWEST_VERSION = 4
+NEWEST_VERSION = 5
 """The newest version that this release supports."""
 
 

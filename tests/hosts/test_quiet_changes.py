@@ -59,7 +59,7 @@ def test_planned_work_on_hosts_is_quiet(
     deploy = f"deploy --package {bed.share(package)}"
     with load.running():
         upgrade_s = slowest_during(load, lambda: cell.spare(deploy))
-        assert cell.ask("status")["version"] == 4
+        assert cell.ask("status")["version"] == 5
 
         began_s, before = time.time(), cell.processes()
         desk.run("printf '[updates]\\nrefresh_updates_max = 50\\n' >> shop/spare.toml")

@@ -36,7 +36,7 @@ from tests.simulation.fake_storage import FakeStableStorage, Put
 from tests.upgrade.recordings import VERSIONS, content
 
 DIGEST_EVERY = 8
-NEWEST_MESSAGE_TAG_RECORDED = 75
+NEWEST_MESSAGE_TAG_RECORDED = 92
 """Messages with a higher tag are sent only in a cell that speaks the newest version: older programs end the link."""
 
 versions = pytest.mark.parametrize("version", VERSIONS)

@@ -282,7 +282,7 @@ def _draw_returns(draw: random.Random, crashes: int, *, is_faulty: bool) -> dict
 
 def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
     """Draw what happens in a run. Most cells have unordered reads."""
-    drawn, draw = _draw_version_3(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
+    drawn, draw = _draw_later_release(seed, draw_without_reads(seed, mode_name)), random.Random(f"reads {seed}")
     drawn = _draw_backlog(seed, _draw_planned_stops(seed, _draw_clock_jump(seed, drawn)))
     if draw.random() >= READS_SHARE:
         return drawn
@@ -337,12 +337,13 @@ def _draw_planned_stops(seed: int, drawn: Options) -> Options:
     return replace(drawn, planned_stops=count, maintenance_ms=draw.choice((500, 2_000, 60_000)) if count else 0)
 
 
-def _draw_version_3(seed: int, drawn: Options) -> Options:
-    """Let one seed in ten start with a server of version 3, which is upgraded if it starts again."""
-    draw = random.Random(f"version 3 {seed}")
-    if drawn.old_servers or draw.randrange(8):
-        return drawn
-    return replace(drawn, old_version=3, old_servers=(draw.randrange(drawn.f + 1),))
+def _draw_later_release(seed: int, drawn: Options) -> Options:
+    """Let one seed in ten start with a server of each release from version 3 on. A restart upgrades that server."""
+    for version in range(3, NEWEST_VERSION):
+        draw, tenths_left = random.Random(f"version {version} {seed}"), 11 - version
+        if not drawn.old_servers and not draw.randrange(tenths_left):
+            return replace(drawn, old_version=version, old_servers=(draw.randrange(drawn.f + 1),))
+    return drawn
 
 
 def _draw_spool(seed: int, drawn: Options) -> Options:
