@@ -26,6 +26,16 @@ NOTICES_TOKEN = 2**64 - 2
 """After its `Pong` for a `Ping` with this token, a wrapper may send `Notice` frames on this connection."""
 WARM_TOKEN = 2**64 - 3
 """Before its `Pong` for a `Ping` with this token, a wrapper may use the memory that it wants to keep while passive."""
+SCRUB_START_TOKEN, SCRUB_STEP_TOKEN = 2**64 - 4, 2**64 - 5
+"""A `Ping` with the first token starts a new check of the domain's disk, and one with the second continues it.
+
+The wrapper does a few milliseconds of work, and sends a `ScrubReport` before its `Pong`. If it cannot check its disk,
+it sends only the `Pong`.
+"""
+SCRUB = "scrub"
+"""The kind of `Notice` whose text is a `ScrubReport`."""
+SCRUB_RUNNING, SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED = "running", "clean", "damaged", "failed"
+"""The states of a check. A failed check could not be completed, and says nothing about the disk."""
 STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
 """The kinds of `Notice` about the service itself."""
 UNLISTED_CALL, EFFECT_ABANDONED, OUTBOX_FULL, JOB_DEAD = "unlisted_call", "effect_abandoned", "outbox_full", "job_dead"
@@ -289,8 +299,42 @@ class OutboxReport(NamedTuple):
 
     def notice(self) -> Notice:
         """Return the report as a JSON object. The error is reduced to what fits `TEXT_BYTES_MAX`."""
-        error = "".join(one if " " <= one <= "~" else "?" for one in self.error[:300])
-        return Notice(OUTBOX, json.dumps(self._replace(error=error)._asdict()))
+        return Notice(OUTBOX, json.dumps(self._replace(error=_printable(self.error))._asdict()))
+
+
+class ScrubReport(NamedTuple):
+    """The progress or the result of a domain's check of its own disk."""
+
+    state: str
+    checked_bytes: int = 0
+    pause_ms: int = 0
+    """How long the manager should wait before the next step, so that the check has a low priority."""
+    text: str = ""
+    """What is damaged, why the check has failed, or what a clean check could not cover. It quotes no content."""
+
+    def notice(self) -> Notice:
+        """Return the report as a JSON object. The text is reduced to what fits `TEXT_BYTES_MAX`."""
+        return Notice(SCRUB, json.dumps(self._replace(text=_printable(self.text))._asdict()))
+
+    @classmethod
+    def parse(cls, text: str) -> "ScrubReport":
+        """Reverse `notice`, and ignore unknown keys. A malformed report counts as a failed check."""
+        try:
+            report = cls(**{key: value for key, value in json.loads(text).items() if key in cls._fields})
+        except (ValueError, TypeError, AttributeError, RecursionError):
+            report = cls("")
+        is_valid = (
+            report.state in (SCRUB_RUNNING, SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED)
+            and all(type(number) is int and 0 <= number < 2**63 for number in (report.checked_bytes, report.pause_ms))
+            and isinstance(report.text, str)
+        )
+        if not is_valid:
+            return cls(SCRUB_FAILED, text="the domain has sent a malformed report")
+        return report._replace(text=_printable(report.text))
+
+
+def _printable(text: str) -> str:
+    return "".join(one if " " <= one <= "~" else "?" for one in text[:300])
 
 
 class Failed(NamedTuple):
