@@ -15,6 +15,7 @@ RELOADED = frozenset(
         *("backup.directory", "backup.interval_s"),
         "cell.held_requests",
         *("recovery.interval_s", "recovery.updates", "recovery.resilient_every"),
+        *("recovery.scrub_interval_s", "recovery.scrub_pause_ms"),
         *("timeouts.maintenance_ms", "timeouts.unanswered_ms"),
         *("updates.refresh_updates_max", "updates.refresh_bytes_max"),
     )

@@ -423,7 +423,7 @@ class UpdatesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[recovery]`: proactive recovery, which replaces domains even though no fault is known."""
+    """`[recovery]`: proactive recovery, which replaces domains even though no fault is known, and scrubs."""
 
     interval_s: Span = 0
     """Seconds from the end of one recovery to the start of the next. 0 disables this trigger."""
@@ -438,6 +438,12 @@ class RecoverySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     dissent_interval_s: Count = 600
     """With `determinism = "best-effort"`, `pbft` or `rebft`: minimum seconds between two replacements of a domain
     whose results differ from the agreed ones."""
+    scrub_interval_s: Span = 86_400
+    """Seconds between two scrubs of each server. A scrub checks the disks of its replicas, and compares their state
+    with that of others. 0 disables the schedule."""
+    scrub_pause_ms: Span = 250
+    """In mode `spare`, for a service that cannot answer during a snapshot: a scrub compares the active replicas too if
+    the passive ones took less than this time. Clients then wait about as long."""
 
 
 class LimitsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
