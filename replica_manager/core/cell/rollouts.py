@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import (
     WAITS_FOR_ACTIVE,
     WAITS_FOR_FILLING,
@@ -155,6 +156,20 @@ class RollOuts:
         self.begun_count = 0
         self.ended: list[RollOut] = []
         """The most recently finished roll-outs, oldest first."""
+
+    @property
+    def established(self) -> list[str]:
+        """The settled images of all servers, as they were before the current roll-out."""
+        return images_in(*(self.settled | ({} if self.current is None else self.current.former)).values())
+
+    @property
+    def ends_with_one_image(self) -> bool:
+        """Whether a roll-out is in progress after which all domains run the same image."""
+        current = self.current
+        if current is None:
+            return False
+        wanted = self.settled | {server: current.wanted(server) for server in current.servers}
+        return len(images_in(*wanted.values())) == 1
 
     def begin(self, token: int, targets: dict[int, str], position: int) -> RollOut:
         """Start the next roll-out."""

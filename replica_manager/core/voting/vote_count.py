@@ -47,6 +47,8 @@ class Exceeded(NamedTuple):
     """The votes show more than `f'` faults, or no digest can reach `T` even with all domains. No reply is allowed."""
 
     digests: tuple[bytes, ...]
+    is_tie: bool = False
+    """Whether the cause is that one image stands against another (`image_rule`)."""
 
 
 VoteOutcome = Pending | Stable | Diverged | Exceeded
