@@ -34,7 +34,7 @@ test: setup  ## Lint and test every feature, with real virtual machines, databas
 	@$(compile) & $(call build_images,$(TEST_IMAGES)); wait $$!
 	@.ci/test
 
-test-long: images compile  ## Run the tests that make test omits: more seeds, faults and cells of virtual machines
+test-long: images compile  ## Run the tests that make test omits (resumable): more seeds, faults and cells of virtual machines
 	@.ci/test long
 
 check: setup  ## Run lint and fast-tests (two minutes)
