@@ -40,33 +40,45 @@ def public_names() -> dict[str, Parameters | None]:
 def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
     """Return a line for each recorded name that is gone or no longer accepts the recorded calls.
 
-    The constructor of an internal class may change. Its name and its methods must stay. All of `agreement` is public.
+    This is the promise of docs/reference/python-api.md. The names that it lists, and all of `agreement`, keep their
+    members and signatures. Any other class or function of a module only has to be importable.
     """
     broken = []
     for name, before in recorded.items():
+        module, _, path = name.partition(":")
+        is_public = _is_public(module, path.partition(".")[0])
+        if not is_public and ("." in path or (path.isupper() and before is None)):
+            continue  # a member of an internal class, or an internal constant
         try:
             value = _resolve(name)
         except (ImportError, AttributeError):
             broken.append(f"{name} is gone")
             continue
-        is_internal = not name.startswith("agreement") and inspect.isclass(value) and value not in public_classes()
-        if before is None or is_internal:
-            continue
-        if reason := incompatibility(before, parameters_of(value)):
+        if is_public and before is not None and (reason := incompatibility(before, parameters_of(value))):
             broken.append(f"{name}: {reason}")
     return broken
 
 
+def _is_public(module: str, name: str) -> bool:
+    try:
+        if module.partition(".")[0] == "agreement" or importlib.import_module(module) in listed_values():
+            return True
+        value = _resolve(f"{module}:{name}")
+    except (ImportError, AttributeError):
+        return False
+    return any(value is listed for listed in listed_values())
+
+
 @cache
-def public_classes() -> frozenset[type]:
-    """Return the classes that the manual declares public, including those of a public module."""
+def listed_values() -> list[object]:
+    """Return the modules, classes and functions that the manual lists, with the classes that they contain or extend."""
     table = re.findall(r"(?m)^\| `([\w.]+)` \| (`.*?`) \|", (ROOT / "docs/reference/python-api.md").read_text())
     found: list[object] = []
     for module, names in table:
         for name in re.findall(r"`(\w+)`", names):
             value = getattr(importlib.import_module(module), name, None) or importlib.import_module(f"{module}.{name}")
-            found += vars(value).values() if inspect.ismodule(value) else [value]
-    return frozenset(filter(inspect.isclass, found))
+            found += [value, *filter(inspect.isclass, vars(value).values())] if inspect.ismodule(value) else [value]
+    return found + [base for value in found if inspect.isclass(value) for base in value.__mro__]
 
 
 def parameters_of(value: object) -> Parameters | None:

@@ -75,12 +75,18 @@ def test_a_missing_module_or_member_is_named() -> None:
     assert broken_names(dict.fromkeys(names)) == [f"{name} is gone" for name in names]
 
 
-def test_only_the_constructor_of_an_internal_class_may_change() -> None:
-    public = "replica_manager.client.failover_client:FailoverClient"
-    internal = "replica_manager.core.manager:ManagerCore"
-    frozen = (public, f"{internal}.submit", "agreement.paxos.acceptor:Acceptor")
-    recorded = dict.fromkeys((internal, *frozen), parameters_of(lambda former: None))
-    assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in frozen]
+def test_only_listed_names_keep_their_signatures_and_members() -> None:
+    client = "replica_manager.client.failover_client:FailoverClient"
+    core = "replica_manager.core.manager:ManagerCore"
+    public = (client, f"{client}.open_session", "exec_wrapper.main:run", "agreement.paxos.acceptor:Acceptor")
+    recorded = dict.fromkeys((core, f"{core}.submit", f"{core}.missing", *public), parameters_of(lambda former: None))
+    assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in public]
+
+
+def test_internal_classes_and_functions_and_the_constants_of_listed_modules_must_exist() -> None:
+    internal = "replica_manager.core.manager"
+    names = [f"{internal}:Missing", f"{internal}:missing", "exec_wrapper.examples.key_value:MISSING"]
+    assert broken_names(dict.fromkeys([*names, f"{internal}:MISSING"])) == [f"{name} is gone" for name in names]
 
 
 def test_key_paths_ignore_list_positions_and_the_names_of_domains() -> None:
