@@ -16,8 +16,9 @@ import errno
 import mmap
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -29,6 +30,7 @@ STEP_PAGES: Final = 256
 SPARSENESS_MAX: Final = 4096
 """A mapping is skipped if it is this many times larger than its content. Scanning terabytes would take hours."""
 _WRITEBACK_BYTES_IDLE: Final = 1024 * 1024
+_ATTEMPTS_MAX: Final = 3
 _MADV_PAGEOUT: Final = 21
 _MAPPING: Final = re.compile(rb"([0-9a-f]+)-([0-9a-f]+) ")
 # These match the top bytes of consecutive pagemap entries: 0x80 is present, 0x40 is swapped, 0x20 belongs to a file.
@@ -85,8 +87,7 @@ class ProcessPager:
             steps = self._paged_out[pid] = []
             with suppress(FileNotFoundError, ProcessLookupError), _address_space(pid) as space:
                 for step in _private_steps(pid):
-                    if runs := space.find(_PRESENT, step):
-                        space.page_out(runs)
+                    if unmap(partial(space.find, _PRESENT, step), space.page_out):
                         steps.append(step)
                         yield
 
@@ -99,6 +100,19 @@ class ProcessPager:
                     space.touch(runs)
                     space.page_out(runs)
                     yield
+
+
+def unmap(find_present: Callable[[], list[range]], page_out: Callable[[list[range]], None]) -> bool:
+    """Repeat `page_out` while pages remain, and return whether there were any.
+
+    Older kernels, such as Linux 6.1, skip a page that a KVM guest has used, and only clear its accessed bit. Shared and
+    locked pages always remain, so the attempts are limited.
+    """
+    for attempt in range(_ATTEMPTS_MAX):
+        if not (runs := find_present()):
+            return attempt > 0
+        page_out(runs)
+    return True
 
 
 class _AddressSpace:

@@ -29,6 +29,9 @@ MEMORY_MIB_MIN: Final = 64
 _BASE_CMDLINE: Final = "console=ttyS0 quiet panic=1 random.trust_cpu=on net.ifnames=0"
 """With `panic=1`, a guest reboots 1 s after a kernel panic. That stops the virtual machine, so the server notices."""
 
+_HIDDEN_FEATURES: Final = ("vmx", "svm", "rdrand", "rdseed")
+"""Nested virtualisation exposes more of the hypervisor, and the processor's random numbers bypass the shim."""
+
 OVERLAY_GROUP: Final = "overlay"
 BASE_GROUP: Final = "base"
 """The names under which libvirt receives the descriptors of a domain's overlay and of its base disk."""
@@ -101,6 +104,8 @@ def domain_xml(spec: DomainSpec, settings: MachineSettings) -> str:
     _leaf(domain, "name", settings.name)
     _leaf(domain, "uuid", settings.uuid)
     _leaf(domain, "memory", str(spec.memory_mib), unit="MiB")
+    # The host must not merge equal pages (KSM): one wrong bit in such a page would be a fault of several replicas.
+    ElementTree.SubElement(ElementTree.SubElement(domain, "memoryBacking"), "nosharepages")
     _leaf(domain, "vcpu", str(spec.vcpu_count))
     _add_boot(domain, spec)
     _add_processor(domain, settings)
@@ -179,11 +184,13 @@ def _add_boot(domain: ElementTree.Element, spec: DomainSpec) -> None:
 def _add_processor(domain: ElementTree.Element, settings: MachineSettings) -> None:
     ElementTree.SubElement(ElementTree.SubElement(domain, "features"), "acpi")
     if settings.domain_type == "kvm":
-        ElementTree.SubElement(domain, "cpu", mode="host-passthrough", check="none")
+        processor = ElementTree.SubElement(domain, "cpu", mode="host-passthrough", check="none")
     else:
         # A guest boots 0.2 to 0.3 s faster on this model than on `maximum`, whose features TCG has to emulate.
         processor = ElementTree.SubElement(domain, "cpu", mode="custom", match="exact", check="none")
         _leaf(processor, "model", "qemu64")
+    for name in _HIDDEN_FEATURES:
+        ElementTree.SubElement(processor, "feature", policy="disable", name=name)
     ElementTree.SubElement(domain, "clock", offset="utc")
 
 

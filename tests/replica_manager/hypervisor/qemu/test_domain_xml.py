@@ -1,6 +1,7 @@
 """The machine that is described to libvirt: compared as a parsed structure, not as text."""
 
 import dataclasses
+import subprocess
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -17,6 +18,8 @@ from replica_manager.hypervisor.qemu.domain_xml import (
     disk_paths,
     domain_xml,
     kernel_cmdline,
+    with_arguments,
+    with_descriptor_groups,
 )
 from replica_manager.protocol.identifiers import DomainId
 
@@ -110,6 +113,29 @@ def test_the_processor_fits_the_acceleration(
     assert processor is not None
     assert domain.get("type") == domain_type
     assert (processor.get("mode"), processor.findtext("model")) == (mode, model)
+
+
+@pytest.mark.parametrize("domain_type", ["qemu", "kvm"])
+def test_a_guest_has_no_nested_guests_no_generator_of_the_processor_and_no_merged_pages(
+    spec: DomainSpec, domain_type: DomainType
+) -> None:
+    domain = parsed(spec, domain_type)
+    hidden = {feature.get("name") for feature in domain.iterfind("cpu/feature[@policy='disable']")}
+    known = ElementTree.parse("/usr/share/libvirt/cpu_map/x86_features.xml").iterfind("feature")
+    assert hidden == {"vmx", "svm", "rdrand", "rdseed"} <= {feature.get("name") for feature in known}
+    assert domain.find("memoryBacking/nosharepages") is not None
+
+
+@pytest.mark.parametrize("domain_type", ["qemu", "kvm"])
+def test_the_xml_follows_the_schema_of_libvirt(spec: DomainSpec, domain_type: DomainType) -> None:
+    def errors(xml: str) -> str:
+        command = ["xmllint", "--noout", "--relaxng", "/usr/share/libvirt/schemas/domain.rng", "-"]
+        done = subprocess.run(command, input=xml, capture_output=True, text=True, check=False)
+        return done.stderr if done.returncode else ""
+
+    xml = domain_xml(spec, MachineSettings("cell-s0.g7", UUID, domain_type))
+    assert errors(xml) == errors(with_arguments(with_descriptor_groups(xml), ["-S"])) == ""
+    assert "fails to validate" in errors(xml.replace('"disable"', '"off"'))
 
 
 def test_flushes_reach_the_disk_unless_durability_is_given_up(spec: DomainSpec) -> None:
