@@ -10,6 +10,8 @@ from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, FrontSection, ServerSection, WitnessSection
 from replica_manager.protocol.addresses import parse_address
 
+COMMON_NAME_BYTES_MAX = 64
+"""Source: RFC 5280, appendix A.1."""
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _DOMAIN = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*(?![0-9]+\Z){_LABEL}")
 _INTERFACE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}")
@@ -130,6 +132,9 @@ def _check_certificate(front: FrontSection, report: Report) -> None:
         report.error(("front",), "the front has no certificate", hint, uses=(directory, certificate, key))
     if front.acme_directory and not _is_https_url(front.acme_directory):
         report.error(directory, f"{front.acme_directory!r} is not the https:// URL of a directory")
+    if front.acme_directory and min(map(len, front.domains), default=0) > COMMON_NAME_BYTES_MAX:
+        message = f"Debian's ACME client needs a name of at most {COMMON_NAME_BYTES_MAX} characters"
+        report.warning(_key("domains"), message, "add a shorter name, or set `certificate` and `key`")
     if front.acme_email and not _EMAIL.fullmatch(front.acme_email):
         report.error(_key("acme_email"), f"{front.acme_email!r} is not a plain mail address")
     if not front.acme_directory:

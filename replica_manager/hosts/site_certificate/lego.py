@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from replica_manager.config.front_rules import COMMON_NAME_BYTES_MAX
 from replica_manager.hosts.site_certificate.chain import CertificateFailure, Chain
 from replica_manager.hosts.site_certificate.settings import ACCOUNT_FILE, AUTHORITY_FILE, CertificateSettings
 
@@ -62,7 +63,9 @@ def _order_once(settings: CertificateSettings, files: Mapping[str, bytes]) -> Ch
             environment["LEGO_CA_CERTIFICATES"] = str(root / AUTHORITY_FILE)
         command = ["lego", f"--path={root}", f"--server={settings.directory}", f"--email={settings.email}"]
         command += ["--accept-tos", "--http", f"--http.webroot={root}", "--key-type=ec256", "--pem"]
-        command += [*(f"--domains={domain}" for domain in settings.domains), "run"]
+        # lego makes the first domain the common name, so one that fits must come first.
+        domains = sorted(settings.domains, key=lambda domain: len(domain) > COMMON_NAME_BYTES_MAX)
+        command += [*(f"--domains={domain}" for domain in domains), "run"]
         _run(command, environment, ORDER_S_MAX + DOMAIN_S_MAX * len(settings.domains))
         pem = b"".join(path.read_bytes() for path in root.glob("certificates/*.pem"))
     return Chain.parse(pem, pem)
@@ -77,6 +80,8 @@ def _run(command: list[str], environment: Mapping[str, str], limit_s: int) -> No
         raise CertificateFailure("lego is not installed; run `spare deploy`") from error
     except subprocess.TimeoutExpired as error:
         raise CertificateFailure(f"the order did not end within {limit_s} s") from error
+    if done.returncode and b"flag provided but not defined" in done.stdout + done.stderr:
+        raise CertificateFailure("this version of lego is not supported; install lego 4, as in Debian 12 and 13")
     if done.returncode:
         last_entry = _TIME.split(done.stderr.decode(errors="replace"))[-1]
         raise CertificateFailure(" ".join(last_entry.split())[:REASON_CHARACTERS_MAX] or "lego was killed")

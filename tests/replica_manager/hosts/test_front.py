@@ -125,6 +125,11 @@ def test_cell_check_finds_what_would_fail_a_deployment(tmp_path: Path, lines: st
     assert re.search(finding, result.output), result.output
 
 
+def test_a_site_needs_a_name_that_fits_the_common_name_of_its_certificate(tmp_path: Path) -> None:
+    file = init(tmp_path, "--hosts", "a,b,c", "--domain", f"{'a' * 60}.test")
+    assert any("at most 64" in finding.message for finding in examine(file)[1].findings)
+
+
 def test_a_trusted_proxy_cannot_add_lines_to_the_file_of_haproxy(tmp_path: Path) -> None:
     file = init(tmp_path, "--hosts", "a,b,c", *FRONT)
     text = file.read_text() if "\n[http]\n" in file.read_text() else f"{file.read_text()}\n[http]\n"

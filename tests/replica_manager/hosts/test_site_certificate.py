@@ -312,6 +312,24 @@ def test_only_an_order_that_collides_with_another_hosts_is_repeated_at_once(
     assert len((tmp_path / "runs").read_text()) == runs
 
 
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ('echo "$*" | grep -o "domains=[^ ]*" >&2; exit 1', "^domains=shop.test domains=a+.shop.test$"),
+        ("exec /usr/bin/lego --flag-of-another-version", "install lego 4"),
+    ],
+)
+def test_the_common_name_is_short_and_a_lego_with_other_flags_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, reason: str
+) -> None:
+    (tmp_path / "lego").write_text(f"#!/bin/sh\n{script}")
+    (tmp_path / "lego").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    settings = CertificateSettings([f"{'a' * 60}.shop.test", "shop.test"], "https://acme.test/dir", "a@shop.test")
+    with pytest.raises(CertificateFailure, match=reason):
+        lego.order(settings, {"account.key": b""})
+
+
 @pytest.mark.netns
 def test_only_a_proxy_for_postgresql_gets_the_key_and_it_may_start_first(lab: Lab) -> None:
     for_http = own_files(lab.directory)
