@@ -68,6 +68,9 @@ class ServiceAdapter(Protocol):
     An adapter may also have the method `keep_warm() -> None`, which does typical work without changing the state or the
     cursor. A passive replica keeps the memory that this touches, and the host may move the rest to swap space. An
     exception from this method is only logged.
+
+    It may also have the generator `check_disk()`, which looks for damage in its files; see `scrub.steps`. That may be
+    advanced in any thread, and also during reads and snapshots, but never during another call.
     """
 
     @property

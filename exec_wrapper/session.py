@@ -20,6 +20,8 @@ from exec_wrapper.protocol.wire import (
     NOTICES_TOKEN,
     PROTOCOL_VERSION,
     READS_TOKEN,
+    SCRUB_START_TOKEN,
+    SCRUB_STEP_TOKEN,
     WARM_TOKEN,
     Applied,
     ApplyUpdates,
@@ -47,6 +49,7 @@ from exec_wrapper.protocol.wire import (
     new_tuple,
 )
 from exec_wrapper.reads import Reads
+from exec_wrapper.scrub.steps import Scrubber
 from exec_wrapper.service_adapter import RequestContext, Rewindable, SequencedUpdate, ServiceAdapter
 from exec_wrapper.state_stream import InlineStream, PartReader, StateStream
 
@@ -112,6 +115,7 @@ class Session:
         self._part_bytes_max = 0
         self._wants_updates = True
         self._wants_notices = False
+        self._scrubber: Optional[Scrubber] = None
         self._handlers: Dict[type, Callable[..., None]] = {
             Execute: self._execute,
             Read: self._read,
@@ -200,6 +204,7 @@ class Session:
         self._frame_bytes_max = message.frame_bytes_max
         self._part_bytes_max = message.state_part_bytes_max
         self._wants_updates, self._wants_notices = True, False
+        self._scrubber = None
         adapter = self._adapter
         if isinstance(adapter, Rewindable):
             adapter.limit_results(message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES)
@@ -223,9 +228,21 @@ class Session:
             except Exception:  # noqa: BLE001 - otherwise the cell would replace its passive replicas again and again
                 logging.getLogger("exec_wrapper").exception("keep_warm failed; an activation may be slow")
             self._check_cursor("keep_warm")
-        self._ping(message)
+        self._ping(message, may_scrub=True)
 
-    def _ping(self, message: Ping) -> None:
+    def _scrub(self, is_start: bool, may_work: bool) -> None:
+        check_disk = getattr(self._adapter, "check_disk", None)
+        if check_disk is None:
+            return
+        if is_start or self._scrubber is None:
+            self._scrubber = Scrubber(check_disk)
+        if may_work:
+            self._scrubber.step(self.reads.schedule.is_idle and (self._stream is None or not self._stream.is_open))
+        self.emit(encode_frame(self._scrubber.report.notice()))
+
+    def _ping(self, message: Ping, may_scrub: bool = False) -> None:
+        if message.token in (SCRUB_START_TOKEN, SCRUB_STEP_TOKEN):
+            self._scrub(message.token == SCRUB_START_TOKEN, may_scrub)
         is_offer = message.token == READS_TOKEN and self.reads.prefixes
         self.emit(encode_frame(Readable(self.reads.lanes, self.reads.prefixes) if is_offer else Pong(message.token)))
         if message.token == NOTICES_TOKEN:

@@ -21,6 +21,9 @@ from typing import Final
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
+from exec_wrapper.scrub.innodb_pages import check_innodb_pages
+from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
+from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
 from rubis_adapter.auction.addresses import SERVLETS
 from rubis_adapter.auction.agreed_context import (
@@ -108,6 +111,14 @@ class RubisAdapter:
         for selector in self._selectors:
             selector.close()
         self._engine.dispose()
+
+    def check_disk(self) -> Check:
+        """Verify the checksums of the database's pages; see `ServiceAdapter`."""
+        is_postgresql = self._engine.dialect.name == "postgresql"
+        with self._engine.connect() as connection:
+            found = connection.exec_driver_sql("SHOW data_directory" if is_postgresql else "SELECT @@datadir")
+            directory = Path(found.scalar_one())
+        return check_postgresql_pages(directory) if is_postgresql else check_innodb_pages(directory)
 
     def warm_up(self, requests: Sequence[bytes]) -> None:
         """Execute read-only requests outside the agreed log, in every worker, and discard the replies.

@@ -55,6 +55,7 @@ from exec_wrapper.adapters.workers import dead_jobs
 from exec_wrapper.adapters.workers.workers import Workers
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
+from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 
 _logger = logging.getLogger(__name__)
@@ -610,6 +611,10 @@ class GenericAdapter:
         except RestartNeeded:
             self._restart_databases()
         self._are_caches_stale = True
+
+    def check_disk(self) -> Check:
+        """See `ServiceAdapter`."""
+        return self._state.check_disk()
 
     def _require_format(self, state_format: int) -> None:
         if state_format != self.state_format:

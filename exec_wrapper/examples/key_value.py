@@ -23,6 +23,7 @@ from exec_wrapper.examples.key_value_commands import (
     encode_field,
 )
 from exec_wrapper.examples.key_value_files import KeyValueFiles
+from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 from exec_wrapper.state_parts import cut_into_parts
 
@@ -139,6 +140,11 @@ class KeyValueAdapter:
                 self._log([])  # Read-only requests advanced the cursor without writing a record.
             self._files.sync()
         return self._cursor
+
+    def check_disk(self) -> Check:
+        """Verify the checksums of the files. This method is optional."""
+        if self._files is not None:
+            yield from self._files.check()
 
     def close(self) -> None:
         """Close the files. Only needed by programs that create more than one adapter."""

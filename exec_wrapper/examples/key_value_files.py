@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Iterable, Iterator, List, Sequence, Tuple, Union
 
 from exec_wrapper.examples.key_value_commands import decode_fields, encode_field
+from exec_wrapper.scrub.disk import DiskReader
+from exec_wrapper.scrub.steps import Check, until_replaced
 
 LOG_BYTES_MAX = 64 * 1024 * 1024
 """If the log exceeds this size, the next sync replaces it with a snapshot."""
@@ -39,7 +41,7 @@ class KeyValueFiles:
         self._snapshot_path = directory / "snapshot"
         self._log = open(directory / "log", "a+b")  # noqa: SIM115 - stays open while the service runs
         _sync_directory(directory)  # Otherwise a crash could lose a newly created log with all its records.
-        self._log_bytes = self._snapshot_bytes = 0
+        self._log_bytes = self._snapshot_bytes = self._snapshot_count = 0
 
     def read_snapshot(self) -> Tuple[int, bytes]:
         """Return the snapshot's cursor and content, or `(1, b"")` if there is no snapshot.
@@ -125,6 +127,26 @@ class KeyValueFiles:
         _sync_directory(self._directory)
         self._log.truncate(0)
         self._log_bytes = 0
+        self._snapshot_count += 1
+
+    def check(self) -> Check:
+        """Verify the checksums of both files, as they are on the disk."""
+        return until_replaced(lambda: self._snapshot_count, chain(self._check_snapshot(), self._check_log()))
+
+    def _check_snapshot(self) -> Check:
+        if self._snapshot_bytes:
+            reader = DiskReader(self._snapshot_path, self._snapshot_bytes)
+            reader.require((yield from reader.take(len(_SNAPSHOT_MAGIC))) == _SNAPSHOT_MAGIC)
+            checksum = yield from reader.crc32(self._snapshot_bytes - reader.offset - _CHECKSUM.size)
+            reader.require((yield from reader.take(_CHECKSUM.size)) == _CHECKSUM.pack(checksum))
+
+    def _check_log(self) -> Check:
+        self._log.flush()
+        size = self._log_bytes
+        reader = DiskReader(self._directory / "log", size)
+        while reader.offset < size:
+            length, checksum = struct.unpack(">II", (yield from reader.take(8)))
+            reader.require(length >= _CURSOR.size and (yield from reader.crc32(length)) == checksum)
 
     def close(self) -> None:
         """Close the log."""

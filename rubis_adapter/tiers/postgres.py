@@ -58,6 +58,7 @@ class PostgresServer(DatabaseServer):
         return (
             _program("initdb"),
             f"--pgdata={self._data_dir}",
+            "--data-checksums",
             "--locale=C",
             "--encoding=UTF8",
             "--auth=trust",  # Access is restricted by the socket directory's mode, 0700.

@@ -91,5 +91,8 @@ class OutsideStore(FileStore, Mapping[str, bytes]):
                 self._known = dict.fromkeys(os.listdir(self._directory))
         return self._known
 
+    def _is_uncaptured(self, path: bytes) -> bool:
+        return self._was_written
+
     def _forget(self) -> None:
         self._known, self.version = None, self.version + 1

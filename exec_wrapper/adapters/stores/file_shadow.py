@@ -31,6 +31,10 @@ class Shadow:
         """Return the paths that were in a directory."""
         return self._children.get(directory, ())
 
+    def copy_of(self, path: bytes) -> str:
+        """Return where the copy of a file is."""
+        return self._copies[path]
+
     def open_file(self, path: bytes) -> int:
         """Return a descriptor for reading the copy of a file."""
         return os.open(self._copies[path], os.O_RDONLY | os.O_CLOEXEC)

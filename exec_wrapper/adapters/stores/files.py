@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, NoReturn, Optional, Sequence, Set, Tuple
 from urllib.parse import quote
 
+from exec_wrapper.adapters.stores.file_check import check_files
 from exec_wrapper.adapters.stores.file_diff import Range, Version, changed_ranges, edits_between
 from exec_wrapper.adapters.stores.file_edits import (
     DIRECTORY,
@@ -34,6 +35,7 @@ from exec_wrapper.adapters.stores.file_watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.adapters.stores.journal import sync_directory
 from exec_wrapper.adapters.stores.sqlite_logs import expire_caches, is_database, merge_log
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.scrub.steps import Check, until_replaced
 
 CHANGE_BYTES_MAX = 256 << 20
 """Limit on the content that one request may write, because it is held in memory. Above any limit on updates."""
@@ -158,6 +160,10 @@ class FileStore:
                 sync_directory(self._tree.root.resolve().parent)
         self._unsynced.clear()
 
+    def check_disk(self, directory: Path) -> Check:
+        """See `CheckedStore`."""
+        return until_replaced(lambda: self._opened, check_files(self._tree, self._shadow, self._is_uncaptured))
+
     def snapshot_records(self) -> Iterator[bytes]:
         """Yield a record for each directory, symbolic link and MiB of a file."""
         with self._reporting():
@@ -210,6 +216,14 @@ class FileStore:
         doubts, self._doubts = self._doubts, {}
         _merge(doubts, self._watch.read())
         return doubts
+
+    def _is_uncaptured(self, path: bytes) -> bool:
+        self._doubts = self._take_doubts()
+        if self._doubts.get(path) == CLOSED and not is_database(self._tree, path):
+            return True
+        while path and self._doubts.get(path) != CONTENT:
+            path = parent_of(path)
+        return self._doubts.get(path) == CONTENT
 
     def _compare(self, doubts: Mapping[bytes, int]) -> _Difference:
         live, suspects = self._read_entries(doubts)

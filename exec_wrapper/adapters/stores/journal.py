@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.stores.store import StoreError
+from exec_wrapper.scrub.disk import DiskReader
+from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import SequencedUpdate
 
 _HEAD, _FIELD, _UPDATE, _COMMIT = b"H", b"F", b"U", b"C"
@@ -186,6 +188,16 @@ class Journal:
                 yield span, SequencedUpdate(_NUMBER.unpack_from(payload)[0], payload[_NUMBER.size :])
             elif kind == _COMMIT:
                 yield span, _NUMBER.unpack(payload)[0]
+
+    def check(self) -> Check:
+        """Verify the frames up to the last COMMIT, as they are on the disk. Appending may continue meanwhile."""
+        end, checksum = self._end, START.checksum
+        reader = DiskReader(self._path, end.offset)
+        while reader.offset < end.offset:
+            head = yield from reader.take(_FRAME_HEAD_BYTES)
+            checksum = yield from reader.crc32(_PREFIX.unpack_from(head)[1], zlib.crc32(head[: _PREFIX.size], checksum))
+            reader.require(checksum == _CHECKSUM.unpack_from(head, _PREFIX.size)[0])
+        reader.require(checksum == end.checksum)
 
     def close(self) -> None:
         """Release the file."""

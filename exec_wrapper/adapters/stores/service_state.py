@@ -39,7 +39,7 @@ from typing import (
 
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.journal import Journal, JournalError, Span, remove_file, sync_directory
-from exec_wrapper.adapters.stores.live_copies import LiveCopies
+from exec_wrapper.adapters.stores.live_copies import CURSOR_FILE, LiveCopies, decode_cursor
 from exec_wrapper.adapters.stores.pending import PendingChanges
 from exec_wrapper.adapters.stores.resume_point import RESUME_FILE, Marks, ResumePoint, locate, read_point, write_point
 from exec_wrapper.adapters.stores.service_encoding import (
@@ -53,6 +53,7 @@ from exec_wrapper.adapters.stores.service_encoding import (
 )
 from exec_wrapper.adapters.stores.store import (
     Change,
+    CheckedStore,
     DatabaseStore,
     LimitedStore,
     MigratingStore,
@@ -64,6 +65,8 @@ from exec_wrapper.adapters.stores.store import (
     UnsupportedChange,
 )
 from exec_wrapper.errors import UpdateNotApplied
+from exec_wrapper.scrub.disk import CHUNK_BYTES, read_disk
+from exec_wrapper.scrub.steps import Check, Damage, Uncovered, until_replaced
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.state_parts import cut_into_parts
 
@@ -514,6 +517,18 @@ class ServiceState:
                 raise
             return  # No space for a second snapshot. The journal is complete without it.
         self._install_next_journal()
+
+    def check_disk(self) -> Check:
+        """Look for damage in the journal and in the stores. A damaged resume point only causes a rebuild."""
+        yield from until_replaced(lambda: self._journal, self._open_journal.check())
+        path = self._directory / CURSOR_FILE
+        if self._copies.cursor and decode_cursor(read_disk(path, 0, CHUNK_BYTES) or b"") != self._copies.cursor:
+            raise Damage("%s is damaged" % path)
+        for name, store in self.stores.items():
+            if isinstance(store, CheckedStore) and name in self._copies.directories:
+                yield from store.check_disk(self._copies.directories[name])
+            else:
+                yield Uncovered("the store %s was not checked" % name)
 
     # ── snapshots ──
 

@@ -211,7 +211,8 @@ def postgresql_server(
     ]
     programs = _POSTGRESQL_PROGRAMS[release]
     postgres = programs + "/postgres"
-    initdb = [programs + "/initdb", "--no-sync", "--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
+    initdb = [programs + "/initdb", "--no-sync", "--data-checksums"]
+    initdb += ["--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
     single_user = [postgres, "--single", "-F", "-D", "new", "--exit_on_error=on", "template1"]
     initialize = "\n  ".join(
         [

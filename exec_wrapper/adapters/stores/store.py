@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Callable, Iterator, List, NamedTuple, Optional, Protocol, Tuple, runtime_checkable
 
 from exec_wrapper.errors import WrapperError
+from exec_wrapper.scrub.steps import Check
 
 
 class StoreError(WrapperError):
@@ -133,6 +134,15 @@ class ResumableStore(Protocol):
         Raises:
             CannotResume: the mark is invalid, or a change cannot be undone.
         """
+        ...
+
+
+@runtime_checkable
+class CheckedStore(Protocol):
+    """A `Store` that can find damage in its own files."""
+
+    def check_disk(self, directory: Path) -> Check:
+        """Check the store, whose files are in `directory`. Any other method may be called between two steps."""
         ...
 
 

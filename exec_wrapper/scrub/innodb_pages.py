@@ -1,0 +1,73 @@
+"""Verifies the pages of MariaDB's InnoDB tablespaces. In the format `full_crc32`, each ends with its CRC-32C."""
+
+from functools import reduce
+from pathlib import Path
+from typing import Iterable, Optional
+
+from exec_wrapper.scrub.disk import read_disk
+from exec_wrapper.scrub.pages import Pages, check_pages, used_pages
+from exec_wrapper.scrub.steps import Check, Damage, Uncovered
+
+_SYSTEM = "ibdata1"
+_FLAGS = slice(54, 58)
+_PAGE_BYTES = {bytes([0, 0, 0, 0x10 | shift]): 512 << shift for shift in range(3, 8)}
+"""By the flags in the first page of an uncompressed tablespace."""
+_CRC_TABLE = [reduce(lambda crc, _: (crc >> 1) ^ (0x82F63B78 * (crc & 1)), range(8), byte) for byte in range(256)]
+_INVERTED = bytes(range(255, -1, -1))
+
+
+def check_innodb_pages(directory: Path) -> Check:
+    """Check a data directory."""
+    if not (directory / _SYSTEM).exists():
+        raise Damage("%s is missing" % (directory / _SYSTEM))
+    if (directory / "ibdata2").exists():
+        yield Uncovered("only the first file of InnoDB's system tablespace was checked")
+    for path in [directory / _SYSTEM, *directory.glob("undo[0-9]*"), *directory.glob("*/*.ibd")]:
+        if _page_bytes(path):
+            yield from check_pages(path, _find_invalid)
+        elif any(read_disk(path, 0, _FLAGS.stop) or b""):  # Otherwise it is new, and still in the redo log.
+            yield Uncovered("the pages of compressed InnoDB tables were not checked")
+
+
+def _page_bytes(path: Path) -> Optional[int]:
+    """Return None for another format. Damaged flags show in that the first page is valid with other flags."""
+    size = _PAGE_BYTES.get((read_disk(path, 0, _FLAGS.stop) or b"")[_FLAGS])
+    if size is not None:
+        return size
+    head = read_disk(path, 0, max(_PAGE_BYTES.values())) or b""
+    for flags, size in _PAGE_BYTES.items():
+        if len(head) >= size and _are_valid([head[: _FLAGS.start] + flags + head[_FLAGS.stop : size]]):
+            return size
+    return None
+
+
+def _find_invalid(path: Path, offset: int, data: bytes) -> Pages:
+    size = _page_bytes(path)  # ALTER TABLE may have replaced the file since the last step.
+    if size is None:
+        return {}
+    pages = used_pages(offset, data, size)
+    if path.name == _SYSTEM:  # Its second and third extent are the doublewrite buffer, which a crash may tear.
+        extent = max(1 << 20, 64 * size)
+        pages = {at: page for at, page in pages.items() if not extent <= at < 3 * extent}
+    are_valid = _are_valid(pages.values())
+    return {
+        at: page
+        for at, page in pages.items()
+        if int.from_bytes(page[4:8], "big") != at // size or not (are_valid or _are_valid([page]))
+    }
+
+
+def _are_valid(pages: Iterable[bytes]) -> bool:
+    """Verify many pages with one pass of the CRC, which is slow in Python.
+
+    Without the CRC's initial and final inversion, a valid page is a multiple of its polynomial, and so is any XOR of
+    shifted pages. The shift keeps equal damage in two pages from cancelling out.
+    """
+    total = 0
+    for page in pages:
+        multiple = page[:4].translate(_INVERTED) + page[4:-4] + page[:-5:-1].translate(_INVERTED)
+        total = (total << 32) ^ int.from_bytes(multiple, "little")
+    crc, size = 0, total.bit_length() // 8 + 1
+    for byte in total.to_bytes(size, "little"):
+        crc = _CRC_TABLE[(crc & 255) ^ byte] ^ (crc >> 8)
+    return crc == 0
