@@ -41,6 +41,7 @@ from exec_wrapper.adapters.stores.mariadb_catalog import (
     Status,
     Table,
 )
+from exec_wrapper.adapters.stores.mariadb_check import check_mariadb
 from exec_wrapper.adapters.stores.mariadb_connection import Connection, is_rejection, quote
 from exec_wrapper.adapters.stores.mariadb_content import Content
 from exec_wrapper.adapters.stores.mariadb_events import Applier, may_cascade, net_changes
@@ -51,6 +52,7 @@ from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_records import SCHEMA_CHANGE_BYTES_MAX, batches, limit_schema_change, text
 from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
+from exec_wrapper.scrub.steps import Check
 
 _MARKED_LOG_BYTES_MAX = 128 << 20
 """Marks that need more of the binary log are dropped. That bounds the log, and the memory for reading it."""
@@ -166,6 +168,10 @@ class MariaDbStore:
             for record in records:
                 kind, *fields = unpack_fields(record)
                 content.write(kind, fields)
+
+    def check_disk(self, directory: Path) -> Check:
+        """See `CheckedStore`."""
+        return check_mariadb(directory, lambda statement: self._connection.query(statement))
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""

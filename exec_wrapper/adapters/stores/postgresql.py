@@ -30,6 +30,7 @@ from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.journal import JournalError
 from exec_wrapper.adapters.stores.labels import describe_postgresql
 from exec_wrapper.adapters.stores.postgresql_catalog import Table
+from exec_wrapper.adapters.stores.postgresql_check import check_postgresql
 from exec_wrapper.adapters.stores.postgresql_history import History
 from exec_wrapper.adapters.stores.postgresql_migration import Migration, guess_plan, is_migration, migrate
 from exec_wrapper.adapters.stores.postgresql_schema import (
@@ -52,6 +53,7 @@ from exec_wrapper.adapters.stores.sql_records import (
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UnsupportedChange
 from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
+from exec_wrapper.scrub.steps import Check
 
 _SURVIVES_CRASH = """
     SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean
@@ -228,6 +230,10 @@ class PostgreSqlStore:
                 self._session.rebuild_indexes()
             self._start_capture()
         self._restored_schema = first[1]
+
+    def check_disk(self, directory: Path) -> Check:
+        """See `CheckedStore`."""
+        return check_postgresql(directory, lambda statement: self._session.query(statement))
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""

@@ -10,9 +10,11 @@ from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.labels import describe_redis
 from exec_wrapper.adapters.stores.redis.content import read_records
+from exec_wrapper.adapters.stores.redis.log_check import LogChecksums
 from exec_wrapper.adapters.stores.redis.protocol import Command, CommandFailed, Connection, ConnectionLost
 from exec_wrapper.adapters.stores.redis.server import CONTROL_SOCKET, DATABASES, DUMP_FILE, SERVER_SOCKET
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.scrub.steps import Check
 
 _BATCH_KEYS = 128
 _BATCH_BYTES = 1 << 20
@@ -31,6 +33,7 @@ class RedisStore:
         self.name = name
         self._socket_directory = socket_directory
         self._dump_file = data_directory / DUMP_FILE
+        self._checksums = LogChecksums(data_directory)
         self._connections: Dict[str, Connection] = {}
 
     def call(self, timestamp_us: int, *command: bytes, database: int = 0) -> Any:
@@ -50,6 +53,7 @@ class RedisStore:
 
     def close(self) -> None:
         """See `Store`."""
+        self._checksums.forget()
         while self._connections:
             self._connections.popitem()[1].close()
 
@@ -71,6 +75,7 @@ class RedisStore:
     def flush(self) -> None:
         """See `Store`."""
         self._control(b"FLUSH")
+        self._checksums.extend()
 
     def snapshot_records(self) -> Iterator[bytes]:
         """See `Store`."""
@@ -88,6 +93,10 @@ class RedisStore:
         self.open()
         self._run([(b"FLUSHALL",)])
         self._apply(records)
+
+    def check_disk(self, directory: Path) -> Check:
+        """See `CheckedStore`."""
+        return self._checksums.check()
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """See `Store`."""
