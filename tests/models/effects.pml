@@ -3,19 +3,26 @@
  * It follows exec_wrapper/adapters/outside/ledger.py and execution.py, and replica_manager/client/gateway/core.py. Each
  * step of the ledger is one stable request. A message that a gateway has signed can be ordered at any later time, any
  * number of times or never, which covers lost, void, late and leaked messages. A gateway that dies or pauses simply
- * takes no further step, or takes it late. The deadline may pass at any time. Lookups, mail, limits and the expiry of
+ * takes no further step, or takes it late. The deadline may pass at any time. Lookups, limits and the expiry of
  * signatures are left out.
+ *
+ * With MAIL, the model is instead one mail in outbox.py, whose relay may take any time. A tick is the pause between two
+ * renewals. A gateway is punctual as long as one of its renewals is ordered in every three ticks.
  *
  * The shop gives each row the next id. The request inserts its order, and names the order's id in both effects.
  *
  * Invariant: Each effect leaves at most once. If one has left, the request has the hold or its order is in the
  *   database, and its client is not told "not executed". No other write is lost. The service receives only the remote
  *   side's answer to the call that it has made. A write that arrives after the deadline ends the hold.
+ *   No claim wins a mail that a punctual gateway is sending, and no other gateway prolongs the lease of a dead one.
  * Bounds: two effects, two other writes, and CLAIMS claims, each with its own nonce and by any gateway.
- * Covers: G2, G3, G4, G5, G7, G8, G9
+ * Covers: G1, G2, G3, G4, G5, G7, G8, G9
  *
  * Holds (quick): CLAIMS=3
  * Holds (long): CLAIMS=5
+ * Holds (quick): CLAIMS=3 MAIL
+ * Fails (long): CLAIMS=3 MAIL WITHOUT_RENEWAL -- G1: a slow relay gets a second copy
+ * Fails (long): CLAIMS=3 MAIL WITHOUT_OWN_LEASE -- G1: a former claim keeps the mail from being sent
  * Fails (long): CLAIMS=3 WITHOUT_UNDO -- G2: a request that was not executed leaves its order
  * Fails (quick): CLAIMS=3 WITHOUT_HOLD -- G3: another write takes the id of the order
  * Fails (quick): CLAIMS=3 WITHOUT_FIRST_NONCE -- G4: two gateways send the same effect
@@ -138,6 +145,44 @@ inline replay(is_true) {
 #endif
 #define IS_SIGNED (n <= claim_count)
 
+#ifdef MAIL
+#define LEASE 4
+byte lease, silence;    /* the ticks until the mail is due, and since the last message of `winner` */
+bool is_delivered;
+
+inline renew() {
+  if :: winner == n -> silence = 0 :: else fi;
+  if
+#if defined(WITHOUT_OWN_LEASE)
+  :: true -> lease = LEASE
+#elif !defined(WITHOUT_RENEWAL)
+  :: winner == n -> lease = LEASE
+#endif
+  :: else
+  fi
+}
+
+active proctype outbox() {
+  do
+  :: atomic {
+       !is_delivered;
+       select(n : 1 .. CLAIMS);
+       if
+       :: printf("a tick passes\n"); lease = (lease -> lease - 1 : 0); silence = (silence < LEASE -> silence + 1 : LEASE)
+       :: !lease && claim_count < CLAIMS ->
+          claim_count++; printf("claim %d wins the mail\n", claim_count);
+          assert(!winner || silence == LEASE);
+          winner = claim_count; lease = LEASE; silence = 0
+       :: IS_SIGNED -> printf("renew %d\n", n); renew()
+       :: winner == n -> printf("failed %d\n", n); winner = 0; lease = 1; silence = 0
+       :: IS_SIGNED -> printf("done %d\n", n); is_delivered = true
+       fi;
+       assert(silence < LEASE || !lease);
+       n = 0
+     }
+  od
+}
+#else
 active proctype cell() {
   do
   :: atomic {
@@ -169,3 +214,4 @@ active proctype cell() {
      }
   od
 }
+#endif

@@ -5,7 +5,6 @@ lane, whose request is then executed again as a write.
 """
 
 import logging
-import re
 import socket
 import time
 from collections import deque
@@ -21,7 +20,7 @@ from exec_wrapper.adapters.outside import addresses
 from exec_wrapper.adapters.outside import execution as executions
 from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.calls import speak_http
-from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, speak_sendmail, speak_smtp
+from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, can_be_address, speak_sendmail, speak_smtp
 from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 from exec_wrapper.adapters.outside.terminator import Address, Speak, Terminator, require_own_network
@@ -33,7 +32,6 @@ _logger = logging.getLogger(__name__)
 
 _NOTICES_MAX = 64
 _NO_REQUEST = "Only a request that the cell has ordered can send mail or call another host"
-_ADDRESS = re.compile(r"[^\x00-\x20\x7f<>\ufffd]{1,254}")
 
 
 class ServiceExits:
@@ -121,7 +119,8 @@ class ServiceExits:
         return speak_http(stream, "https" if uses_tls else "http", port, self._take_call, self._item_bytes_max)
 
     def _take_mail(self, sender: str, recipients: Sequence[str], data: bytes) -> Optional[Rejection]:
-        if not recipients or not all(map(_ADDRESS.fullmatch, [sender or "nobody", *recipients])):
+        # `sendmail` cannot refuse a single recipient. One that is not valid fails in the outbox instead.
+        if not (any(map(can_be_address, recipients)) and can_be_address(sender or "nobody")):
             return Rejection("The mail has no recipient, or an address that is not valid", is_temporary=False)
         if len(recipients) > RECIPIENTS_MAX:
             return Rejection("A mail may have at most %d recipients" % RECIPIENTS_MAX, is_temporary=False)

@@ -244,8 +244,9 @@ class Ledger:
             status = turn.status(message.id)
         elif message.kind == m.CLAIM:
             status = turn.claim(parked, message) if parked else turn.ended(message.id) or turn.outbox.claim(message)
-        elif message.kind in (m.DONE, m.FAILED):
-            status = turn.outbox.done(message) if message.kind == m.DONE else turn.outbox.failed(message)
+        elif message.kind in (m.RENEW, m.DONE, m.FAILED):
+            outbox = turn.outbox
+            status = {m.RENEW: outbox.renew, m.DONE: outbox.done, m.FAILED: outbox.failed}[message.kind](message)
         else:
             status = m.Status(m.REFUSED, body=b"This image does not know the message; rebuild it.")
         return turn.verdict(status.reply())

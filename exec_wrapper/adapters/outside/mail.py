@@ -20,7 +20,16 @@ _ARGUMENTS_BYTES_MAX = 1 << 20
 RECIPIENTS_MAX = 1000
 _PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<([^<>]*)>|([^<> ]+))(?: .*)?", re.IGNORECASE)
 _FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:(.*\r\n(?:[ \t].*\r\n)*)")
+_ADDRESS = re.compile(r'(?=.{1,254}\Z)("[ !#-;=?-~]*"@)?[^\x00-\x20\x7f<>\ufffd]+')
+_PREAMBLE = re.compile(rb"\A(?:\xef\xbb\xbf)?(?:>?From +[^\s:].*\n)*")
+_QUOTED = re.compile(r'\\.|"(?:[^"\\]|\\.)*"|\([^()]*\)', re.DOTALL)
+_IN_BRACKETS = re.compile(r"<([^<>@]*@[^<>]*)>")
+_BEFORE_NAME = re.compile(r"(?:[^@]*@[^,;]*[,;])*[\s,;]*")
+_ENCODED_WORD = re.compile(r"(=\?[^\s?]+\?[BbQq]\?[^\s?]*\?=)")
+_SPECIAL = re.compile(r'[][()<>:;@\\,"]')
+_IGNORE_DOTS = re.compile(r"-i|-oi([TtYy].*)?|-O(?i: *IgnoreDots *(= *([ty].*)?)?)")
 _OPTIONS = "A:B:b:C:F:f:Gh:iL:mN:nO:o:R:r:tUV:vX:"
+_EXTENSIONS = "250-localhost\r\n250-8BITMIME\r\n250-SMTPUTF8\r\n250 SIZE %d"
 _DEFAULT_SENDER = "root@localhost"
 _LISTS_CHARACTERS_MAX = 256 * RECIPIENTS_MAX
 _OPENINGS_MAX = 200
@@ -58,14 +67,11 @@ def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
             return
         if verb in ("EHLO", "HELO", "RSET"):
             sender, recipients = None, []
-            reply = "250-localhost\r\n250-8BITMIME\r\n250 SIZE %d" % bytes_max if verb == "EHLO" else reply
+            reply = _EXTENSIONS % bytes_max if verb == "EHLO" else reply
         elif verb == "MAIL" and path and sender is None:
             sender = path[1] or path[2] or ""
         elif verb == "RCPT" and path and sender is not None:
-            if len(recipients) < RECIPIENTS_MAX:
-                recipients.append(path[1] or path[2] or "")
-            else:
-                reply = "452 A mail may have at most %d recipients" % RECIPIENTS_MAX
+            reply = _add_recipient(recipients, path[1] or path[2] or "")
         elif verb == "DATA" and sender is not None and recipients:
             stream.output += b"354 End with a line that has only a period\r\n"
             stream.input[:0] = b"\r\n"
@@ -77,6 +83,20 @@ def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
             sender, recipients = None, []
         elif verb != "NOOP":
             reply = _smtp_error(verb, is_well_formed=verb == "DATA" or bool(path))
+
+
+def can_be_address(text: str) -> bool:
+    """Return whether `text` fits into an SMTP command. Whether it can be delivered is for the gateway to find out."""
+    return _ADDRESS.fullmatch(text) is not None
+
+
+def _add_recipient(recipients: List[str], address: str) -> str:
+    if not can_be_address(address):
+        return "501 The address is malformed"
+    if len(recipients) >= RECIPIENTS_MAX:
+        return "452 A mail may have at most %d recipients" % RECIPIENTS_MAX
+    recipients.append(address)
+    return "250 OK"
 
 
 def _smtp_error(verb: str, is_well_formed: bool) -> str:
@@ -116,7 +136,9 @@ def _parse_arguments(data: Optional[bytes]) -> Tuple[Dict[str, str], List[str]]:
     if data is None:
         raise getopt.GetoptError("the command line is too long")
     pairs, addresses = getopt.gnu_getopt(data.decode(errors="replace").split("\0")[:-1], _OPTIONS)
-    options = {"-i" if pair == ("-o", "i") else "-f" if pair[0] == "-r" else pair[0]: pair[1] for pair in pairs}
+    options = {"-f" if name == "-r" else name: value for name, value in pairs}
+    if any(_IGNORE_DOTS.fullmatch(name + value) for name, value in pairs):
+        options["-i"] = ""
     if options.get("-b", "m") not in ("m", "s"):
         raise getopt.GetoptError("option -b%s is not supported; `spare outbox` shows the queue" % options["-b"])
     return options, addresses
@@ -124,6 +146,7 @@ def _parse_arguments(data: Optional[bytes]) -> Tuple[Dict[str, str], List[str]]:
 
 def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tuple[str, List[str], bytes]:
     """Return the sender, the recipients and the message. The message gets a `From` field, and loses `Bcc`."""
+    data = without_preamble(data)
     message = _with_crlf(data if "-i" in options else re.split(rb"(?m)^\.\r?$", data, maxsplit=1)[0])
     fields, end = [], 0
     while field := _FIELD.match(message, end):
@@ -131,11 +154,13 @@ def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tup
         end = field.end()
     authors = [value for name, value, _ in fields if name == b"from"]
     sender = (_addresses([options.get("-f", "")]) or _addresses(authors) or [_DEFAULT_SENDER])[0]
-    listed = [value for name, value, _ in fields if name in (b"to", b"cc", b"bcc") and "-t" in options]
+    resent = [value for name, value, _ in fields if name in (b"resent-to", b"resent-cc", b"resent-bcc")]
+    listed = resent or [value for name, value, _ in fields if name in (b"to", b"cc", b"bcc")]
     head = [whole for name, _, whole in fields if name != b"bcc"]
     if not any(name == b"from" for name, _, _ in fields) and sender.isascii():
         head.append(b"From: %s\r\n" % formataddr((" ".join(options.get("-F", "").split()), sender)).encode())
-    recipients = list(dict.fromkeys(_addresses([*listed, *addresses])))
+    recipients = list(dict.fromkeys(_addresses([*listed, *addresses] if "-t" in options else addresses)))
+    sender = "" if options.get("-f") == "<>" else sender
     return sender, recipients, b"".join([*head, b"\r\n", message[end:].removeprefix(b"\r\n")])
 
 
@@ -149,6 +174,7 @@ def _parse_list(value: str) -> List[str]:
     """The strict parser returns nothing for a list with any flaw. The lenient one may take a name for an address."""
     if value.count("(") + value.count(":") > _OPENINGS_MAX:
         raise _UnreadableAddresses
+    value = quote_names(value)
     found = [address for _, address in getaddresses([value.strip(" \t,")]) if address]
     if found or "@" not in value:
         return found
@@ -156,6 +182,35 @@ def _parse_list(value: str) -> List[str]:
     if len(guessed) != 1:
         raise _UnreadableAddresses
     return list(guessed)
+
+
+def without_preamble(data: bytes) -> bytes:
+    """Remove a byte order mark, and the line that begins a mail in an mbox file. Either would hide the header."""
+    return _PREAMBLE.sub(b"", data, count=1)
+
+
+def quote_names(value: str) -> str:
+    """Add the quotes that the names in a list of addresses lack, as in `Shop, Inc. <shop@example.org>`.
+
+    A list with a group stays as it is, and so does a name that is just another address: either may be the one meant.
+    """
+    masked = _QUOTED.sub(lambda found: found[0] if found[0][0] == "\\" else "x" * len(found[0]), value)
+    if ";" in masked.partition(":")[2]:
+        return value
+    pieces, end = [], 0
+    for address in _IN_BRACKETS.finditer(masked):
+        before = masked[end : address.start()]
+        start = address.start() - len(_BEFORE_NAME.sub("", ("@" if end else "") + before, count=1))
+        name = value[start : address.start()].strip()
+        is_other = "@" in name and " " not in name and name.lower() != address[1].lower()
+        if start >= end and not is_other and _SPECIAL.search(masked, start, address.start()):
+            words = filter(None, (" ".join(one.split()) for one in _ENCODED_WORD.split(name)))
+            quoted = ['"%s" ' % email.utils.quote(one) if _SPECIAL.search(one) else one + " " for one in words]
+            pieces += [value[end:start], *quoted]
+            end = address.start()
+        pieces.append(value[end : address.end()])
+        end = address.end()
+    return "".join([*pieces, value[end:]])
 
 
 def _with_crlf(data: bytes) -> bytes:

@@ -31,7 +31,7 @@ ITEM_BYTES_MAX = 10 * 1024 * 1024
 OUTBOX_BYTES_MAX = 64 * 1024 * 1024
 OUTBOX_ITEMS_MAX = 10_000
 LEASE_MS = 60_000
-"""How long a gateway has to deliver an item of the outbox before another gateway may try."""
+"""How long a gateway has to deliver an item of the outbox, or to renew its lease, before another gateway may try."""
 VALID_US = 60_000_000
 """How far the time in a signed message may be from the agreed time."""
 TEXT_CHARACTERS_MAX = 300
@@ -147,6 +147,8 @@ def unpack(kind: Type[Record], data: bytes) -> Record:
 # ── from the gateway to the adapter ──
 
 LIST, CLAIM, DONE, FAILED, RESUME, ABANDON, WORK = "list", "claim", "done", "failed", "resume", "abandon", "work"
+RENEW = "renew"
+"""An image of release 0.3.0 refuses this message."""
 MESSAGE_START, PATH = GATEWAY_PREFIX, GATEWAY_PREFIX.split()[1].decode()
 SIGNATURE_BYTES = 64
 _SIGNED_AS = b"SPARE gateway message 1\n"
@@ -200,6 +202,8 @@ BUSY = "busy"
 """Another request has the hold. This one was not executed."""
 CLAIMED = "claimed"
 """The claim has won. The body is a `Claimed`."""
+RENEWED = "renewed"
+"""The lease has begun again."""
 TAKEN = "taken"
 """Another claim has won, or the item is not due, or a job of the worker is parked."""
 ENDED, ABANDONED = "ended", "abandoned"

@@ -109,6 +109,17 @@ class Outbox:
             item = m.pack(m.unpack(m.Mail, item)._replace(recipients=entry.recipients))
         return m.Status(m.CLAIMED, key.id, message.step, m.pack(m.Claimed(entry.kind, item)))
 
+    def renew(self, message: m.Message) -> m.Status:
+        """Begin the lease again, unless its attempt has failed or another claim has won since."""
+        key = self._find(message.id)
+        if key is None:
+            return m.Status(m.GONE)
+        entry = self._entry(key)
+        if entry.nonce != message.nonce:
+            return m.Status(m.TAKEN)
+        self._move(key, key.queue, self._now_us + m.LEASE_MS * 1000, entry)
+        return m.Status(m.RENEWED)
+
     def done(self, message: m.Message) -> m.Status:
         """Delete an item that was delivered, even if the lease has ended."""
         key = self._find(message.id)

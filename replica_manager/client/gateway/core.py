@@ -2,7 +2,7 @@
 
 Each client request, parked call, delivery and job is a *task*: a generator that yields one action at a time, and
 receives its result. The gateway stores nothing, and any number of gateways may serve one cell, because the ledger
-decides who may send what. The rules G1 to G11 are in docs/protocol.md.
+decides who may send what. The rules G1 to G12 are in docs/protocol.md.
 """
 
 import json
@@ -23,6 +23,10 @@ RESUMES_MAX, FAILURES_MAX = 3, 10
 """How often a `resume`, and any other message, may be ordered and fail."""
 DELIVERIES_MAX = 4
 """The mails, and separately the deferred calls, that are delivered at the same time."""
+RENEW_MS = m.LEASE_MS // 4
+"""The pause between two renewals of a lease. Two in a row may be lost."""
+REMEMBERED_MAX = 256
+"""The mails for which a gateway remembers the result of a slow attempt."""
 SHUN_MS, SHUN_MS_MAX = 30_000, 240_000
 """The pause before the first probe of a silent remote side, and its limit while probes succeed but calls do not."""
 PROBE_MS = 5000
@@ -42,7 +46,7 @@ class Order(NamedTuple):
 
 
 class Send(NamedTuple):
-    """Send a mail or make a call, at most once. Then call `on_sent`, within `messages.LEASE_MS` for the outbox."""
+    """Send a mail or make a call, at most once. Then call `on_sent`."""
 
     ticket: int
     kind: str
@@ -143,6 +147,10 @@ class GatewayCore:
         self._active: set[tuple[str, str]] = set()
         """The kind and the id of each call, item and worker that a task is working on."""
         self._due: dict[str, deque[tuple[str, int]]] = {m.MAIL: deque(), m.DEFERRED: deque()}
+        self._sending: set[str] = set()
+        """The nonces of the claims whose items are being sent."""
+        self._lacking: dict[str, Sequence[str]] = {}
+        """Who still lacked each mail after a slow attempt. The cell ignores that report if the lease was lost."""
         self._shunned: set[str] = set()
         """The remote sides that get no call during a hold. Each has a task that probes it."""
         self._shun_ms: dict[str, int] = {}
@@ -404,13 +412,38 @@ class GatewayCore:
         status = yield from self._tell(claim)
         if status is None or status.state != m.CLAIMED:
             return
-        claimed = m.unpack(m.Claimed, status.body)
-        result = yield Send(self._ticket, claimed.kind, claim.id, claimed.item)
+        result = yield from self._send_leased(claim, m.unpack(m.Claimed, status.body))
         report = claim._replace(kind=m.DONE)
         if isinstance(result, Failure):
             report = claim._replace(kind=m.FAILED, failure=result.reason[: m.TEXT_CHARACTERS_MAX])
             report = report._replace(is_permanent=result.is_permanent, recipients=result.recipients)
         yield from self._tell(report)
+
+    def _send_leased(self, claim: m.Message, claimed: m.Claimed) -> _Task[m.Answer | Failure]:
+        """Send an item, and renew its lease meanwhile.
+
+        An image of release 0.3.0 renews no lease. Two gateways then take a slow mail from each other, so that no
+        report of a failure counts. Without `_lacking`, they would send copies to the good recipients for ever.
+        """
+        item, began_ms, lacking = claimed.item, self._now_ms, self._lacking.pop(claim.id, None)
+        if isinstance(item, m.Mail) and lacking is not None:
+            item = item._replace(recipients=[one for one in item.recipients if one in lacking])
+        self._sending.add(claim.nonce)
+        renewer = self._start(self._renew(claim))
+        result: m.Answer | Failure = yield Send(self._ticket, claimed.kind, claim.id, item)
+        self._sending.remove(claim.nonce)
+        if self._sleeping.pop(renewer, None) is not None:
+            del self._tasks[renewer]
+        if isinstance(item, m.Mail) and isinstance(result, Failure) and (lacking or self._now_ms > began_ms + RENEW_MS):
+            self._lacking[claim.id] = result.recipients or item.recipients
+            if len(self._lacking) > REMEMBERED_MAX:
+                del self._lacking[next(iter(self._lacking))]
+        return result
+
+    def _renew(self, claim: m.Message) -> _Task[None]:
+        while claim.nonce in self._sending:
+            yield _Sleep(RENEW_MS)
+            yield from self._order(claim._replace(kind=m.RENEW))
 
     def _work(self, worker: str, job: str, failure: str = "") -> _Task[None]:
         """Run a job, or report its failure. Whatever follows is a new task, with a new place in the line."""

@@ -15,6 +15,7 @@ from urllib.parse import quote, quote_plus, unquote, unquote_to_bytes, urlsplit
 from exec_wrapper.adapters.outside import messages as m
 from images.services.gateway import guest_rule
 from images.services.schema import Outside
+from replica_manager.client.gateway.mail_form import repaired, with_ascii_domain
 
 MASKED_CHARACTERS_MIN = 8
 """A shorter secret is not masked in answers, because it could occur there by chance."""
@@ -193,32 +194,52 @@ def _with_field(query: str, headers: m.Headers, body: bytes, name: str, value: s
 
 # -- mail ------------------------------------------------------------------------------------------------------
 
-_ADDRESS = re.compile(r"[\w!#$%&'*+/=?^`{|}~.-]{1,64}@[\w.-]{1,253}")
-_LINE_END = re.compile(rb"\r\n|\r|\n")
+_ADDRESS = re.compile(
+    r"""([\w!#$%&'*+/=?^`{|}~.\xa1-\ud7ff\ue000-\ufffc\U00010000-\U0010ffff-]+|"[ !#-;=?A-\[\]-~]+")@[\w.-]+""",
+    re.ASCII,
+)
+_ADDRESS_CHARACTERS_MAX = 320
+_COMMENT = re.compile(r'\([^()@"\\]*\)')
 _AUTHOR = re.compile(rb"^(?:resent-)?(?:from|sender)[ \t]*:(.*(?:\n[ \t].*)*)", re.IGNORECASE | re.MULTILINE)
 _AUTHOR_BYTES_MAX = 2048
 
 
 def is_address(text: str) -> bool:
     """Return whether `text` is one mail address, without anything that could end or extend an SMTP command."""
-    return _ADDRESS.fullmatch(text) is not None
+    return len(text) <= _ADDRESS_CHARACTERS_MAX and _ADDRESS.fullmatch(with_ascii_domain(text)) is not None
+
+
+def outgoing_mail(mail: m.Mail, senders: Iterable[str], key: str, now_s: float) -> m.Mail:
+    """Return the mail as it leaves, if its envelope and its headers name only listed senders. Raises `Refused`.
+
+    Every line ends in CR LF, so that the relay cannot see the end of the message in another place. The header is
+    checked after its repair, as the relay will read it.
+    """
+    data, listed = repaired(mail.data), {sender.lower() for sender in senders}
+    head = (b"\r\n" + data).partition(b"\r\n\r\n")[0]
+    authors = _authors(head)
+    # Release 0.3.0 has queued the mail of `Shop, Inc. <…>` with the sender `Shop`.
+    sender = authors[0] if authors and "@" not in mail.sender else with_ascii_domain(mail.sender)
+    for one in (sender, *authors):
+        if not (is_address(one) and listed & {one.lower(), "@" + one.lower().partition("@")[2]}):
+            raise Refused(f"its sender {one[:100]!r} is not in `senders` of [mail]")
+    domain = sender.partition("@")[2]
+    needed = {"Message-ID": f"<{key}@{domain}>", "Date": formatdate(now_s, usegmt=True), "From": sender}
+    missing = [name for name in needed if not re.search(rb"\n%b[ \t]*:" % name.encode(), head, re.IGNORECASE)]
+    data = "".join(f"{name}: {needed[name]}\r\n" for name in missing).encode() + data
+    return m.Mail(sender if mail.sender else "", mail.recipients, data)
 
 
 def rebuild_mail(mail: m.Mail, senders: Iterable[str], key: str, now_s: float) -> bytes:
-    """Return the message as it leaves, if its envelope and its headers name only listed senders. Raises `Refused`.
+    """Return the message of `outgoing_mail`."""
+    return outgoing_mail(mail, senders, key, now_s).data
 
-    Every line ends in CR LF, so that the relay cannot see the end of the message in another place.
-    """
-    data, listed = _LINE_END.sub(b"\r\n", mail.data), {sender.lower() for sender in senders}
-    head = (b"\r\n" + data).partition(b"\r\n\r\n")[0]
-    authors = b",".join(_AUTHOR.findall(head))
-    if len(authors) > _AUTHOR_BYTES_MAX or sum(map(authors.count, b"(:")) > 100:  # The parser recurses at these.
+
+def _authors(head: bytes) -> list[str]:
+    fields = b",".join(filter(None, (one.strip(b" \t\r\n,") for one in _AUTHOR.findall(head))))
+    if len(fields) > _AUTHOR_BYTES_MAX or sum(map(fields.count, b"(:")) > 100:  # The parser recurses at these.
         raise Refused("its From header is too long")
-    named = [address for _, address in getaddresses([" ".join(authors.decode(errors="replace").split())])]
-    for sender in (mail.sender, *([one for one in named if "@" in one] or (named if authors else []))):
-        if not (is_address(sender) and listed & {sender.lower(), "@" + sender.lower().partition("@")[2]}):
-            raise Refused(f"its sender {sender[:100]!r} is not in `senders` of [mail]")
-    domain = mail.sender.partition("@")[2]
-    needed = {"Message-ID": f"<{key}@{domain}>", "Date": formatdate(now_s, usegmt=True), "From": mail.sender}
-    missing = [name for name in needed if not re.search(rb"\n%b[ \t]*:" % name.encode(), head, re.IGNORECASE)]
-    return "".join(f"{name}: {needed[name]}\r\n" for name in missing).encode() + data
+    # The strict parser counts commas, even those in comments.
+    text = _COMMENT.sub(lambda found: found[0].replace(",", " "), " ".join(fields.decode(errors="replace").split()))
+    named = [address for _, address in getaddresses([text])]
+    return [one for one in named if "@" in one] or ([text] if text else [])

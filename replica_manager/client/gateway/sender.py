@@ -23,7 +23,7 @@ from replica_manager.client.gateway.mail_sender import Relay
 from replica_manager.client.gateway.metrics import GatewayMetrics
 
 DELIVERY_S, TOKEN_WAIT_S = 45, 5
-"""How long an item of the outbox may take, and may wait for its rate limit. Together they are shorter than a lease."""
+"""How long a deferred call or a connection to the relay may take, and how long an item waits for its rate limit."""
 NOT_DURABLE = 'effects need durability = "sync" in [cell], or a power cut could repeat them'
 _NO_RULE = "none"
 _TRY_AGAIN = (408, 425, 429)
@@ -96,9 +96,9 @@ class Sender:
     async def _send_mail(self, mail: m.Mail, key: str) -> Result:
         settings = self._settings.mail
         assert settings is not None and self._relay is not None, "without a relay, the core claims no mail"  # noqa: PT018
-        data = guards.rebuild_mail(mail, settings.senders, key, time.time())
+        mail = guards.outgoing_mail(mail, settings.senders, key, time.time())
         await self._wait_for_token("[mail]", settings.per_minute, TOKEN_WAIT_S)
-        return await self._relay.send(mail._replace(data=data), DELIVERY_S)
+        return await self._relay.send(mail, DELIVERY_S)
 
     async def _send_call(self, call: m.Call, rule: Outside, key: str) -> Result:
         if rule.kind == m.EFFECT and not self._is_durable:

@@ -14,6 +14,15 @@ REMOVALS: dict[str, tuple[Removal, str]] = {
         edit(Outbox.claim, " or entry.attempts != message.step or not self._is_due(key)", ""),
         "delivered 2 times",
     ),
+    "G1-no-renewal": (edit(GatewayCore._renew, "while claim.nonce in", "while None in"), "delivered 2 times"),
+    "G12-lacking-are-forgotten": (
+        edit(
+            GatewayCore._deliver,
+            "if isinstance(result, Failure):",
+            "if isinstance(result, Failure) and not result.recipients:",
+        ),
+        "delivered 0 times",
+    ),
     "G1-failure-deletes": (edit(GatewayCore._deliver, "kind=m.FAILED", "kind=m.DONE"), "delivered 0 times"),
     "G2-no-prefix": (edit(Ledger.park, "(changes, execution.deferred)", '(b"", [])'), "has no order"),
     "G2-prefix-without-mail": (edit(Ledger.park, "(changes, execution.deferred)", "(changes, [])"), "delivered 0"),

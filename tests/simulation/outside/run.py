@@ -29,12 +29,14 @@ EVENTS = (
     *RATES,
     *(f"reply: {state}" for state in (m.PARKED, m.BUSY, m.TAKEN, m.ENDED, m.ABANDONED, m.GONE, m.REFUSED)),
     *("effect abandoned", "effect sent after its request was abandoned", "hold ended without a gateway"),
-    *("repeated delivery", "job", "dead job", "note: shunned", "note: restored", "no faults"),
+    *("repeated delivery", "reply: renewed", "job", "dead job", "note: shunned", "note: restored", "no faults"),
 )
 """What a campaign must reach."""
 ORDERS = ("wp", "wmpm", "lwph", "wpp", "wpl")
 OTHERS = ("w", "wm", "wh", "wf", "lw", "r", "r", "jwm", "jwp", "jlw", "jwc")
 """The steps of requests; see `shop._Shop`."""
+SLOW_RELAY_SHARE = 0.1
+"""A relay that takes its time is no fault, so it must cause no second copy."""
 SETTLE_MS_MAX = 1_500_000
 
 
@@ -228,6 +230,8 @@ class World:
             self.checker.accepted.add(item.body.decode())
             return delay_ms, m.Answer(200, [], item.body)
         name, recipients = (item.data, item.recipients) if isinstance(item, m.Mail) else (item.body, [""])
+        if send.kind == m.MAIL and self.random.random() < SLOW_RELAY_SHARE:
+            delay_ms = self.random.randrange(m.LEASE_MS // 2, 2 * m.LEASE_MS)
         refused = recipients[-1:] if self.happens("refused delivery") else []
         self.checker.deliveries.update((name.decode(), one) for one in recipients if one not in refused)
         if refused:

@@ -92,6 +92,16 @@ def test_sendmail_takes_the_envelope_from_the_fields_and_removes_bcc() -> None:
     assert mails == [Mail("a@site.test", recipients, (head + b"\n.\nBcc: f@x\n").replace(b"\n", b"\r\n"))]
 
 
+def test_smtp_refuses_only_the_recipient_that_is_malformed() -> None:
+    output, mails = hand_over(speak_smtp, ENVELOPE.replace(b"DATA", b"RCPT TO:<c d@home.test>\r\nDATA") + b".\r\n")
+    assert (codes(output)[3:], mails[0].recipients) == ([250, 501, 354, 250], ["b@home.test"])
+
+
+def test_sendmail_resends_a_mail_only_to_its_new_recipients() -> None:
+    _, mails = sendmail(["-t", "-OIgnoreDots=False"], b"Resent-To: c@home.test\nTo: b@home.test\n\none\n.\ntwo\n")
+    assert (mails[0].recipients, mails[0].data[-5:]) == (["c@home.test"], b"one\r\n")
+
+
 def test_sendmail_follows_its_options() -> None:
     _, mails = sendmail(["-odb", "-fa@site.test", "-F", "The\nShop", "--", "-b@home.test"], b"To: c@x\ntext\n.\nmore")
     assert mails == [Mail("a@site.test", ["-b@home.test"], b"To: c@x\r\nFrom: The Shop <a@site.test>\r\n\r\ntext\r\n")]

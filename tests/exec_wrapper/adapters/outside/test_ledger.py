@@ -278,6 +278,23 @@ def test_a_worker_with_a_parked_job_gets_no_other(site: Site) -> None:
     assert site.resume(parked).request.job == ("rq", "token", "")
 
 
+def test_only_the_claim_that_is_sending_renews_a_lease(site: Site) -> None:
+    site.mail()
+    ((identity, step),) = site.poll().mail
+    site.tell(m.CLAIM, identity, step, "n")
+    for _ in range(3):
+        site.now_us += 59 * SECOND_US
+        assert site.poll().mail == []
+        assert site.tell(m.RENEW, identity, step, "n").state == m.RENEWED
+    site.now_us += 60 * SECOND_US
+    assert site.tell(m.CLAIM, *site.poll().mail[0], "other").state == m.CLAIMED
+    assert site.tell(m.RENEW, identity, step, "n").state == m.TAKEN
+    site.tell(m.FAILED, identity, step + 1, "other")
+    assert site.tell(m.RENEW, identity, step + 1, "other").state == m.TAKEN
+    site.tell(m.DONE, identity, step, "n")
+    assert site.tell(m.RENEW, identity, step, "n").state == m.GONE
+
+
 def test_mail_is_retried_with_growing_pauses_and_then_stays_as_failed(site: Site) -> None:
     site.mail()
     is_paused, started_us = [], site.now_us

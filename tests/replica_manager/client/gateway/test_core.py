@@ -215,6 +215,21 @@ def test_mail_is_claimed_a_few_at_a_time_and_only_with_a_relay(has_relay: bool) 
     assert [message(claim).id for claim in claims] == ["m0", "m1", "m2", "m3"] * has_relay + ["d"]
 
 
+def test_a_gateway_that_cannot_renew_its_lease_sends_each_recipient_one_copy(gateway: Gateway) -> None:
+    mail = m.Mail("shop@site.test", ["a@b.test", "gone@b.test"], b"")
+    claimed = m.Status(m.CLAIMED, "m", 0, m.pack(m.Claimed(m.MAIL, m.pack(mail))))
+    (send,) = gateway.decide(*gateway.listed(m.Listing(mail=[("m", 0)])), claimed)
+    (poll,) = gateway.wait()
+    for _ in range(5):
+        (renewal,) = gateway.wait()
+        assert message(renewal)[:4] == (m.RENEW, "m", 0, "n0")
+        assert gateway.decide(renewal, m.Status(m.REFUSED)) == []
+    gateway.decide(*gateway.sent(send, Failure("550", True, recipients=["gone@b.test"])), m.Status(m.TAKEN))
+    assert gateway.core.open_count == 0
+    (claim,) = gateway.decide(poll, m.Status(m.LISTED, body=m.pack(m.Listing(mail=[("m", 2)]))))
+    assert gateway.decide(claim, claimed)[0].item.recipients == ["gone@b.test"]
+
+
 def test_jobs_follow_each_other_and_a_failure_is_reported_once(gateway: Gateway) -> None:
     (work,) = gateway.listed(m.Listing(jobs=[("rq", "1")]))
     (work,) = gateway.decide(work, m.Status(m.ENDED, body=OK + b'{"next": "2"}'))

@@ -129,12 +129,12 @@ def message(data: bytes, sender: str = "shop@site.test") -> bytes:
 def test_a_mail_gets_what_it_lacks_and_one_kind_of_line_end() -> None:
     added = b"Message-ID: <key@site.test>\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\nFrom: shop@site.test\r\n"
     assert message(b"To: a\n\nDate: 1\r.\nFrom: x@y.test") == added + b"To: a\r\n\r\nDate: 1\r\n.\r\nFrom: x@y.test"
-    complete = b"message-id: <1@a>\r\nDate: today\r\nFrom: Shop, Inc.\r\n <ONE@other.test>\r\n\r\n\xff"
+    complete = b'message-id: <1@a>\r\nDate: today\r\nFrom: "Shop, Inc."\r\n <ONE@other.test>\r\n\r\n\xff'
     assert message(complete) == complete
 
 
 @pytest.mark.parametrize(
-    "sender", ["", "two@other.test", "a@sub.site.test", "a@b@site.test", "a@site.test\r\nRSET", "a> <b@site.test"]
+    "sender", ["two@other.test", "a@sub.site.test", "a@b@site.test", "a@site.test\r\nRSET", "a> <b@site.test"]
 )
 def test_an_envelope_sender_that_is_refused(sender: str) -> None:
     with pytest.raises(Refused, match="senders"):
@@ -146,6 +146,11 @@ def test_an_envelope_sender_that_is_refused(sender: str) -> None:
     [
         b"From: boss@bank.test",
         b"From: nobody",
+        b"From: boss@bank.test <shop@site.test>",
+        b"From: boss@bank.test, Shop [Test] <shop@site.test>",
+        b"From: Shop <shop@site.test> [Boss] <boss@bank.test>",
+        b"From: Shop, Inc. <boss@bank.test>",
+        b"From shop@site.test today\nFrom: boss@bank.test",
         b'From: "shop@site.test" <boss@bank.test>',
         b"From: shop@site.test,\r\n boss@bank.test",
         b"From: shop@site.test\rFROM : boss@bank.test",
@@ -157,3 +162,32 @@ def test_an_envelope_sender_that_is_refused(sender: str) -> None:
 def test_an_author_that_is_refused(head: bytes) -> None:
     with pytest.raises(Refused):
         message(head + b"\r\n\r\ntext")
+
+
+@pytest.mark.parametrize("sender", ["", "www-data"])
+@pytest.mark.parametrize("head", [b"Subject: none", b"From:", b"From: boss@bank.test"])
+def test_a_mail_without_an_address_in_its_envelope_needs_a_listed_author(sender: str, head: bytes) -> None:
+    with pytest.raises(Refused, match="senders"):
+        message(head + b"\r\n\r\n", sender)
+
+
+def test_a_mail_without_a_header_does_not_continue_the_added_one() -> None:
+    assert message(b" , boss@bank.test\r\n").endswith(b"From: shop@site.test\r\n\r\n , boss@bank.test\r\n")
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        b"From: shop@site.test (Shop, Inc.)",
+        b"From: Shop (north, south) <shop@site.test>",
+        b'To: a@b.test (A), "B <b@b.test>, \\"" <b@b.test> (B),\r\n\t=?utf-8?q?C?= <c@b.test>, \xe4 <d@b.test>',
+        b"To: Team: A <a@b.test>, B <b@b.test>;",
+    ],
+)
+def test_a_well_formed_field_keeps_its_bytes_and_thus_its_signature(field: bytes) -> None:
+    assert message(field + b"\r\n\r\ntext").endswith(b"\n" + field + b"\r\n\r\ntext")
+
+
+def test_each_address_of_a_list_is_repaired() -> None:
+    data = message("To: a@bücher.test, Doe, J <j@b.test>, =?utf-8?q?C?= [x] <c@b.test>\n\n".encode())
+    assert b'To: a@xn--bcher-kva.test, "Doe, J" <j@b.test>, =?utf-8?q?C?= "[x]" <c@b.test>\r\n' in data

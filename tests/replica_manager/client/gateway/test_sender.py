@@ -1,5 +1,6 @@
 """The gateway's sender, against servers that each test starts on loopback."""
 
+import asyncio
 import gzip
 import socket
 import threading
@@ -13,6 +14,7 @@ import pytest
 from exec_wrapper.adapters.outside import messages as m
 from images.services.gateway import GatewaySettings
 from images.services.schema import Mail, Outside
+from replica_manager.client.gateway import mail_sender
 from replica_manager.client.gateway.core import Failure, Send
 from replica_manager.client.gateway.metrics import GatewayMetrics
 from replica_manager.client.gateway.sender import Result, Sender
@@ -39,7 +41,7 @@ class Outlet:
     def send(self, item: m.Item, kind: str = "") -> Result:
         kind = kind or (m.MAIL if isinstance(item, m.Mail) else self.settings.outside[0].kind)
         with self._sender.running():
-            return self._sender.send(Send(1, kind, "key-1", item)).result(20)
+            return self._sender.send(Send(1, kind, "key-1", item)).result(100)
 
     def call(self, method: str = "POST") -> Result:
         return self.send(m.Call(method, self.settings.outside[0].url + "/a?b", [("X-Name", "\xe4")], b"body"))
@@ -227,3 +229,54 @@ def test_a_mail_reaches_the_recipients_that_are_accepted(tmp_path: Path) -> None
         assert outlet.send(MAIL._replace(recipients=second.recipients)) == second
     assert second.recipients == ["gone@b.test", forged]
     assert [mail.recipients for mail in relay.mails] == [["a@b.test"], ["full@b.test"]]
+
+
+class LimitedRelay(MailServer):
+    """Gives `reply` to the command `verb` if a mail has more than three recipients. An empty reply hangs up."""
+
+    def __init__(self, directory: Path, verb: str, reply: str) -> None:
+        super().__init__(directory, "none")
+        self._verb, self._reply = verb, reply
+
+    async def handle_RCPT(self, smtp: Any, session: Any, envelope: Any, address: str, options: Any) -> str:
+        if self._verb == "RCPT" and len(envelope.rcpt_tos) >= 3:
+            return self._reply or smtp.transport.abort() or "421 Gone"
+        return await super().handle_RCPT(smtp, session, envelope, address, options)
+
+    async def handle_DATA(self, smtp: Any, session: Any, envelope: Any) -> str:
+        return self._reply if len(envelope.rcpt_tos) > 3 else await super().handle_DATA(smtp, session, envelope)
+
+
+@pytest.mark.parametrize(
+    ("verb", "reply"),
+    [
+        *(("RCPT", reply) for reply in ("452 4.5.3 Too many", "552 Too many", "550 Enough", "421 Enough", "")),
+        ("DATA", "554 Recipient count exceeds 3"),
+    ],
+)
+def test_one_attempt_serves_more_recipients_than_a_transaction_may_have(tmp_path: Path, verb: str, reply: str) -> None:
+    members = [f"{number:02}@b.test" for number in range(20)]
+    with LimitedRelay(tmp_path, verb, reply) as relay:
+        assert outlet_for(relay).send(MAIL._replace(recipients=members)) == mail_sender.DELIVERED
+    assert sorted(one for mail in relay.mails for one in mail.recipients) == members
+
+
+def test_recipients_at_which_the_relay_hangs_up_move_behind_the_others(tmp_path: Path) -> None:
+    with MailServer(tmp_path, "none") as relay:
+        relay.refusals = {f"{number}@b.test": "421 Look-up failed" for number in range(4)}
+        first = outlet_for(relay).send(MAIL._replace(recipients=[*relay.refusals, "a@b.test"]))
+        second = outlet_for(relay).send(MAIL._replace(recipients=first.recipients))
+    assert failure(first, "421") == failure(second, "421") == (False, False)
+    assert ([mail.recipients for mail in relay.mails], set(second.recipients)) == ([["a@b.test"]], set(relay.refusals))
+
+
+def test_an_attempt_does_not_repeat_an_unconfirmed_mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class SilentRelay(MailServer):
+        async def handle_DATA(self, *arguments: Any) -> str:
+            await super().handle_DATA(*arguments)
+            return await asyncio.Future()
+
+    monkeypatch.setattr(mail_sender, "CONFIRMATION_S", 0.3)
+    with SilentRelay(tmp_path, "none") as relay:
+        assert failure(outlet_for(relay).send(MAIL), "in time") == (True, False)
+    assert len(relay.mails) <= 1
