@@ -99,6 +99,7 @@ class Replica:
         """The replica's position, for the caller to read."""
         context.now_ms = self._tick_ms = self._heartbeat_ms = now_ms
         self._attaching_session = attaching_session
+        self._is_halted = False
         self._repeated: set[int] = set()
         """The peers whose heartbeat has been answered since this server's last one."""
         self._slots, self._pending, self._roles = Slots(context), Pending(context), Roles(context)
@@ -183,6 +184,14 @@ class Replica:
             self._roles.on_leaving(server)
             self._views.on_leaving(server)
 
+    def on_halted(self) -> None:
+        """Fetch decisions even while the check of the log waits for a quorum, which the operator has given up (H1).
+
+        This server still neither prepares nor commits. It does not fetch by itself at that time, because delivered
+        slots would hide a forgotten checkpoint vote from the check (K4).
+        """
+        self._is_halted = True
+
     def can_vouch(self, epoch: int) -> bool:
         """Return whether this server knows all its votes in an epoch, and has not seen that epoch end (F2)."""
         context = self.context
@@ -225,7 +234,7 @@ class Replica:
             self._supplying.on_fetch(sender, message)
         elif isinstance(message, AskVotes | LastVotes):
             self._on_last_votes(sender, message)
-        elif self._forgotten.is_waiting:
+        elif self._forgotten.is_waiting and not (self._is_halted and isinstance(message, Fetched)):
             return  # The peers repeat what this server lacks.
         elif isinstance(message, Decided):
             self._voting.on_decided(sender, message)

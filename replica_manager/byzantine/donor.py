@@ -2,9 +2,10 @@
 
 A snapshot may block the service, so a server that has asked for one is ignored for ten times as long as that one took.
 It may name the donors, but it must not block one group after the other that way. So it cannot name a server for
-`state_ms` after it has left that server out. See `docs/byzantine-protocol.md`, X5 and B5.
+`state_ms` after it has left that server out. See `docs/byzantine-protocol.md`, X5, B5 and H1.
 """
 
+from bisect import insort
 from collections import deque
 from dataclasses import dataclass
 from typing import Protocol
@@ -14,6 +15,7 @@ from agreement.pbft.messages import Request, Summary
 from exec_wrapper.protocol.wire import NextPart, StatePart, TakeState
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.domains import Domains
+from replica_manager.byzantine.halting import Standing
 from replica_manager.byzantine.journal import Position
 from replica_manager.byzantine.messages import (
     FetchState,
@@ -101,14 +103,16 @@ class Donor:
         feed = self._domains.serving
         if client == client_name_of(context.own) and (not feed.has_state or feed.is_held or feed.suspicion):
             return
-        if (extra := context.journal.extra) is None:
-            return
-        if earlier is not None:
+        if (extra := context.journal.extra) is not None:
+            self._add(request, context.journal.end, wanted, extra)
+
+    def _add(self, request: Request | Summary, position: Position, wanted: StateWanted, extra: bytes) -> None:
+        if (earlier := self.snapshots.get(request.client)) is not None:
             self._drop(earlier)
         self._key += 1
-        snapshot = Snapshot(self._key, client, request.number, context.journal.end, wanted, extra)
-        self.snapshots[client] = snapshot
-        self._waiting.append(snapshot)
+        snapshot = Snapshot(self._key, request.client, request.number, position, wanted, extra)
+        self.snapshots[request.client] = snapshot
+        insort(self._waiting, snapshot, key=lambda one: one.position.slot)
 
     def _wanted_from_here(self, request: Request | Summary) -> StateWantedFrom | None:
         context, wanted = self._context, StateWantedFrom.of(request.command)
@@ -230,6 +234,44 @@ class Donor:
                     snapshot.used_ms = context.now_ms
                 elif context.now_ms - self._last_progress[1] >= context.settings.agreement.stall_ms:
                     self.want(request)
+
+    # -- in a halted cell (H1) ------------------------------------------------------------------------------------
+
+    def standing(self) -> Standing:
+        """Say where this server is, and let it catch up from now on."""
+        context, agreement, feed = self._context, self._context.agreement, self._domains.serving
+        context.replica.on_halted()
+        # Once this epoch has ended, a quorum of the next one may have decided more without this server.
+        has_ended = agreement.history.ledger.membership.epoch > agreement.epoch
+        knows_votes = agreement.is_voter and not context.settings.accepts_loss and not has_ended
+        position = self._executed_position()
+        return Standing(
+            agreement.epoch,
+            agreement.delivered_slot,
+            None if position is None else position.slot,
+            context.replica.floor_slot if knows_votes else None,
+            feed.is_owing or feed.power is Power.STARTING,
+        )
+
+    def _executed_position(self) -> Position | None:
+        """Return None if the domain lacks that state. It may also be beyond it, if a crash has cost the log its end."""
+        journal, feed, slot = self._context.journal, self._domains.serving, self._context.agreement.executed_slot
+        if not feed.has_state or not journal.base.slot <= slot <= journal.end.slot:
+            return None
+        end = journal[slot] if slot > journal.base.slot else journal.base
+        return Position(slot, end.sequence, end.time_us) if feed.sent <= end.sequence else None
+
+    def take_unordered(self, request: Request, slot: int) -> str:
+        """Take a snapshot for the operator, if `slot` is the executed one. Return why not, or an empty string."""
+        agreement, wanted = self._context.agreement, StateWanted.of(request.command)
+        if wanted is None or request.client != OPERATOR:
+            return "only the operator's request for a snapshot needs no ordering"
+        if objection := agreement.signatures.objection_to(agreement.membership, request):
+            return objection
+        if (position := self._executed_position()) is None or position.slot != slot:
+            return f"its state is not at slot {slot}"
+        self._add(request, position, wanted, b"")  # Only a server that continues this log would need `extra`.
+        return ""
 
     # -- giving ----------------------------------------------------------------------------------------------------
 
