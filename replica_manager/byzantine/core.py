@@ -23,6 +23,7 @@ from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.donor import Donor, Spool
 from replica_manager.byzantine.execution import Execution, Outcomes
 from replica_manager.byzantine.feed import Feed
+from replica_manager.byzantine.halting import Standing
 from replica_manager.byzantine.jobs import Jobs
 from replica_manager.byzantine.journal import Journal
 from replica_manager.byzantine.messages import (
@@ -455,6 +456,14 @@ class ByzantineCore:
         """Return the number of the client's last `StateWanted` request and its manifest, once that is complete."""
         snapshot = self._donor.snapshots.get(client)
         return None if snapshot is None or snapshot.manifest is None else (snapshot.number, snapshot.manifest)
+
+    def standing(self) -> Standing:
+        """See `Donor.standing`."""
+        return self._donor.standing()
+
+    def take_unordered(self, request: Request, slot: int) -> str:
+        """See `Donor.take_unordered`."""
+        return self._donor.take_unordered(request, slot)
 
     def first_result(self, request: bytes) -> Result | None:
         """Return the result of the request with this digest, for an operator who has no client link."""

@@ -73,7 +73,8 @@ RULES: Final = {
     # These exist only with `pbft` and `rebft`.
     "handover": Rule(VIEWER, audit="remote"),
     **dict.fromkeys(("new_key", "submit"), Rule(ADMIN)),
-    **dict.fromkeys(("offer", "part", "result"), Rule(ADMIN, audit="hourly")),
+    **dict.fromkeys(("offer", "part", "result", "standing"), Rule(ADMIN, audit="hourly")),
+    "take_unordered": Rule(ADMIN, ("slot",)),
     # These carry only documents that an authority has signed, and the member verifies them.
     "certificates": Rule(MEMBER, audit="remote"),
     "revocations": Rule(MEMBER, audit="remote"),

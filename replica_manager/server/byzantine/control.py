@@ -14,6 +14,7 @@ from agreement.identifiers import MemberId
 from agreement.pbft.membership import OPERATOR, Number
 from agreement.pbft.messages import Reconfigure, Request
 from replica_manager.byzantine import reports
+from replica_manager.byzantine.halting import Standing
 from replica_manager.byzantine.messages import Manifest
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
@@ -97,6 +98,8 @@ class Methods:
         "result",
         "stop",
         "submit",
+        "standing",
+        "take_unordered",
     )
 
     def __init__(self, server: ByzantineServer, source: StatusSource, lifecycle: Lifecycle) -> None:
@@ -141,16 +144,22 @@ class Methods:
 
     def submit(self, parameters: Parameters) -> dict[str, Any]:
         """Have the encoded `request` ordered. A new membership comes without its retired keys."""
-        try:
-            request = msgspec.msgpack.decode(_parameter(parameters, "request", bytes), type=Request)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise RequestRefused("bad_request", f"the request is invalid: {error}") from error
+        request = _request(parameters)
         if isinstance(request.command, Reconfigure):
             new, old = request.command.membership, self._core.membership
             retired = old.successor(servers=new.servers, clients=new.clients, operator=new.operator).retired
             request = replace(request, command=Reconfigure(replace(new, retired=retired)))
         self._require(self._core.submit(request, monotonic_ms()))
         return {"submitted": True}
+
+    def standing(self, _parameters: Parameters) -> Standing:
+        """Say where this server is, for the backup of a halted cell."""
+        return self._core.standing()
+
+    def take_unordered(self, parameters: Parameters) -> dict[str, Any]:
+        """Take a snapshot at `slot` for the operator's encoded `request`, without ordering it."""
+        self._require(self._core.take_unordered(_request(parameters), _number(parameters, "slot")))
+        return {"taking": True}
 
     def result(self, parameters: Parameters) -> tuple[int, bytes] | None:
         """Return the outcome and reply of the `request` with this digest; None unless this server has executed it."""
@@ -214,6 +223,13 @@ class Methods:
 
 def _parameter(parameters: Parameters, name: str, kind: type[ValueT]) -> ValueT:
     return checked_parameters(parameters.get(name), kind, f"the parameter {name} is invalid")
+
+
+def _request(parameters: Parameters) -> Request:
+    try:
+        return msgspec.msgpack.decode(_parameter(parameters, "request", bytes), type=Request)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise RequestRefused("bad_request", f"the request is invalid: {error}") from error
 
 
 def _number(parameters: Parameters, name: str) -> int:
