@@ -118,6 +118,7 @@ class ByzantineCore:
         self._donor = Donor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
         self._reading = Reading(context, self._domains)
+        self.running = self._reading.running
         self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)
         self._tick_ms = self._heartbeat_ms = self._beacon_ms = now_ms
         self._epoch = context.agreement.epoch

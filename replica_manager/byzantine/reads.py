@@ -38,6 +38,7 @@ from replica_manager.byzantine.domains import STEADY_FACTOR, Domains
 from replica_manager.byzantine.feed import Feed
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import Power
+from replica_manager.core.health.slow_requests import Running
 from replica_manager.protocol.reasons import UNREQUESTED
 
 QUEUED_READS_MAX = 4 * OPEN_READS_MAX
@@ -81,11 +82,29 @@ class Reading:
         self._prefixes: tuple[bytes, ...] | None = None
         self._is_asked = self._has_died_reading = False
         self._token = self._resume_ms = 0
+        self._lanes = 1
 
     @property
     def is_waiting(self) -> bool:
         """Whether a batch has not been sent to the domain yet."""
         return bool(self._waiting)
+
+    def running(self) -> Running | None:
+        """Return the oldest read or operation that the serving domain has not answered."""
+        feed, journal = self._domains.serving, self._context.journal
+        progress, sequence = (feed.confirmed, self._token - len(self._tokens)), feed.confirmed + 1
+        batch, index = next(iter(self._tokens.values()), (None, 0))
+        if batch is not None and batch.sequence < sequence:
+            is_blocking = feed.sent >= sequence or self.is_waiting or len(self._tokens) > self._lanes
+            return Running(0, batch.reads.payloads[index], is_blocking, progress)
+        entry = journal.entry_with(sequence) if feed.sent >= sequence else None
+        for accepted in reversed(entry.requests if entry else ()):
+            if accepted.request is not None and 0 <= sequence - accepted.sequence < len(accepted.request.operations):
+                is_blocking = feed.sent > sequence or self.is_waiting or bool(self._tokens)
+                return Running(
+                    sequence, accepted.request.operations[sequence - accepted.sequence], is_blocking, progress
+                )
+        return None
 
     # -- from clients ----------------------------------------------------------------------------------------------
 
@@ -133,7 +152,7 @@ class Reading:
         if not self._is_asked or self._prefixes is not None or self._boot != (feed, feed.stop_count):
             return False
         if isinstance(frame, Readable):
-            self._prefixes = frame.prefixes
+            self._prefixes, self._lanes = frame.prefixes, frame.lanes
         elif isinstance(frame, Pong) and frame.token == READS_TOKEN:
             self._prefixes = ()
         return self._prefixes is not None

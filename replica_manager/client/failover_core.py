@@ -16,6 +16,10 @@ attempt may have been accepted by a server; otherwise the outcome is `UNDECIDED`
 After `UNDECIDED`, the caller may submit the id's next request, which fences off the undecided one. Once the higher
 number is in the client table, the cell refuses the lower number. An undecided request is thus never executed after its
 successor.
+
+An unordered read is not in the client table, so every server that gets a copy has it executed. Halfway through an
+attempt's timeout, the client therefore asks the server whether the request is running. It keeps asking while the server
+confirms that. A server that is dead, cut off or has lost the request confirms nothing, and is left as usual.
 """
 
 import heapq
@@ -34,7 +38,7 @@ from replica_manager.client.failover_values import (
     Opened,
     Send,
 )
-from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, Request, ToClient
+from replica_manager.protocol.framed_messages import IS_RUNNING, ClientOpened, OpenClient, Reply, Request, ToClient
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome
@@ -64,6 +68,8 @@ class _Operation:
     """Whether a server may have accepted an attempt before the latest one."""
     due_ms: float = 0.0
     """The time of the next timeout or retry. The first attempt sets it."""
+    answer_ms: float = 0.0
+    """If not 0, the server is asked about the request at `due_ms`, and then has this long to confirm it."""
 
 
 class FailoverCore:
@@ -209,9 +215,19 @@ class FailoverCore:
         operation.server = server
         self._choice.note_asked(server, now_ms)
         self._output.append(Send(server, operation.message))
-        self._wait_until(
-            operation, now_ms + self._attempt_timeout_ms(operation.attempts) + self._transfer_ms(operation.message)
-        )
+        timeout_ms = self._attempt_timeout_ms(operation.attempts) + self._transfer_ms(operation.message)
+        self._await_reply(operation, timeout_ms, now_ms)
+
+    def _await_reply(self, operation: _Operation, timeout_ms: float, now_ms: float) -> None:
+        operation.answer_ms = timeout_ms / 2 if isinstance(operation.message, Request) else 0.0
+        self._wait_until(operation, now_ms + timeout_ms - operation.answer_ms)
+
+    def _ask_if_running(self, operation: _Operation, server: int, now_ms: float) -> None:
+        assert isinstance(operation.message, Request)
+        self._choice.note_asked(server, now_ms)
+        self._output.append(Send(server, Request(IS_RUNNING, 0, operation.message.client)))
+        self._wait_until(operation, now_ms + operation.answer_ms)
+        operation.answer_ms = 0.0
 
     def _transfer_ms(self, message: OpenClient | Request) -> int:
         return (len(message.payload) >> 20) * self._settings.ms_per_mib if isinstance(message, Request) else 0
@@ -234,7 +250,7 @@ class FailoverCore:
         self._output.extend(self._choice.blame(server, now_ms))
         if self._choice.pick(avoid=server) == server:
             # A retry on the same connection would only queue behind the first attempt.
-            self._wait_until(operation, now_ms + self._settings.attempt_ms)
+            self._await_reply(operation, self._settings.attempt_ms, now_ms)
             return
         operation.may_be_accepted = True
         self._attempt(operation, server, now_ms)
@@ -268,12 +284,23 @@ class FailoverCore:
             return
         if isinstance(message, ClientOpened):
             fault = self._on_opened(server, message, now_ms)
+        elif message.client == IS_RUNNING:
+            self._on_running(server, message, now_ms)
+            return
         else:
             fault = self._on_reply(server, message, now_ms)
         if fault:
             self.on_misbehaviour(server, fault, now_ms)
         else:
             self._choice.note_heard(server)
+
+    def _on_running(self, server: int, message: Reply, now_ms: float) -> None:
+        operation = self._operations.get(ClientId(bytes(message.payload)))
+        if message.outcome == Outcome.ANSWERED and operation is not None and operation.server == server:
+            self._choice.note_heard(server)
+            # A long request is asked about many times, and one late answer repeats it. So allow a whole timeout.
+            operation.answer_ms = self._settings.attempt_ms
+            self._wait_until(operation, now_ms + self._settings.attempt_ms / 4)
 
     def on_progress(self, server: int) -> None:
         """Record that part of a large reply has arrived, so that the server does not count as silent."""
@@ -345,6 +372,8 @@ class FailoverCore:
     def _on_due(self, operation: _Operation, now_ms: float) -> None:
         if now_ms >= operation.deadline_ms:
             self._abort(operation)
+        elif operation.server is not None and operation.answer_ms:
+            self._ask_if_running(operation, operation.server, now_ms)
         elif operation.server is not None:
             self._on_silence(operation, operation.server, now_ms)
         else:

@@ -18,8 +18,8 @@ class FailoverSettings:
     A cell needs slightly more than `crash_ms` (4 to 6 s in total) to continue after a server has crashed.
     """
     attempt_ms: int = 2_000
-    """The timeout after which a request is retried on another server. It doubles per attempt, up to
-    `attempt_ms_max`.
+    """The timeout after which a request is retried on another server, unless its server confirms that it is running.
+    It doubles per attempt, up to `attempt_ms_max`.
     """
     attempt_ms_max: int = 8_000
     connect_ms: int = 2_000

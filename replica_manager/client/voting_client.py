@@ -460,5 +460,4 @@ def settings_of(config: Config, deadline_ms: int = 30_000, open_requests_max: in
         stall_ms=config.timeouts.stall_start_ms,
         pause_ms_max=max(2000, 2 * config.timeouts.stall_start_ms),
         open_requests_max=open_requests_max,
-        read_ms=max(5000, 4 * config.timeouts.stall_start_ms),
     )

@@ -69,8 +69,12 @@ class VotingSettings:
     """Has no effect: a delivered operation counts as executed only when `f + 1` servers have a result for it."""
     large_bytes: int = 64 * 1024
     """From this size on, a request is repeated later, and seldom to a server that has been sent it."""
-    read_ms: int = 5_000
-    """An unordered read is ordered after this time at the latest, or after half of `deadline_ms`."""
+    read_ms: int = 3_600_000
+    """An unordered read is ordered after this time at the latest, or after half of `deadline_ms`.
+
+    A shorter time only executes slow reads twice. Faulty servers are left much earlier: `f + 1` of those that were
+    asked are correct, and once these have answered, the others get only as long again, or `stall_ms`.
+    """
     survey_ms: int = 1_000
     """The interval at which a batch of reads goes to all servers, to find the fastest quorum."""
 

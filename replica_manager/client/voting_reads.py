@@ -262,17 +262,19 @@ class VotingReads:
     # -- servers that fail -----------------------------------------------------------------------------------------
 
     def on_timer(self, now_ms: float) -> None:
-        """Give up on the servers that are late."""
+        """Give up on the servers that are late. Earlier batches keep their own time, since they may be the cause."""
         overdue = [batch for batch in self._batches.values() if batch.due_ms <= now_ms]
         for server in sorted({server for batch in overdue for server, count in batch.owed.items() if count}):
             self._rest(server, now_ms)
-            self.on_lost(server)
+            self.on_lost(server, min(batch.sent_ms for batch in overdue))
 
-    def on_lost(self, server: int) -> None:
-        """Expect nothing more of a server, until it makes a new offer."""
+    def on_lost(self, server: int, since_ms: float = -NEVER) -> None:
+        """Expect nothing more of a server for the batches from `since_ms` on. Ask it again after a new offer."""
         self._offers.pop(server, None)
         self._choose_quorum()
-        for key in [key for key, batch in self._batches.items() if batch.owed.get(server)]:
+        for key in [
+            key for key, batch in self._batches.items() if batch.owed.get(server) and batch.sent_ms >= since_ms
+        ]:
             self._do_without(server, key)
 
     def on_epoch(self) -> None:

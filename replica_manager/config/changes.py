@@ -16,7 +16,7 @@ RELOADED = frozenset(
         "cell.held_requests",
         *("recovery.interval_s", "recovery.updates", "recovery.resilient_every"),
         *("recovery.scrub_interval_s", "recovery.scrub_pause_ms"),
-        *("timeouts.maintenance_ms", "timeouts.unanswered_ms"),
+        *("timeouts.maintenance_ms", "timeouts.unanswered_ms", "timeouts.slow_request_ms"),
         *("updates.refresh_updates_max", "updates.refresh_bytes_max"),
     )
 )

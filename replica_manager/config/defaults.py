@@ -299,6 +299,8 @@ def with_service_timeouts(config: Config, image_timeout_s: int, command_timeout_
     A request may wait for one that times out and for the restart after it, and is repeated if a timer has
     disturbed it.
     """
+    if report.is_given(_UNANSWERED) and not report.is_given(("timeouts", "slow_request_ms")):
+        config = replace(config, timeouts=replace(config.timeouts, slow_request_ms=config.timeouts.unanswered_ms))
     timeout_s = config.service.request_timeout_s or image_timeout_s
     if not timeout_s:
         return config

@@ -534,6 +534,10 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     its open requests, but at most a minute."""
     maintenance_ms: Milliseconds = 600_000
     """How long a member may be away after a planned stop, until it serves again, before its absence raises alarms."""
+    slow_request_ms: Milliseconds = 10_000
+    """When a request has run this long and no other was answered, a server names it in its status. The server is then
+    `not_serving` if other requests wait behind it, and otherwise `degraded`. If the file sets `unanswered_ms`, that is
+    the default."""
 
 
 class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

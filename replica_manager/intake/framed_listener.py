@@ -16,6 +16,7 @@ from replica_manager.intake.unread_replies import STUCK
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
+    IS_RUNNING,
     WANTS_SEQUENCES,
     Admission,
     ClientOpened,
@@ -31,7 +32,7 @@ from replica_manager.protocol.framed_messages import (
     encode,
     frame_parts,
 )
-from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.requests import Outcome, Submission
 
 SILENT_MS_MAX = 300_000
@@ -190,6 +191,11 @@ class FramedConnection(Connection):
             if message.number == 0 and message == WANTS_SEQUENCES:
                 self._wants_sequences = True
                 return
+            if message.number == 0 and message.client == IS_RUNNING:
+                client = ClientId(bytes(message.payload[: CLIENT_ID_BYTES + 1]))
+                if self._listener.is_running(client):
+                    self._send(Reply(IS_RUNNING, 0, Outcome.ANSWERED, client))
+                return
             self._port.submit(self, new_tuple(Submission, (bytes(message.client), message.number, message.payload)))
         elif isinstance(message, OpenClient):
             self._port.open_client(self, message.token)
@@ -265,16 +271,18 @@ class FramedListener(ClientListener[FramedConnection]):
         list_servers: Callable[[], dict[int, Address]] | None = None,
         links: ProxyLinks | None = None,
         last_request: Callable[[ClientId], tuple[int, int]] = lambda client: (0, 0),
+        is_running: Callable[[ClientId], bool] = lambda client: False,
     ) -> None:
         """Create the listener.
 
         The requests of untrusted clients go to `untrusted`, if it is given, instead of `port`. `list_servers` returns
         the content of `ServerList`, which is otherwise empty. Without `links`, there is only plain text. `last_request`
         returns the number and the sequence number of a client's last ordered request.
+        `is_running` answers the question `IS_RUNNING`.
         """
         super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self._untrusted, self._list_servers = untrusted, list_servers
-        self.links, self.last_request = links, last_request
+        self.links, self.last_request, self.is_running = links, last_request, is_running
         self.strangers: dict[FramedConnection, None] = {}
         """Where a key is required, the connections that have not shown one yet, oldest first."""
         self._unflushed: list[FramedConnection] = []

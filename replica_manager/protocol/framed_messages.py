@@ -93,6 +93,13 @@ WANTS_SEQUENCES = Request(b"sequences", 0, b"")
 It has the form of an invalid request, which releases up to 0.2.0 refuse without closing the connection.
 """
 
+IS_RUNNING = b"is running"
+"""Client → server, as `Request(IS_RUNNING, 0, client id)`: is this client's request merely slow?
+
+If it is, the server sends `Reply(IS_RUNNING, 0, ANSWERED, client id)`, and otherwise nothing. Releases up to 0.3.0
+refuse the question as an invalid request, without closing the connection.
+"""
+
 ToServer = OpenClient | Request
 ToClient = ClientOpened | Reply
 

@@ -58,6 +58,7 @@ class Kind(enum.StrEnum):
     OUTBOX_FULL = "outbox_full"
     MAINTENANCE = "maintenance"
     STOPPING = "stopping"
+    REQUEST_SLOW = "request_slow"
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))

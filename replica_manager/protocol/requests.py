@@ -67,6 +67,9 @@ class ReplySink(Protocol):
 REQUEST_LINE_BYTES_MAX = 200
 _HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+) ([!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
 _OPERATOR_LINE = re.compile(re.escape(OPERATOR_PREFIX) + rb"([ -~]+)\r\n")
+LABEL_HEADER = b"Spare-Label"
+"""Describes a request of the SQL front, whose request lines are all alike. It is the first header."""
+_LABEL = re.compile(rb"POST /sql/\w+ HTTP/1\.1\r\n" + LABEL_HEADER + rb": ([ -~]+)\r\n")
 _TOKEN = re.compile(r"(?=.*\d).{16,}")
 _QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")
 
@@ -88,3 +91,9 @@ def request_line(payload: bytes) -> str:
     segments = ["*" if _TOKEN.fullmatch(segment) else segment for segment in path.split("/")]
     keys = [_QUERY_KEY.match(pair) for pair in query.split("&") if pair]
     return f"{found[1].decode()} {'/'.join(segments)}{mark}" + "&".join(f"{key[0]}*" if key else "*" for key in keys)
+
+
+def request_label(payload: bytes) -> str:
+    """Return the value of `LABEL_HEADER`, or nothing."""
+    found = _LABEL.match(bytes(payload[:REQUEST_LINE_BYTES_MAX]))
+    return "" if found is None else found[1].decode()

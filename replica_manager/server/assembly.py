@@ -172,7 +172,12 @@ class ServerAssembly:
             tally,
             self._clock,
             ClockMonitor(self._config, own, self._clock.wall_us, self.events.record),
-            HealthMonitor(core, self._config.timeouts.crash_ms, self._config.timeouts.unanswered_ms),
+            HealthMonitor(
+                core,
+                self._config.timeouts.crash_ms,
+                self._config.timeouts.unanswered_ms,
+                self._config.timeouts.slow_request_ms,
+            ),
             LogCompactor(self._config.limits.log_entries_max, self._config.limits.log_bytes_max),
             self._server_hooks(),
             audit=self._audit,
@@ -243,6 +248,7 @@ class ServerAssembly:
     def _apply_settings(self, config: Config) -> None:
         self.server.core.reconfigure(core_settings(config, self._id))
         self.server.monitor.unanswered_ms = config.timeouts.unanswered_ms
+        self.server.monitor.slow_request_ms = config.timeouts.slow_request_ms
         self._maintenance.configure(config)
 
     def _make_core(self, parts: DirectorySpool) -> ManagerCore:
@@ -487,6 +493,7 @@ class ServerAssembly:
             self._list_servers,
             CellProxies(cell, peer_credentials(self._paths.keys, cell, MemberId.server(self._id))),
             lambda client: self.server.core.cell.clients.last_request(client),
+            lambda client: self.server.monitor.is_running(client, self.server.driver.core),
         )
 
     def _list_servers(self) -> dict[int, Address]:

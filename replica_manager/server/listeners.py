@@ -57,11 +57,12 @@ class ServerListeners:
         list_servers: Callable[[], dict[int, Address]],
         judge: ProxyJudge,
         last_request: Callable[[ClientId], tuple[int, int]],
+        is_running: Callable[[ClientId], bool],
     ) -> None:
         """Load the site certificate, if one is configured.
 
-        `record` logs an event. `list_servers` returns the framed addresses of the servers, for proxies. `judge` and
-        `last_request` are for the `FramedListener`.
+        `record` logs an event. `list_servers` returns the framed addresses of the servers, for proxies. `judge`,
+        `last_request` and `is_running` are for the `FramedListener`.
 
         Raises:
             CertificateUnusable: the certificate or its key cannot be used.
@@ -73,6 +74,7 @@ class ServerListeners:
         plain = FrontDoor(new_buffer=new_buffer, spool_bytes_max=config.limits.spool_bytes_max)
         self._door = FrontDoor.of(config, new_buffer) if is_http else plain
         self._list_servers, self._judge, self._last_request = list_servers, judge, last_request
+        self._is_running = is_running
 
     def certificate_status(self) -> dict[str, Any] | None:
         """Describe the site certificate for the status, if there is one."""
@@ -106,7 +108,12 @@ class ServerListeners:
         # A proxy with a key has checked each request without privileges, so this process need not parse it as root.
         links = ProxyLinks(self._judge, ClientPayloads(port), self._config.front.is_enabled)
         return FramedListener(
-            *parts, untrusted=untrusted, list_servers=self._list_servers, links=links, last_request=self._last_request
+            *parts,
+            untrusted=untrusted,
+            list_servers=self._list_servers,
+            links=links,
+            last_request=self._last_request,
+            is_running=self._is_running,
         )
 
     def _is_trusted(self, peer: IpAddress | None) -> bool:

@@ -636,8 +636,8 @@ def test_a_read_with_a_large_reply_is_ordered():
 def test_open_reads_are_limited_and_sent_in_limited_batches():
     cell = ReadingCell(open_requests_max=4096)
     cell.delay(Reads)
-    for _ in range(origin.OPEN_READS_MAX + 1):
-        cell.reader.queue(b"get a", number=1)
+    for index in range(origin.OPEN_READS_MAX + 1):
+        cell.reader.queue(b"get a%d" % index, number=1)
     cell.settle()
     sizes = [len(reads.payloads) for _, _, reads in cell.delayed]
     assert sizes == [origin.BATCH_READS_MAX] * (origin.OPEN_READS_MAX // origin.BATCH_READS_MAX)

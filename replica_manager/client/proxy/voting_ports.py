@@ -141,6 +141,10 @@ class FramedClients:
             self._clients.move_to_end(client)
             self._port.send(payload, lambda outcome, reply: self._on_decided(client, request, outcome, reply))
 
+    def is_running(self, client: ClientId) -> bool:
+        """Return whether a client's last request is pending."""
+        return client in self._clients and self._clients[client].sink is not None
+
     def _on_decided(self, client: ClientId, request: _LastRequest, outcome: Outcome, reply: bytes) -> None:
         sink, request.sink, request.outcome = request.sink, None, outcome
         assert sink is not None, "a request has one outcome"

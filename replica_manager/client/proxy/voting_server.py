@@ -95,7 +95,7 @@ class VotingProxy(ProxyFront):
         if is_http and door.forwards_headers:
             untrusted = Untrusted(UntrustedPayloads(clients, limit, door.new_buffer, door.head_limits), door.trusts)
         parts = (checked, limit, self._connections_max, self._on_rejected, monotonic_ms, door)
-        return FramedListener(*parts, untrusted=untrusted)
+        return FramedListener(*parts, untrusted=untrusted, is_running=clients.is_running)
 
     async def _follow_file(self) -> None:
         watch = FileWatch(self._settings.config)

@@ -55,6 +55,8 @@ class Facts:
     """The oldest open request, if the votes on it differ; 0: none."""
     is_stalled: bool = False
     """Whether requests have waited, or the intake has been full, for `unanswered_ms` without any reply."""
+    slow_request: Condition | None = None
+    """The judgement of `SlowRequestWatch`."""
     is_intake_full: bool = False
     is_intake_paused: bool = False
     maintenance: frozenset[MemberId] = frozenset()
@@ -153,6 +155,8 @@ def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
         )
     elif facts.is_stalled and facts.is_intake_full:
         yield Kind.INTAKE_FULL, f"{own} refuses requests: a limit on queued requests or updates has been reached"
+    elif (slow := facts.slow_request) is not None and slow.effect is Effect.NOT_SERVING:
+        yield slow.kind, slow.text
     elif facts.is_stalled:
         yield Kind.REQUESTS_STALLED, f"requests are waiting at {own}, and none was answered within unanswered_ms"
     if facts.is_intake_paused:
@@ -179,6 +183,8 @@ def _gaps(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
             yield Kind.REPLICA_MISSING, f"server {server} has no clean {role} replica"
         elif facts.clean_domains.get(server, 0) < len(facts.mode.first_roles):
             yield Kind.REPLICA_MISSING, f"server {server} has no clean active replica"
+    if (slow := facts.slow_request) is not None and slow.effect is Effect.DEGRADED:
+        yield slow.kind, slow.text
     if facts.undecided_request:
         yield Kind.REQUEST_UNDECIDED, f"the votes on request {facts.undecided_request} differ"
 

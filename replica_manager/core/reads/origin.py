@@ -101,6 +101,8 @@ class ReadOrigin:
         self.disputes: dict[tuple[bytes, int], set[DomainId]] = {}
         """The domains that differed on a read, by its client and number, until its ordered repetition is stable."""
         self._batches: dict[bytes, _Batch] = {}
+        self.open: dict[ClientId, _Read] = {}
+        """Per client: its latest read, until that is answered or ordered."""
         self._answered: dict[ClientId, int] = {}
         """Per client: the number of the last read that was answered here."""
         self._everyone = (1 << cell.mode.server_count) - 1
@@ -127,12 +129,16 @@ class ReadOrigin:
         is_ageing = cell.sequence - last_sequence > cell.clients.entries_max // 2
         if not follows or is_ageing or not last_sequence or admission.is_waiting(client):
             return False
+        running = self.open.get(client)
+        if running is not None and running.submission == submission:
+            running.sink = sink  # The client has reconnected.
+            return True
         if admission.reading_count >= OPEN_READS_MAX or len(payload) > admission.request_bytes_max:
             return False
         if not self.unsent or len(self.unsent[-1].reads) >= BATCH_READS_MAX:
             self.unsent.append(_Batch(random, now_us, self.now_ms))
         batch = self.unsent[-1]
-        batch.reads[len(batch.reads)] = _Read(sink, submission, random, batch)
+        batch.reads[len(batch.reads)] = self.open[client] = _Read(sink, submission, random, batch)
         admission.reading_count += 1
         return True
 
@@ -243,6 +249,7 @@ class ReadOrigin:
             assert not read.batch.is_spoiled, "R1: a change of roles or members voids the votes on a read"
             client, number, _ = read.submission
             answered[client] = number
+            self.open.pop(client, None)
             self.answered_count += 1
             self._admission.answered += 1
             self._credit += self._credit < CREDIT_MAX
@@ -251,6 +258,7 @@ class ReadOrigin:
             output.replies.append(ClientReply(read.sink, client, number, Outcome.ANSWERED, read.reply))
 
     def _finish(self, read: _Read, outcome: Outcome | None = None) -> None:
+        self.open.pop(read.submission[0], None)
         self._reply_bytes -= len(read.reply)
         self._admission.reading_count -= 1
         if outcome is not None:
@@ -339,8 +347,10 @@ class ReadOrigin:
         now_ms, limit_ms, delivered = self.now_ms, self._clock.limit_ms, self._cell.sequence
 
         def is_late(read: _Read) -> bool:
-            if read.vote or read.batch.position > delivered:
-                return now_ms - (read.voted_ms if read.vote else read.batch.opened_ms) >= limit_ms
+            if read.vote:  # Replicas differ more on a slow read. A faulty one cannot delay the first vote.
+                return now_ms - read.voted_ms >= max(limit_ms, min(read.voted_ms - read.batch.opened_ms, longest_ms))
+            if read.batch.position > delivered:
+                return now_ms - read.batch.opened_ms >= limit_ms
             return now_ms - (read.voted_ms if read.crashes else read.batch.opened_ms) >= longest_ms
 
         if any(read.vote for batch in self._batches.values() for read in batch.reads.values()):

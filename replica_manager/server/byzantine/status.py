@@ -16,6 +16,7 @@ from replica_manager.byzantine import reports
 from replica_manager.byzantine.output import CoreStatus, DomainStatus
 from replica_manager.config.key_files import member_files
 from replica_manager.config.paths import CellPaths
+from replica_manager.core.health.slow_requests import SlowRequestWatch
 from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Condition, Effect, Health, Kind
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import in_maintenance
@@ -48,7 +49,8 @@ class StatusSource:
         """At each recent look, the executed slot if requests were waiting."""
         self._followed: deque[list[int]] = deque(maxlen=BELOW_LOOKS - 1)
         """The servers that kept up, at each of the looks that are too recent to have raised an alarm."""
-        self._serving_looks = 0
+        self._serving_looks = self._look_count = 0
+        self._slow = SlowRequestWatch()
         self.clock = ClockMonitor(server.config, self._own, SystemClock().wall_us, server.record)
         self.backups = BackupMark(server.config, server.id, archive)
 
@@ -58,6 +60,8 @@ class StatusSource:
         is_waiting = status.has_pending or status.executed_slot < status.delivered_slot
         self._positions.append((status.epoch, status.stable_slot))
         self._awaited.append(status.executed_slot if is_waiting else None)
+        self._look_count += 1
+        self._slow.look(self._core.running(), round(self._look_count * LOOK_S * 1000))
         self.clock.look(status.time_us)
         self._followed.append(self._following(status))
         self._server.following = set().union(*self._followed)
@@ -112,6 +116,9 @@ class StatusSource:
             return Health("learning" if status.recovery.reason else "starting")
         if stops := tuple(Condition(Effect.NOT_SERVING, *one) for one in self._stops(status, following)):
             return Health("not_serving", 0, stops)
+        slow = self._slow.condition(self._core.running(), self._server.config.timeouts.slow_request_ms)
+        if slow is not None and slow.effect is Effect.NOT_SERVING:
+            return Health("not_serving", 0, (slow,))
         planned = sorted(one for one in self._server.maintenance.members if one.number in membership.weights)
         missing = tuple(map(in_maintenance, planned)) + tuple(
             Condition(Effect.DEGRADED, Kind.SERVER_MISSING, f"server {server} is silent or far behind")
@@ -123,6 +130,7 @@ class StatusSource:
         missing += tuple(
             Condition(Effect.DEGRADED, Kind.SERVER_MISSING, f"server {one} has a wrong clock") for one in mistimed
         )
+        missing += () if slow is None else (slow,)
         weights = sorted((membership.weights[server] for server in following if server not in mistimed), reverse=True)
         tolerated = sum(sum(weights[count:]) >= membership.quorum_weight for count in range(1, membership.f + 1))
         return Health("degraded" if missing else "serving", tolerated, missing)
@@ -138,7 +146,9 @@ class StatusSource:
         elif not status.has_view_begun:
             yield Kind.NO_LEADER, "the view is changing"
         elif self._awaited.count(status.executed_slot) == LOOKS_KEPT:
-            yield Kind.REQUESTS_STALLED, "requests are waiting, and none is executed"
+            running = self._core.running()
+            cause = ", and none is executed" if running is None else f" behind {running.name}"
+            yield Kind.REQUESTS_STALLED, f"requests are waiting{cause}"
 
     def _needs_key(self) -> bool:
         key = self._core.membership.server_keys.get(self._server.id)

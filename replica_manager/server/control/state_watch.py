@@ -9,6 +9,8 @@ BELOW_LOOKS = 4
 """Consecutive checks before an alarm. The brief gap between a fault and the following promotion must not raise one."""
 _BELOW_THRESHOLD = (Kind.TOO_FEW_DOMAINS, Kind.NO_QUORUM)
 _PLANNED = {Kind.INTAKE_PAUSED, Kind.STOPPING, Kind.MAINTENANCE}
+_HARMLESS = {*_PLANNED, Kind.REQUEST_SLOW}
+"""No alarm `degraded`. A slow request raises `not_serving` once others wait behind it."""
 
 
 class Watched(Protocol):
@@ -42,7 +44,7 @@ class StateWatch:
             self._state = health.state
         self._note_outage(health)
         gaps = health.with_effect(Effect.DEGRADED) if health.state == "degraded" else []
-        self._looks = {one: self._looks.get(one, 0) + 1 for one in gaps if one.kind not in _PLANNED}
+        self._looks = {one: self._looks.get(one, 0) + 1 for one in gaps if one.kind not in _HARMLESS}
         if BELOW_LOOKS in self._looks.values():
             tolerated = health.faults_tolerated_now
             data = _describe(f"degraded, faults tolerated now: {tolerated}", gaps)

@@ -332,3 +332,20 @@ def test_without_offers_every_read_is_ordered(settings: dict[str, Any]) -> None:
 
 def test_a_client_of_release_0_2_0_gets_no_offer() -> None:
     assert in_version_1(ReadOffer(0, (b"GET ",))) is None
+
+
+@pytest.mark.parametrize("is_third_dead", [False, True])
+def test_a_slow_read_is_ordered_only_if_one_server_is_far_behind_the_others(is_third_dead: bool) -> None:
+    client = ReadingCell("rebft").client
+    client.submit(0, b"get a", 0)
+    (first, reads), (second, _), (third, _) = client.take_output(0)
+
+    def answer(server: int, now_ms: int) -> None:
+        client.on_timer(now_ms)
+        value = b"old" if server == reads.replier else vote_of(b"old")
+        client.receive(server, ReadResults(reads.random, 1, 1, ((0, value),)), now_ms)
+
+    answer(first, 6000)
+    answer(second, 6000)
+    answer(third, 12_000 if is_third_dead else 11_000)
+    assert (client.reads.ordered_count, client.reads.answered_count) == (is_third_dead, not is_third_dead)

@@ -103,6 +103,10 @@ class Failover(RuleBasedStateMachine):
         if self.cell.servers[self.number(server)].arriving:
             self.cell.process(self.number(server), is_kept=is_kept)
 
+    @rule(server=SERVERS, is_slow=st.booleans())
+    def confirm(self, server: int, is_slow: bool) -> None:
+        self.cell.servers[self.number(server)].is_slow = is_slow
+
     @rule(server=SERVERS)
     def refuse(self, server: int) -> None:
         if self.cell.servers[self.number(server)].arriving:
@@ -489,3 +493,21 @@ def test_sending_needs_no_server_at_the_time_of_the_call() -> None:
     cell.advance(5000)
     cell.heal_for(2000)
     assert len(cell.clients) == 1
+
+
+@pytest.mark.parametrize("server_count", [1, 2, 3])
+def test_a_running_request_is_sent_once_and_its_server_is_left_as_soon_as_it_falls_silent(server_count: int) -> None:
+    cell = connected_cell(server_count, settings=PATIENT)
+    cell.submit(cell.clients[0])
+    server = cell.servers[number := place_of_the_request(cell)]
+    server.is_slow, cell.notes = True, []
+    for _ in range(3000):
+        cell.advance(100)
+        while server.leaving:
+            cell.deliver(number)
+    assert (cell.core.repeated, cell.notes) == (0, [])
+    server.is_slow = False
+    cell.advance(1.25 * PATIENT.attempt_ms)
+    assert cell.core.repeated == (server_count > 1)
+    cell.advance(2 * PATIENT.hangup_ms)
+    assert "silent" in [note.kind for note in cell.notes]

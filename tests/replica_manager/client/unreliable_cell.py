@@ -5,7 +5,15 @@ from collections import Counter
 from replica_manager.client.failover_core import FailoverCore
 from replica_manager.client.failover_values import Action, Connect, Decided, HangUp, Noted, Opened, Send
 from replica_manager.core.cell.client_table import ClientTable
-from replica_manager.protocol.framed_messages import ClientOpened, OpenClient, Reply, ToClient, ToServer
+from replica_manager.protocol.framed_messages import (
+    IS_RUNNING,
+    ClientOpened,
+    OpenClient,
+    Reply,
+    Request,
+    ToClient,
+    ToServer,
+)
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.requests import Outcome
 
@@ -26,6 +34,8 @@ class UnreliableServer:
         """What the server may still read, each with its connection; it may outlive that."""
         self.leaving: list[ToClient] = []
         """What the client may still read, in order."""
+        self.is_slow = False
+        """It confirms that the requests in `arriving` are running."""
 
 
 class UnreliableCell:
@@ -190,6 +200,10 @@ class UnreliableCell:
             case HangUp(number):
                 assert self.servers[number].is_open or self.servers[number].is_wanted
                 self._cut(number)
+            case Send(number, Request(client=kind, payload=client)) if kind == IS_RUNNING:
+                assert self.servers[number].is_open
+                if self.servers[number].is_slow:
+                    self.servers[number].leaving.append(Reply(IS_RUNNING, 0, Outcome.ANSWERED, client))
             case Send(number, message):
                 self._check_sent(message)
                 assert self.servers[number].is_open

@@ -85,7 +85,7 @@ class Port:
             uncaught: list[object] = []
             asyncio.get_running_loop().set_exception_handler(lambda _, context: uncaught.append(context))
             listeners = ServerListeners(
-                config, MemoryBuffer, record, lambda: ADDRESSES, judge, lambda _: self.last_request
+                config, MemoryBuffer, record, lambda: ADDRESSES, judge, lambda _: self.last_request, lambda _: False
             )
             self.listener = listeners.framed(self.service, 1000)
             server = await asyncio.get_running_loop().create_server(self.listener.connection, "127.0.0.1", 0)

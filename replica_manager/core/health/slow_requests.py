@@ -1,0 +1,46 @@
+"""Notices a request that runs for a long time while no other is answered, and names it. Pure; used in all modes."""
+
+from typing import NamedTuple
+
+from replica_manager.protocol.health import Condition, Effect, Kind
+from replica_manager.protocol.requests import request_label, request_line
+
+
+class Running(NamedTuple):
+    """The oldest request that a server's domain has not answered."""
+
+    sequence: int
+    """0 for an unordered read."""
+    payload: bytes
+    is_blocking: bool
+    """Whether another request waits because of it."""
+    progress: tuple[int, ...]
+    """Changes whenever the domain answers a request."""
+
+    @property
+    def name(self) -> str:
+        """Words for an operator, which are the same on all servers and contain none of the request's values."""
+        subject = f"request {self.sequence}" if self.sequence else "an unordered read"
+        return f"{subject} ({request_label(self.payload) or request_line(self.payload)})"
+
+
+class SlowRequestWatch:
+    """Measures for how long a busy domain has answered nothing."""
+
+    def __init__(self) -> None:
+        self._progress: tuple[int, ...] | None = None
+        self._since_ms = self._now_ms = 0
+
+    def look(self, running: Running | None, now_ms: int) -> None:
+        """Call this periodically."""
+        progress, self._now_ms = None if running is None else running.progress, now_ms
+        if progress != self._progress:
+            self._progress, self._since_ms = progress, now_ms
+
+    def condition(self, running: Running | None, limit_ms: int) -> Condition | None:
+        """Judge the present. Even if no request waits here, clients may wait in a proxy, such as the SQL front."""
+        if running is None or running.progress != self._progress or self._now_ms - self._since_ms < limit_ms:
+            return None
+        if running.is_blocking:
+            return Condition(Effect.NOT_SERVING, Kind.REQUESTS_STALLED, f"requests are waiting behind {running.name}")
+        return Condition(Effect.DEGRADED, Kind.REQUEST_SLOW, f"{running.name} has been running for a long time")

@@ -1,0 +1,77 @@
+"""A slow request runs once in each replica, and a cell that it blocks says so. Real cells and proxies in every mode."""
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from replica_manager.protocol.addresses import parse_address
+from tests.operations.live_cell import REPOSITORY, LiveCell
+from tests.operations.test_access_log import fetch
+from tests.operations.test_lanes import SERVICE
+from tests.replica_manager.client.web_cell import spare_proxy
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("mode", "methods", "slow_ms"),
+    [
+        ("spare", ["GET"], 3000),
+        # These outlast every timeout after which a client sends a request again or hangs up.
+        *(pytest.param(mode, ["GET", "POST"], 13_000, marks=pytest.mark.long) for mode in ("spare", "pbft", "rebft")),
+    ],
+)
+def test_a_slow_request_runs_once_and_is_named(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, methods: list[str], slow_ms: int
+) -> None:
+    module = "tests.operations.slow_service"
+    lines = SERVICE.format(root=REPOSITORY, python=sys.executable, module=module, gates=tmp_path, unordered="true")
+    cell = make_cell(
+        service_lines=f'{lines}listen = "http"\nrequest_timeout_s = 600\n',
+        rest=f"stall_start_ms = 3000\nslow_request_ms = {slow_ms}",
+        crash_ms=60_000,
+        mode=mode,
+        is_http=True,
+        byzantine={"clients": ["proxy", "web"]},
+    )
+    cell.ok("cell", "up")
+    options = ["--state-dir", str(cell.directory), *([] if mode == "spare" else ["--client", "web"])]
+
+    def reporting(state: str, name: str) -> list[int]:
+        answers = {server: cell.ask(server) for server in cell.servers}
+        return [
+            server for server, one in answers.items() if one.get("state") == state and name in str(one["conditions"])
+        ]
+
+    def is_reading() -> bool:
+        fetch(proxy.address, "/")
+        return any(cell.ask(server)["reads"]["answered"] for server in cell.servers)
+
+    with ThreadPoolExecutor() as pool, spare_proxy(cell.file, *options) as proxy:
+        cell.wait("unordered reads", is_reading)
+        for method in methods:
+            name = f"{method} /slow/{method}?key=*"
+            slow = pool.submit(fetch, proxy.address, f"/slow/{method}?key=hush", method)
+            if method == "GET":
+                cell.wait("the slow read's name", lambda name=name: len(reporting("degraded", name)) >= 2)
+            cell.wait("its start", (tmp_path / f"{method}.runs").exists)
+            write = pool.submit(fetch, proxy.address, "/", "POST")
+            cell.wait("an alarm", lambda name=name: name in str(cell.events("not_serving")))
+            cell.wait("the cell's verdict", lambda: cell.spare_status()["state"] == "not_serving")
+            server = reporting("not_serving", name)[0]
+            assert cell.ask(server)["takes_commands"]
+            admin = parse_address(cell.config.server[server].admin_address)
+            code, health = fetch(admin, "/healthz")
+            assert (code, name in health) == (503, True)
+            assert 'spare_conditions{kind="requests_stalled"} 1.0' in fetch(admin, "/metrics")[1]
+            assert "hush" not in health + json.dumps(cell.ask(server)) + str(cell.events("not_serving"))
+
+            (tmp_path / f"{method}.gate").touch()
+            assert slow.result() == write.result() == (200, "done")
+            cell.wait_whole()
+            assert set(Counter((tmp_path / f"{method}.runs").read_text().split()).values()) == {1}
