@@ -9,10 +9,13 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import COMMIT, HOLD, Reply, Request
 from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.wire import CONFLICT, HEAD, SqlError, decode_error
+from replica_manager.client.sql_payloads import Signer
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
 
+LEASE_S, _POLL_S = 20.0, 0.2
+"""The hold of another front's large commit counts as abandoned when it has made no progress for `LEASE_S`."""
 _ATTEMPTS_MAX = 3
 _NOT_EXECUTED = {
     Outcome.SKIPPED: ("58000", "the cell has skipped this statement, because it stops the replicas"),
@@ -68,14 +71,17 @@ class Cell:
     """The cell, as the sessions of one front use it. The coroutines raise `SqlError`."""
 
     def __init__(self, port: IntakePort, secret: bytes) -> None:
-        self._port, self._secret = port, secret
+        self._port, self._signer = port, Signer(secret)
         self._idle: list[_Client] = []
         self._committing = asyncio.Lock()
+        self._may_have_hold = False
+        """Whether the last commit of this front may have left its hold behind."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
 
     async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
         """Return a reply, and its whole output if that has several pages."""
+        progress, since_s = None, 0.0
         while True:
             if request.action == COMMIT:
                 async with self._committing:
@@ -84,11 +90,20 @@ class Cell:
                 reply, output = await self._complete(request)
             if reply.status != requests.BUSY:
                 return reply, output
+            if reply.facts != progress:
+                progress, since_s = reply.facts, self._loop.time()
+            has_expired = self._loop.time() - since_s >= LEASE_S
             async with self._committing:  # Any hold that is left now was abandoned, or is that of another front.
-                await self.unstage(HOLD)
+                if self._may_have_hold or has_expired:
+                    await self.unstage(HOLD)
+                    self._may_have_hold, progress = False, None
+                    continue
+            await asyncio.sleep(_POLL_S)
 
     async def _complete(self, request: Request) -> tuple[Reply, Spool | None]:
         reply, output = await self.ask(request, may_commit=request.action == COMMIT), None
+        if request.action == COMMIT and reply.status != requests.BUSY:
+            self._may_have_hold = bool(reply.facts.get("parts"))
         if pages := reply.facts.get("pages"):
             output = Spool()
             output.write(reply.output)
@@ -97,6 +112,7 @@ class Cell:
         if parts := reply.facts.get("parts"):
             for part in range(1, parts + 2):
                 await self._continue(request._replace(part=part), reply, may_commit=part > parts)
+            self._may_have_hold = False
         return reply, output
 
     async def _continue(self, request: Request, first: Reply, *, may_commit: bool = False) -> bytes:
@@ -112,13 +128,13 @@ class Cell:
 
     async def ask(self, request: Request, *, may_commit: bool = False) -> Reply:
         """Send one request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
-        payload = request.encode(self._secret)
+        payload, local_name = self._signer.encode(request)
         for attempt in range(_ATTEMPTS_MAX):
             answer: asyncio.Future[tuple[Outcome, bytes]] = self._loop.create_future()
             (self._idle.pop() if self._idle else _Client(self._port, self._idle)).send(payload, answer)
             outcome, data = await answer
             if outcome is Outcome.ANSWERED:
-                return _decoded(data)
+                return _decoded(data, local_name)
             if may_commit and outcome in (Outcome.UNDECIDED, Outcome.REPLY_LOST, Outcome.DISPUTED):
                 raise UnknownOutcome
             if outcome is Outcome.DISPUTED or (outcome is Outcome.VOID and attempt):
@@ -140,8 +156,13 @@ class Cell:
         task.add_done_callback(end)
 
 
-def _decoded(data: bytes) -> Reply:
+def _decoded(data: bytes, local_name: str) -> Reply:
     reply = requests.decode_reply(data)
+    if reply is None and local_name:
+        text = (
+            "is not supported, because its result differs between replicas; if the name is your own, rebuild the image"
+        )
+        raise SqlError("0A000", f"{local_name} {text}")
     if reply is None:
         raise SqlError(
             "08004", "the cell refuses this proxy: its image must have `serve = true` and the same front_key"

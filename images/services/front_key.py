@@ -1,0 +1,27 @@
+"""The secret `front_key`, from which the SQL front derives its Ed25519 key. An image gets only the public half.
+
+During a rotation, the one line of the file also has the former secret. The front then signs with both, so that the
+images before and after the rotation accept the same request.
+"""
+
+import hashlib
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+SEPARATOR: Final = b" replaces:"
+
+
+def front_secrets(line: bytes) -> list[bytes]:
+    """Return the current secret, and then the former one if a rotation is under way."""
+    return [one.strip() for one in line.split(SEPARATOR, 1)]
+
+
+def signing_key(secret: bytes) -> Ed25519PrivateKey:
+    """Derive the private key. A secret may be any text."""
+    return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(b"SPARE SQL front\0" + secret).digest())
+
+
+def public_half(line: bytes) -> bytes:
+    """Return the public key of the current secret, in hexadecimal."""
+    return signing_key(front_secrets(line)[0]).public_key().public_bytes_raw().hex().encode()
