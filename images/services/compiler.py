@@ -9,13 +9,16 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from exec_wrapper.adapters import description as guest
+from exec_wrapper.adapters.sql.authentication import PUBLIC_KEY
 from exec_wrapper.adapters.stores.redis import server as redis
 from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
+from images.services.front_key import public_half
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.schema import (
+    FRONT_KEY,
     SECRETS_DIRECTORY,
     SERVICE_USER,
     Database,
@@ -87,6 +90,8 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
         OSError: a source cannot be read, or a secret cannot be written.
     """
     secrets = ensure_secrets(secrets_directory, service.secrets)
+    if service.served_database:
+        secrets[PUBLIC_KEY] = public_half(secrets.pop(FRONT_KEY))
     keys, hosts = public_keys(secrets_directory) if service.has_rules else (), outside.hosts(service, "https")
     certificate = outside.certificate_for(hosts, secrets_directory).read_text(encoding="ascii") if hosts else ""
     recipe = compile_recipe(service, directory, keys, certificate)
@@ -325,6 +330,7 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
 
 def _step(service: ServiceDescription, step: Step) -> guest.Step:
     names = service.secrets if step.user in ("root", SERVICE_USER) else []
+    names = [name for name in names if name != FRONT_KEY or not service.served_database]
     # Put the exports on the script's first line, so that the shell reports the script's own line numbers.
     exports = "".join(f'export {name.upper()}="$(cat {SECRETS_DIRECTORY}/{name})"; ' for name in names)
     return guest.Step(step.name, exports + step.run, step.user)

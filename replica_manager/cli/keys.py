@@ -1,6 +1,7 @@
-"""`spare keys init|issue|renew|show`, `spare keys operator add|list|revoke` and the same for `proxy`."""
+"""`spare keys init|issue|renew|show`, `spare keys operator add|list|revoke`, the same for `proxy`, and `front`."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -17,6 +18,10 @@ if TYPE_CHECKING:
 
 
 TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
+_ROTATION_STEPS = (
+    "restart the front (on hosts: `spare deploy`), then build and roll out the image, and then run "
+    "`spare keys front finish`"
+)
 
 
 @click.group()
@@ -290,3 +295,64 @@ def _report_problems(deliveries: "Sequence[Delivery]") -> int:
     for one in problems:
         click.echo(f"not updated: {one.member}: {inert(one.problem)}", err=True)
     return ExitCode.ERROR if problems else ExitCode.OK
+
+
+@keys.group()
+def front() -> None:
+    """Replace secrets/front_key, with which the front of a PostgreSQL cell signs its requests."""
+
+
+@front.command("rotate")
+@config_option
+@click.pass_obj
+def rotate_front_key(settings: Settings) -> int:
+    """Create a new key, and keep the former one until `spare keys front finish`.
+
+    The front signs with both meanwhile. The former key is useless once the cell runs a rebuilt image.
+    """
+    from secrets import token_hex
+
+    from images.services.front_key import SEPARATOR
+    from replica_manager.admin.pki.errors import KeysError
+    from replica_manager.system.durable_files import replace_file
+
+    file, (current, *former) = _front_secrets(settings.load())
+    if former:
+        raise KeysError(f"{file} is already being replaced; {_ROTATION_STEPS}")
+    replace_file(file, token_hex(32).encode() + SEPARATOR + current + b"\n")
+    click.echo(f"{file} has a new key; {_ROTATION_STEPS}")
+    return ExitCode.OK
+
+
+@front.command("finish")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@config_option
+@click.pass_obj
+def finish_front_key(settings: Settings, yes: bool) -> int:
+    """Delete the former key. Images from before the rotation then refuse the front."""
+    from replica_manager.admin.pki.errors import KeysError
+    from replica_manager.cli.questions import confirm_plan
+    from replica_manager.system.durable_files import replace_file
+
+    file, (current, *former) = _front_secrets(settings.load())
+    if not former:
+        raise KeysError(f"{file} has no former key; begin with `spare keys front rotate`")
+    confirm_plan(["delete the former key, which every image from before the rotation needs"], yes=yes, dry_run=False)
+    replace_file(file, current + b"\n")
+    click.echo(f"{file} has only the new key; the front stops using the former one at its next start")
+    return ExitCode.OK
+
+
+def _front_secrets(config: "Config") -> tuple[Path, list[bytes]]:
+    from images.services.front_key import front_secrets
+    from images.services.schema import FRONT_KEY
+    from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
+    from replica_manager.admin.pki.errors import KeysError
+
+    file = (config.path.with_name(SECRETS_DIRECTORY_NAME) / FRONT_KEY).resolve()
+    try:
+        return file, front_secrets(read_secret(file.parent, file.name, is_trimmed=True).encode())
+    except OSError as error:
+        raise KeysError(
+            f"{file} cannot be read: {error.strerror}; run this in the site of a PostgreSQL cell"
+        ) from error

@@ -24,6 +24,7 @@ from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
+from images.services.front_key import public_half
 from replica_manager.client.postgres.database import Database
 from replica_manager.client.postgres.listener import PostgresListener
 from replica_manager.protocol.requests import Outcome
@@ -43,7 +44,7 @@ class Replicas:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._fronts = []
-        (root / "front_key").write_bytes(KEY)
+        (root / "front_key.pub").write_bytes(public_half(KEY))
         (root / "password").write_text(PASSWORD)
         self.descriptions = [_describe(root, number, shim) for number in range(3)]
         self.adapters: list[SqlAdapter] = []
@@ -133,7 +134,7 @@ class Replicas:
 
     def submit(self, sink, submission) -> None:
         client, number, payload = submission
-        request = requests.decode_request(payload, KEY)
+        request = requests.decode_request(payload, None)
         if request.action == requests.CANCEL:  # in another lane
             replies = [one.read(1, payload, RequestContext(0, 0, b"")) for one in self.adapters[:2]]
             self._loop.call_soon(

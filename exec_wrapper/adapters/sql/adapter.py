@@ -11,6 +11,7 @@ from exec_wrapper.adapters.description import NO_READS_VARIABLE, Description
 from exec_wrapper.adapters.operator_requests import PREFIX, SCHEDULE
 from exec_wrapper.adapters.shim import LANES_MAX
 from exec_wrapper.adapters.sql import requests
+from exec_wrapper.adapters.sql.authentication import PUBLIC_KEY, request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
 from exec_wrapper.adapters.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.adapters.sql.results import Repeat
@@ -39,7 +40,7 @@ class SqlAdapter(GenericAdapter):
         self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
         self.lanes = min(self.lanes, LANES_MAX - 2)
         self._store = cast("SqlStore", self._state.stores["postgresql"])
-        self._secret, self._schema_version = self._store.secret("front_key"), self._store.schema_version
+        self._decode, self._schema_version = request_decoder(self._store.secret(PUBLIC_KEY)), self._store.schema_version
         self._engine = Engine(description, self._store)
 
     def close(self) -> None:
@@ -55,7 +56,7 @@ class SqlAdapter(GenericAdapter):
         if request.startswith(PREFIX) and not self._store.hold:
             self._settle()
             return super().execute(request, context)
-        decoded = requests.decode_request(request, self._secret)
+        decoded = self._decode(request)
         if decoded is None:
             refusal = _HELD if request.startswith(PREFIX) else _NOT_THE_FRONT
             outcome = Outcome(http.canonical_reply(refusal, b"POST", context.timestamp_us, 0), b"")
@@ -135,7 +136,7 @@ class SqlAdapter(GenericAdapter):
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
         """See `ConcurrentReader`."""
-        decoded = requests.decode_request(request, self._secret)
+        decoded = self._decode(request)
         if decoded is None or decoded.must_be_ordered or self._store.ahead is not None:
             return None
         try:
