@@ -14,7 +14,7 @@ executing replicas are *ahead* meanwhile: their databases have the change, but t
 
 import re
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Callable, Dict, FrozenSet, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
@@ -179,6 +179,17 @@ class SqlStore(PostgreSqlStore):
         self.open()
 
     # ── transactions ──
+
+    @contextmanager
+    def own_session(self) -> Iterator[SqlSession]:
+        """Lend the store's connection. Its errors become `StoreError`."""
+        with self._errors():
+            yield self._session
+
+    @property
+    def captured_sequences(self) -> Mapping[str, str]:
+        """The values of the sequences in the replicated state, by their names."""
+        return self._sequences
 
     @property
     def has_changed_catalog(self) -> bool:
