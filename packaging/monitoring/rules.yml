@@ -109,9 +109,9 @@ groups:
         expr: |
           count by (cell, alarm) (
             spare_last_alarm_age_seconds{
-              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned"
+              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned|replicas_split"
             } < 900 or increase(spare_alarms_total{
-              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned"
+              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned|replicas_split"
             }[15m]) > 0
           )
         labels: {severity: critical}
@@ -126,11 +126,11 @@ groups:
             spare_last_alarm_age_seconds{
               alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned"
+              alarm!~"update_not_applied|effect_abandoned|replicas_split"
             } < 900 or increase(spare_alarms_total{
               alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned"
+              alarm!~"update_not_applied|effect_abandoned|replicas_split"
             }[15m]) > 0
           )
         labels: {severity: warning}
@@ -291,6 +291,27 @@ groups:
         annotations:
           summary: 'Cell {{ $labels.cell }} has no backup within its interval.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#backup_overdue'
+
+      # An interval counts from the end of the last run, which can take hours. These also fire if there was none.
+      - alert: SpareScrubOverdue
+        expr: |
+          time() - (spare_last_scrub_timestamp_seconds or spare_schedule_start_timestamp_seconds)
+            > 2 * (spare_scrub_interval_seconds > 0) + 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} of cell {{ $labels.cell }} has completed no scrub for two intervals.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#scrub_overdue'
+
+      - alert: SpareRecoveryOverdue
+        expr: |
+          time() - (spare_last_recovery_timestamp_seconds or spare_schedule_start_timestamp_seconds)
+            > 2 * (spare_recovery_interval_seconds > 0) + 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} of cell {{ $labels.cell }} has completed no recovery for two intervals.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#recovery_overdue'
 
       - alert: SpareArchiveOverdue
         expr: |

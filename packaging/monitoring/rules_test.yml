@@ -382,6 +382,28 @@ tests:
         exp_samples:
           - {labels: '{alertname="SpareDiskLow"}', value: 1}
 
+  - name: scrubs have stopped, no recovery was ever completed, and another server schedules neither
+    interval: 1m
+    input_series:
+      - {series: 'spare_schedule_start_timestamp_seconds{cell="shop", instance="a"}', values: '0x310'}
+      - {series: 'spare_scrub_interval_seconds{cell="shop", instance="a"}', values: '3600x310'}
+      - {series: 'spare_last_scrub_timestamp_seconds{cell="shop", instance="a"}', values: '_x60 3600x250'}
+      - {series: 'spare_recovery_interval_seconds{cell="shop", instance="a"}', values: '3600x310'}
+      - {series: 'spare_schedule_start_timestamp_seconds{cell="shop", instance="b"}', values: '0x310'}
+      - {series: 'spare_scrub_interval_seconds{cell="shop", instance="b"}', values: '0x310'}
+      - {series: 'spare_recovery_interval_seconds{cell="shop", instance="b"}', values: '0x310'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 235m}
+      - expr: *firing
+        eval_time: 245m
+        exp_samples:
+          - {labels: '{alertname="SpareRecoveryOverdue"}', value: 1}
+      - expr: *firing
+        eval_time: 305m
+        exp_samples:
+          - {labels: '{alertname="SpareRecoveryOverdue"}', value: 1}
+          - {labels: '{alertname="SpareScrubOverdue"}', value: 1}
+
   - name: backups have stopped
     interval: 1m
     input_series:

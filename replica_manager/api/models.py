@@ -172,6 +172,25 @@ class Backup(Model):
     """The repository has every write that is older than this."""
 
 
+class Routine(Model):
+    """A task that every server repeats: the scrub, or the proactive recovery."""
+
+    interval_s: int
+    """0 if it is not scheduled."""
+    age_s: float | None
+    """Seconds since it was completed, on the server where that is longest ago. Null if one has never completed it."""
+    is_overdue: bool
+
+
+class Upkeep(Model):
+    """The last scrub and the last recovery."""
+
+    scrub: Routine
+    recovery: Routine
+    not_covered: list[str]
+    """What the last scrubs have left out."""
+
+
 class Cell(Model):
     """The cell at one moment."""
 
@@ -201,6 +220,8 @@ class Cell(Model):
     """The planned absences of members, each as a sentence. The cell is `degraded` meanwhile."""
     backup: Backup | None = None
     """Null if too few servers respond."""
+    upkeep: Upkeep | None = None
+    """Null if no server responds."""
 
 
 class Sample(Model):

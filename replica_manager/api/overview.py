@@ -10,6 +10,7 @@ from replica_manager.admin.backups.ages import backup_ages
 from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
 from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
+from replica_manager.admin.scrubs import upkeep_of
 from replica_manager.admin.trusted import merged_recovery, roll_out_text
 from replica_manager.api.models import (
     Backup,
@@ -24,6 +25,7 @@ from replica_manager.api.models import (
     Server,
     Step,
     Task,
+    Upkeep,
     Witness,
 )
 from replica_manager.protocol.drills import DrillState
@@ -69,6 +71,7 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         outbox=Outbox(**outbox) if (outbox := view.outbox) else None,
         maintenance=list(map(masked_text, view.maintenance)),
         backup=_backup(view, at_us / 1e6),
+        upkeep=Upkeep.model_validate(upkeep_of(view, at_us / 1e6).document) if view.answers else None,
     )
 
 

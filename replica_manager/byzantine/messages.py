@@ -1,6 +1,6 @@
 """What the cores of two servers send each other besides agreement, and the commands that they order.
 
-The tags are 120 to 129. Except for `Cosigned`, each message is only one server's claim, which its link
+The tags are 93, 94 and 120 to 129. Except for `Cosigned`, each message is only one server's claim, which its link
 authenticates.
 """
 
@@ -79,6 +79,22 @@ class StateWantedFrom(StateWanted, frozen=True, tag=126):
     """A command of version 2: like `StateWanted`, but only these servers take a snapshot."""
 
     donors: ServerSet = ()
+
+
+class DigestWanted(StateWantedFrom, frozen=True, tag=93):
+    """A command: `donors`, or all servers if it is empty, answer `DigestGiven`. Releases up to 0.3.0 ignore it."""
+
+
+class DigestGiven(Value, frozen=True, tag=94):
+    """The answer to the `DigestWanted` with this request number. Only a release that reads it can have asked."""
+
+    number: Number
+    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""
+    """The content digest of the sender's state; empty if it has not taken the snapshot."""
+    sequence: Number = 0
+    state_format: Number = 0
+    has_given_way: bool = False
+    """Whether it has cancelled the snapshot so that clients need not wait."""
 
 
 class Manifest(Value, frozen=True, dict=True):
@@ -163,7 +179,17 @@ class Cosigned(Value, frozen=True, tag=129):
 
 
 PeerMessage = (
-    Message | Update | StateOffer | FetchState | StateFetched | Stuck | ResultVote | Beacon | Cosigned | Maintenance
+    Message
+    | Update
+    | StateOffer
+    | FetchState
+    | StateFetched
+    | Stuck
+    | ResultVote
+    | Beacon
+    | Cosigned
+    | Maintenance
+    | DigestGiven
 )
 """Everything that one server sends another."""
 

@@ -320,6 +320,8 @@ class Recovery:
         """The slot of the snapshot that the serving domain has loaded, until that domain has caught up."""
         self._completed = self._abandoned = self._dissent_ms = 0
         self._last_failure = ""
+        self.is_schedule_held = False
+        """Whether the servers' states are split. A proactive recovery would decide for whoever offers first (X10)."""
         self._turns = self._due_turns()
 
     @property
@@ -449,7 +451,9 @@ class Recovery:
         elif dissent and context.now_ms >= self._dissent_ms:
             self._dissent_ms = context.now_ms + context.settings.dissent_interval_ms
             self.begin(dissent)
-        elif any(now > before for now, before in zip(self._turns, earlier_turns, strict=True)):
+        elif not self.is_schedule_held and any(
+            now > before for now, before in zip(self._turns, earlier_turns, strict=True)
+        ):
             self.begin("its proactive recovery is due")
 
     def _watch_replay(self) -> None:

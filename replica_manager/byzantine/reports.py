@@ -141,6 +141,11 @@ class Report(Struct, frozen=True, kw_only=True):
     last_restore_test_s: Amount | None = None
     archive_pushed_s: Amount | None = None
     archive_gap_s: Amount | None = None
+    last_scrub_s: Amount | None = None
+    last_recovery_s: Amount | None = None
+    scheduled_since_s: Amount | None = None
+    is_scrubbing: bool = False
+    scrub_not_covered: Text = ""
 
 
 class Explanation(Struct, frozen=True):

@@ -311,32 +311,44 @@ def recover(settings: Settings, resilient: bool, timeout_s: float | None, output
 @click.option("--timeout", "timeout_s", type=float, default=300.0, show_default=True, help="Seconds to wait.")
 @click.pass_obj
 def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
-    """Compare the state of all domains.
+    """Check the disks of all domains, and compare their states.
 
-    Every active and passive replica takes a snapshot at the same sequence number. The exit code is 1 if the digests
-    differ. It is 3 if they are equal, but a domain was lost on the way, or a server lacks one.
+    Every active and passive replica checks its disk, and then takes a snapshot at the same sequence number. The cell
+    replaces one that is damaged or outvoted. The exit code is 1 if a disk is damaged or the digests differ. Otherwise
+    it is 3 if a check has failed, a domain was lost on the way, or a server lacks one.
     """
     from replica_manager.admin.operations import take_checkpoint
+    from replica_manager.admin.scrubs import check_disks
 
-    taken = take_checkpoint(settings.load(), timeout_s)
+    config = settings.load()
+    disks = check_disks(config, timeout_s)
+    for domain, reason in disks.damaged.items():
+        click.echo(inert(f"error: the disk of {domain} is damaged: {reason}"), err=True)
+    for name, reason in disks.unchecked.items():
+        click.echo(inert(f"warning: the disk of {name} was not checked: {reason}"), err=True)
+    taken = take_checkpoint(config, timeout_s)
     is_incomplete = bool(taken.lost or taken.missing)
     if output == "json":
         document = {"point": taken.point, "digests": dict(taken.digests), "equal": taken.is_equal}
-        print_json(document | {"lost": dict(taken.lost), "complete": not is_incomplete})
+        print_json(document | {"lost": dict(taken.lost), "complete": not is_incomplete} | disks._asdict())
     else:
         console().print(table(("DOMAIN", "STATE DIGEST"), sorted(taken.digests.items())))
         verdict = "all equal" if taken.is_equal else "NOT EQUAL"
         if is_incomplete:
             absent = [*taken.lost] or [f"a domain of server {server}" for server in sorted(taken.missing)]
             verdict = f"{'equal' if taken.is_equal else verdict}, but INCOMPLETE without {', '.join(absent)}"
-        click.echo(f"{len(taken.digests)} domains at sequence {taken.point}: {verdict}")
+        verdict += f"; DAMAGED: {', '.join(disks.damaged)}" if disks.damaged else ""
+        click.echo(inert(f"{len(taken.digests)} domains at sequence {taken.point}: {verdict}"))
     for server, reason in sorted(taken.missing.items()):
         report_missing(f"s{server}", reason)
     for domain, reason in taken.lost.items():
         click.echo(inert(f"error: {domain} was lost during the checkpoint: {reason}"), err=True)
     if taken.lost:
         click.echo("hint: see `spare status` and `spare events` before you stop the cell", err=True)
-    return ExitCode.ERROR if not taken.is_equal else ExitCode.DEGRADED if is_incomplete else ExitCode.OK
+    if disks.damaged or not taken.is_equal:
+        click.echo("hint: `spare status` shows whether the cell is replacing a replica, or cannot decide", err=True)
+        return ExitCode.ERROR
+    return ExitCode.DEGRADED if is_incomplete or disks.unchecked else ExitCode.OK
 
 
 @click.command()

@@ -8,6 +8,7 @@ from typing import Any
 from replica_manager.admin.backups.ages import backup_ages
 from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.scrubs import upkeep_of
 from replica_manager.admin.trusted import merged_recovery, recovery_text, roll_out_text
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
 from replica_manager.protocol.health import Kind, offset_text
@@ -51,6 +52,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "outbox": view.outbox,
         "maintenance": view.maintenance,
         "backup": backup_ages(view, time.time())._asdict(),
+        "upkeep": upkeep_of(view, time.time()).document,
         **({"confirmed": view.newest, "version": None} if view.verdict else {}),
     }
 
@@ -83,6 +85,8 @@ def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence
         parts.append(paragraph(f"outbox: {outbox['waiting']} waiting, {outbox['failed']} failed, {used}"))
     if view.answers and (backups := backup_ages(view, time.time()).text):
         parts.append(paragraph(backups))
+    if view.answers:
+        parts += map(paragraph, upkeep_of(view, time.time()).lines)
     parts += [*map(paragraph, front_lines), Text(), server_table(view)]
     if view.answers:
         parts += [Text(), domain_table(view, is_all=is_all)]

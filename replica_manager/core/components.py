@@ -29,6 +29,7 @@ from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
 from replica_manager.core.recovery.repair import Booting, Repair
 from replica_manager.core.recovery.resumption import Resumption
 from replica_manager.core.recovery.rollout import RollOutDriver
+from replica_manager.core.recovery.scrub import Scrub
 from replica_manager.core.settings import CoreHooks, CoreSettings
 from replica_manager.core.transfer.checkpoint_board import CheckpointBoard
 from replica_manager.core.transfer.export import Export
@@ -153,6 +154,15 @@ class Components:
         dissenters = () if self.settling is None else self.settling.disputes.dissents
         self.roll_out = RollOutDriver(
             server, settings.recovery.proving_votes, cell, feeds, requests, buffer, self.booting.images, dissenters
+        )
+        self.scrub: Scrub = Scrub(
+            server,
+            cell,
+            feeds,
+            buffer,
+            is_serving=lambda: self.membership.member_state is MemberState.SERVING,
+            propose=self.propose,
+            emit=self.emit,
         )
         self.deletion = DeletionRule(cell, feeds, lambda: self.membership.is_current, self.resumption.needs_disk)
 

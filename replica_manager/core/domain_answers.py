@@ -26,6 +26,7 @@ from exec_wrapper.protocol.wire import (
     WrapperHello,
 )
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.state_points import SCRUB
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import ANSWER_BYTES_FREE, Feed
 from replica_manager.core.execution.request_log import RequestLog
@@ -93,6 +94,8 @@ class DomainAnswers:
         self._state_vote: StateVote | None = None
         """The digests that the domains of all servers have reported for the most recent snapshot position."""
         self._completed_points: list[int] = []
+        self._withheld: dict[DomainId, int] = {}
+        """Per domain that answers clients during a scrub: the credit that it gets back, one part in each tick."""
 
     def take(self, domain: DomainId, frames: Sequence[FromWrapper], output: CoreOutput) -> str | None:
         """Process frames from `domain`. Return the reason if it violated the protocol or reported a failure,
@@ -182,7 +185,10 @@ class DomainAnswers:
         if point is not None and point.point == part.point and point.is_read:
             output.parts.append((feed.domain, part))
         if not part.is_last:
-            output.frames.append((feed.domain, NextPart(1)))
+            if point is not None and point.kind == SCRUB and feed.role is Role.ACTIVE and not feed.is_blocking:
+                self._withheld[feed.domain] = self._withheld.get(feed.domain, 0) + 1
+            else:
+                output.frames.append((feed.domain, NextPart(1)))
             return
         del self._readers[feed.domain]
         feed.on_snapshot_sent(part.point)
@@ -198,9 +204,12 @@ class DomainAnswers:
         return True
 
     def tell_states(self, output: CoreOutput) -> None:
-        """Report the digests of new parts, so that voting on a snapshot starts while it is still streaming."""
+        """Report the digests of new parts, so that voting starts while a snapshot streams. Also pace a scrub."""
         point = self._cell.state_point
         for domain, reader in list(self._readers.items()):
+            if self._withheld.get(domain, 0):
+                self._withheld[domain] -= 1
+                output.frames.append((domain, NextPart(1)))
             is_wanted = point is not None and point.point == reader.point and point.is_read
             if is_wanted and len(reader.part_digests) > self._reported.get(domain, 0):
                 self._report_state(domain, reader, output)
@@ -245,6 +254,7 @@ class DomainAnswers:
         """Drop the snapshot stream of a destroyed domain."""
         self._readers.pop(domain, None)
         self._late_parts.pop(domain, None)
+        self._withheld.pop(domain, None)
 
     def cancel_state(self, point: int, output: CoreOutput) -> None:
         """Cancel the snapshot at `point` on all local domains."""
@@ -298,7 +308,7 @@ class DomainAnswers:
                 for former in self._reported.keys() - self._snapshots.keys() - self._readers.keys():
                     del self._reported[former]
                     self._repeated.pop(former, None)
-                self._reported[feed.domain] = self._repeated[feed.domain] = 0
+                self._reported[feed.domain] = self._repeated[feed.domain] = self._withheld[feed.domain] = 0
                 output.frames.append((feed.domain, NextPart(STATE_CREDIT)))
 
     def flush_votes(self, output: CoreOutput) -> None:

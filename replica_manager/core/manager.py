@@ -119,6 +119,8 @@ class ManagerCore:
         """The replicated state. Only `deliver` and `install_snapshot` change it."""
         self.feeds: Mapping[DomainId, Feed] = parts.feeds
         """What each local domain was sent, and what it has answered."""
+        self.scrub = parts.scrub
+        """See `protocol.scrubs.Scrubbing`."""
         self.domain_handler = DomainHandler(parts)
         self.entry_handler = EntryHandler(parts, self.domain_handler)
         self.peer_handler = PeerHandler(parts, self.domain_handler)
@@ -222,6 +224,10 @@ class ManagerCore:
     def order_recovery(self, kind: str, token: int) -> None:
         """Propose a proactive recovery of all servers. `kind` is `lightweight` or `resilient`."""
         self.parts.recovery.order(kind, token, self.parts.output)
+
+    def backdate_recovery(self, rested_ms: int) -> None:
+        """Count this time from before the server's start towards the interval between proactive recoveries."""
+        self.parts.recovery.backdate(rested_ms)
 
     def order_roll_out(self, images: Mapping[int, str], token: int) -> None:
         """Propose a roll-out. `images` maps servers to their new images."""
@@ -366,6 +372,7 @@ class ManagerCore:
             parts.recovery.on_timer(now_ms, parts.output)
             parts.roll_out.on_timer(now_ms, parts.output)
             parts.export.on_timer(now_ms, parts.output)
+            parts.scrub.on_timer(now_ms)
             parts.lag_monitor.on_timer(now_ms, parts.retention.stable_request, parts.output)
         parts.answers.tell_states(parts.output)
         if parts.need.is_joining:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from images.services.schema import template_names
 from replica_manager.admin.services.description_check import CELL_FILE
-from replica_manager.admin.services.new_site import cell_name, create_site
+from replica_manager.admin.services.new_site import RECOVERY_SECTION, cell_name, create_site
 from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.hosts.cell_file import Host, require_valid, spread
 from replica_manager.hosts.errors import DeployError
@@ -23,7 +23,7 @@ name = "{cell}"
 
 [service]
 image = "{image}"
-{service}
+{service}{recovery}
 [hypervisor]
 # "libvirt": virtual machines. "lxc": containers, faster and less isolated.
 driver = "{driver}"
@@ -97,6 +97,7 @@ def create_cell(
     text = _CELL.format(
         cell=cell_name(directory, service),
         image=service,
+        recovery=RECOVERY_SECTION,
         service=_RUBIS if service.startswith("rubis") else "",
         driver=driver,
         isolation='isolation = "none"\n' if driver == "subprocess" else "",

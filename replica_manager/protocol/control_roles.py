@@ -50,7 +50,7 @@ RULES: Final = {
     "add_approval": Rule(ADMIN, ("content",)),
     **dict.fromkeys(("archive", "archive_pushed", "archive_read"), Rule(ADMIN, audit="hourly", is_for_peers=True)),
     "archive_begin": Rule(ADMIN, ("timeline",), is_for_peers=True),
-    "checkpoint": Rule(ADMIN),
+    **dict.fromkeys(("check_disks", "checkpoint", "scrub"), Rule(ADMIN)),
     "drill": Rule(ADMIN, ("id", "kind", "domain")),
     "drill_begin": Rule(ADMIN, ("id", "kind", "domain")),
     "export": Rule(LOCAL, ("path",)),
@@ -72,7 +72,7 @@ RULES: Final = {
     "stop": Rule(ADMIN, ("reason",)),
     # These exist only with `pbft` and `rebft`.
     "handover": Rule(VIEWER, audit="remote"),
-    **dict.fromkeys(("new_key", "submit"), Rule(ADMIN)),
+    **dict.fromkeys(("judge_states", "new_key", "submit"), Rule(ADMIN)),
     **dict.fromkeys(("offer", "part", "result", "standing"), Rule(ADMIN, audit="hourly")),
     "take_unordered": Rule(ADMIN, ("slot",)),
     # These carry only documents that an authority has signed, and the member verifies them.

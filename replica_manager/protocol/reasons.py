@@ -36,6 +36,7 @@ def _reason(recorded: str, display: str = "") -> str:
 # -- prefixes that code matches --------------------------------------------------------------------------------
 
 PROVEN_FAULTY_PREFIX = "convicted"
+DAMAGED_PREFIX = "damaged: "
 BOOT_FAILED_PREFIX = "it could not be booted"
 WRAPPER_FAILED = "the wrapper gave up"
 """Starts the reason when a domain reports its own failure. That is no evidence of misbehaviour."""
@@ -158,6 +159,11 @@ WAITS_FOR_JOINING = _reason(
     "{domain}, which booted another image, is to join the cell",
     "{domain}, which booted another image, is about to join the cell",
 )
+
+# -- proposed by a server: what a scrub has found ----------------------------------------------------------------
+
+DISK_DAMAGED = _reason("damaged: disk: {text}", "its disk is damaged: {text}")
+STATE_OUTVOTED = _reason("damaged: state at {point}", "its state at position {point} differs from the agreed one")
 
 # -- proposed by a server: why a domain was stopped --------------------------------------------------------------
 

@@ -18,6 +18,7 @@ Never: guesses the meaning of a newer version.
 | 4 | 0.3.0 | members announce planned stops |
 | 4 | 0.3.0 | a returning server resumes with its own disks |
 | 5 | unreleased | the entries with tags from 80 on |
+| 5 | unreleased | scrubs; a damaged replica does not count as a copy |
 
 Version 5 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -94,5 +95,8 @@ CLOCKS_SINCE = 4
 
 RESUMPTION_SINCE = 4
 """The first protocol version in which a returning server resumes with its own disks."""
+
+SCRUBS_SINCE = 5
+"""The first protocol version that has snapshot positions for scrubs, and does not count damaged copies."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3

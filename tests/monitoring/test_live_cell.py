@@ -94,12 +94,14 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(
 ) -> None:
     assert promtool("check", "metrics", text=proxy_scrape) == (0, "")
     cell.call(0, "note_backup")
+    cell.call(0, "scrub")
+    wait_until(lambda: cell.call(0, "status")["last_scrub_s"], "the scrub ends")
     cell.call(0, "archive_pushed", timeline=0, through=0, age_s=0, has_gap=True)  # a gap in promtool's future
     rounds = [series_of(scrape(cell))]
 
     def has_recovered() -> bool:
         """Send a request and scrape. The recovery has ended once the new domains are measured too."""
-        is_over = all(one["recoveries_ended"]["complete"] for one in cell.statuses()) and cell.is_whole()
+        is_over = all(one["last_recovery_s"] for one in cell.statuses()) and cell.is_whole()
         is_over = is_over and all(row["cpu_seconds"] for row in cell.rows().values() if row["role"] == "active")
         assert fetch(cell.addresses[0], "/token", "POST")[0] == 200
         rounds.append(series_of(scrape(cell)))

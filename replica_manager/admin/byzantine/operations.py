@@ -3,6 +3,7 @@
 This module implements `admin.operations.Operations`. That module documents the results and errors.
 """
 
+import contextlib
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -195,7 +196,21 @@ def checkpoint(config: Config, timeout_s: float) -> Checkpoint:
         if offer is None or offer.domain not in roles:
             reason = f"it was replaced by {offer.domain}" if offer else missing.get(server)
             lost |= {domain: reason for domain, role in roles.items() if reason and role != "starting"}
+    _share_digests(config, snapshot)
     return Checkpoint(snapshot.point, digests, missing, lost)
+
+
+def _share_digests(config: Config, snapshot: Snapshot) -> None:
+    """Tell each server the digests that are comparable with its own, so that it replaces a domain that has lost."""
+    for server, own in snapshot.offers.items():
+        digests = [
+            (peer, one.digest)
+            for peer, one in snapshot.offers.items()
+            if (one.point, one.state_format) == (own.point, own.state_format)
+        ]
+        # The server may be faulty, or of an older release. The command reports any difference all the same.
+        with contextlib.suppress(ControlError):
+            call_server(config, server, bool, "judge_states", domain=own.domain, point=own.point, digests=digests)
 
 
 def state_items(config: Config, server: int, tell: Reporter, limit_s: float) -> Iterator[Mapping[str, Any]]:

@@ -21,15 +21,20 @@ _CELL_NAME_CHARACTERS_MAX: Final = 24
 POSTGRES_PORT: Final = 6432
 """In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
 
-_CELL: Final = """\
+RECOVERY_SECTION: Final = """
+[recovery]
+# Replace domains from a clean image every day; see docs/tasks/run-a-recovery.md.
+interval_s = 86400
+"""
+_CELL: Final = f"""\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
 # docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
 [cell]
-name = "{cell}"
+name = "{{cell}}"
 
 [service]
 # Built from service.toml by `spare image build .`
-image = "{image}"
+image = "{{image}}"
 listen = "http"
 # Correct replicas of an unmodified service may differ now and then.
 determinism = "best-effort"
@@ -42,11 +47,11 @@ forwarded_headers = true
 # For HTTPS, see docs/front-door.md.
 # tls_certificate = "certificate.pem"
 # tls_key = "key.pem"
-
+{RECOVERY_SECTION}
 [hypervisor]
 # "libvirt": virtual machines. "lxc": containers, faster and less isolated.
-driver = "{driver}"
-{isolation}
+driver = "{{driver}}"
+{{isolation}}
 [limits]
 # The largest upload: 64 MiB.
 request_bytes_max = 67108864
@@ -72,7 +77,7 @@ determinism = "best-effort"
 lanes = 4
 # As in service.toml, for a proxy on a host that lacks the image.
 request_timeout_s = {{timeout_s}}
-
+{RECOVERY_SECTION}
 [hypervisor]
 # "libvirt": virtual machines. "lxc": containers, faster and less isolated.
 driver = "{{driver}}"

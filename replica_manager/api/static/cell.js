@@ -109,6 +109,8 @@ export const outbox = ({ waiting, failed, used_bytes: used, bytes_max: limit }) 
 
 export const storage = (cell) => [
   cell.backup && backups(cell.backup),
+  cell.upkeep && routine("scrub", cell.upkeep.scrub, cell.upkeep.not_covered),
+  cell.upkeep && routine("recovery", cell.upkeep.recovery, []),
   cell.servers.map((one) => disk(`Server ${one.id}`, one.disks)),
   cell.witnesses.map((one) => disk(`Witness ${one.id}`, one.disks)),
 ];
@@ -124,6 +126,14 @@ function backups(one) {
   return h("div.backup", { key: "backup" },
     status(level, isMissing ? missing : `Last backup ${ago(one.age_s)}${one.is_overdue ? ", overdue" : ""}`),
     h("p.note", {}, details.filter(Boolean).join(" · ")));
+}
+
+function routine(name, one, gaps) {
+  const level = one.is_overdue ? "warning" : one.age_s == null || !one.interval_s ? "info" : "ok";
+  const age = one.age_s == null ? `No ${name} yet` : `Last ${name} ${ago(one.age_s)}`;
+  return h("div.backup", { key: name },
+    status(level, `${age}${one.is_overdue ? ", overdue" : one.interval_s ? "" : ", and none scheduled"}`),
+    h("p.note", {}, gaps.join(" · ")));
 }
 
 /** Show the fullest of a member's file systems. */

@@ -6,19 +6,31 @@ current state.
 
 The cell needs `T` correct copies to answer clients and to provide the state for a fresh domain. Up to `f'` copies may
 be faulty without having been detected, so `T + f'` are required. A domain that is proven faulty and not yet replaced
-has used up one of the `f'` faults, and lowers that number by one.
+has used up one of the `f'` faults, and lowers that number by one. A domain that a scrub has found damaged does not
+count, because the copy that is to be deleted may be better.
 
 Source: docs/decisions.md, 0030.
 """
 
 from replica_manager.core.cell.state import CellState
-from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX
+from replica_manager.protocol.reasons import DAMAGED_PREFIX, PROVEN_FAULTY_PREFIX
 from replica_manager.protocol.roles import DomainRecord, Role
+from replica_manager.protocol.version import SCRUBS_SINCE
 
 
 def copies(cell: CellState) -> tuple[DomainRecord, ...]:
     """Return the domains that hold the state."""
     return cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
+
+
+def is_damaged(record: DomainRecord) -> bool:
+    """Whether a scrub or checkpoint has found damage in a domain."""
+    return record.suspicion.startswith(DAMAGED_PREFIX)
+
+
+def sound_count(cell: CellState) -> int:
+    """Return how many domains hold the state and are not known to be damaged."""
+    return sum(not is_damaged(record) for record in copies(cell))
 
 
 def copies_needed(cell: CellState) -> int:
@@ -29,7 +41,8 @@ def copies_needed(cell: CellState) -> int:
 
 def has_enough_copies(cell: CellState) -> bool:
     """Whether the cell can do without any further copy. False during a restart, when disks may still fail to boot."""
-    return cell.restarting is None and len(copies(cell)) >= copies_needed(cell)
+    count = sound_count(cell) if cell.version >= SCRUBS_SINCE else len(copies(cell))
+    return cell.restarting is None and count >= copies_needed(cell)
 
 
 def has_enough_without(cell: CellState, server: int) -> bool:

@@ -287,11 +287,21 @@ class StateFormatRaised(NamedTuple):
 
 
 class StateCompared(NamedTuple):
-    """A checkpoint is closed. `digests` has the content digest of each domain's snapshot."""
+    """A checkpoint or scrub is closed. `digests` has the content digest of each domain's snapshot."""
 
     point: int
     token: int
     digests: tuple[tuple[str, bytes], ...]
+    is_scrub: bool = False
+    is_of_all: bool = True
+    """Whether the active replicas were asked too."""
+    missing: tuple[DomainId, ...] = ()
+    """The donors without a digest."""
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether no two digests differ."""
+        return len({digest for _, digest in self.digests}) <= 1
 
 
 class RequestDecided(NamedTuple):

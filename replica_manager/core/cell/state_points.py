@@ -17,6 +17,7 @@ CHECKPOINT = "checkpoint"
 REPAIR = "repair"
 RECOVERY = "recovery"
 EXPORT = "export"
+SCRUB = "scrub"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,15 +26,15 @@ class StatePoint:
 
     point: int
     kind: str
-    """`checkpoint`, `repair`, `recovery` or `export`."""
+    """`checkpoint`, `repair`, `recovery`, `export` or `scrub`."""
     donors: tuple[DomainId, ...]
     """The domains that send a snapshot."""
     token: int = 0
-    """For a checkpoint or export: chosen by the requester. For a recovery: its number."""
+    """For a checkpoint, export or scrub: chosen by the requester. For a recovery: its number."""
     domains: tuple[DomainId, ...] = ()
     """For a repair or recovery: the fresh domains that still need the snapshot."""
     host: int = -1
-    """For a repair: the server of the fresh domains. For an export: the server that writes the file."""
+    """For a repair: the server of the fresh domains. For an export or a scrub: the server that has asked."""
     attempt: int = 0
     state_format: int = FIRST_STATE_FORMAT
     """The format that all donors use. Digests of different formats would never match."""
@@ -41,12 +42,12 @@ class StatePoint:
     @property
     def is_preemptible(self) -> bool:
         """Whether a repair or recovery may cancel it. The cell's redundancy has priority over an operator's request."""
-        return self.kind in (CHECKPOINT, EXPORT)
+        return self.kind in (CHECKPOINT, EXPORT, SCRUB)
 
     @property
     def is_read(self) -> bool:
         """Whether the snapshot's parts are needed, and not only their digests."""
-        return self.kind != CHECKPOINT
+        return self.kind not in (CHECKPOINT, SCRUB)
 
     def without(self, domain: DomainId) -> "StatePoint | None":
         """Return this position without one of its fresh domains; None if that was the last one."""

@@ -42,7 +42,7 @@ from replica_manager.core.cell.effects import (
 )
 from replica_manager.core.cell.entries import FRAGMENT_TAG, TAG_BYTE, RecoveryAborted, command_name, is_offer
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.cell.state_points import CHECKPOINT, RECOVERY, StatePoint
+from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.components import Components
 from replica_manager.core.execution.power import Power, PowerAction
@@ -53,6 +53,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import SCRUBS_SINCE
 
 _DISTURBANCES = (
     RoleChanged,
@@ -161,7 +162,9 @@ class EntryHandler:
                 self._on_state_wanted(point, now_ms)
             case StateCompared():
                 core.answers.cancel_state(effect.point, output)
-                output.points.append(effect)
+                core.scrub.on_compared(effect, now_ms)
+                if not effect.is_scrub:
+                    output.points.append(effect)
             case StateRefused():
                 core.export.on_refused(effect.token, effect.open_point, output)
                 output.points.append(effect)
@@ -180,6 +183,9 @@ class EntryHandler:
                 core.recovery.on_refused(token)
             case RecoveryEnded():
                 core.recovery.on_ended(effect, now_ms, output)
+                core.scrub.on_recovered(effect)
+                if not effect.image and not core.membership.is_coming_back:
+                    core.recovery.backdate(0)
             case ImageSettled() | RollOutBegan() | RollOutRefused() | ImageProved() | RollOutHalted():
                 core.roll_out.on_effect(effect, output)
             case RollOutEnded() | StateFormatRaised():
@@ -261,6 +267,11 @@ class EntryHandler:
         """
         core = self._core
         feed, point = core.feeds.get(domain), core.cell.state_point
+        if point is not None and core.rest.is_blocking and core.cell.version >= SCRUBS_SINCE:
+            # The domain's own server cancels the snapshot at this same entry, so no other must go on waiting for it.
+            core.repair.on_cancelled(domain)
+            if feed is None:
+                self._domains.close_points(core.board.excuse(domain))
         if feed is None or not feed.is_blocking or point is None or not feed.owes_state(point.point):
             return
         core.answers.cancel_state_of(feed, point.point, core.output)
@@ -271,7 +282,7 @@ class EntryHandler:
 
     def _on_state_wanted(self, point: StatePoint, now_ms: int) -> None:
         core = self._core
-        if point.kind == CHECKPOINT:
+        if not point.is_read:
             core.board.open(point.point, frozenset(point.donors))
         data: dict[str, object] = {"token": point.token, "donors": list(point.donors)}
         data |= {"domains": list(point.domains), "state_format": point.state_format}

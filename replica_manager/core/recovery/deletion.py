@@ -25,7 +25,7 @@ See docs/decisions.md, 0030.
 
 from collections.abc import Callable, Mapping
 
-from replica_manager.core.cell.copies import copies, copies_needed, has_enough_copies
+from replica_manager.core.cell.copies import copies, copies_needed, sound_count
 from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.feed import Feed
@@ -74,12 +74,12 @@ class DeletionRule:
             return ""
         if not self._is_current() or cell.restarting is not None or cell.revival.wanted_at:
             return "this server does not know yet which domains hold the state"
-        count = len(copies(cell))
+        count = sound_count(cell)
         if is_forced:
             return "" if count >= cell.threshold else f"only {count} domains hold the state, and the cell cannot answer"
         if cell.version < FIRST_VERSION_OF_REVIVAL and all(one.domain not in self._feeds for one in copies(cell)):
             return "all other copies may be on servers of an older release, which delete a disk when its domain ends"
-        if not has_enough_copies(cell):
+        if count < copies_needed(cell):
             return f"{count} other domains hold the state, and {copies_needed(cell)} are needed"
         if domain is not None and self._may_resume(domain):
             return "this server may resume with it"

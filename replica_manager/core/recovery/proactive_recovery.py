@@ -73,6 +73,8 @@ class ProactiveRecovery:
         self._cell = cell
         self._feeds = feeds
         self._rested_since_ms = now_ms
+        self._earlier_ms = 0
+        """The part of the first interval that had passed before this process started."""
         self._updates = 0
         self._ordered: tuple[object, ...] = ()
         self._ordered_ms = 0
@@ -88,6 +90,10 @@ class ProactiveRecovery:
     def reconfigure(self, settings: RecoverySettings) -> None:
         """Use another schedule. The time and the updates since the last recovery count towards it."""
         self._settings = settings
+
+    def backdate(self, rested_ms: int) -> None:
+        """Let the first interval start this much earlier."""
+        self._earlier_ms = rested_ms
 
     @property
     def is_unhurried(self) -> bool:
@@ -165,7 +171,7 @@ class ProactiveRecovery:
         rested_ms = now_ms - self._rested_since_ms
         if 0 < debt <= FOLLOW_UPS_MAX:
             return rested_ms >= FOLLOW_UP_MS << (debt - 1)
-        return 0 < settings.updates <= self._updates or 0 < settings.interval_ms <= rested_ms
+        return 0 < settings.updates <= self._updates or 0 < settings.interval_ms <= rested_ms + self._earlier_ms
 
     def _maybe_begin(self, now_ms: int, output: CoreOutput) -> None:
         recoveries, settings = self._cell.recoveries, self._settings

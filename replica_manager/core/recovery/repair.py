@@ -7,6 +7,7 @@
     announced  its snapshot position is delivered    voting      Repair.on_state_wanted
     voting     `T` donors agree                      loading     Repair._judge
     voting     the donors differ, or time out        announced   RepairRetries.retry
+    voting     an activated donor is free again      announced   Repair._maybe_ask_again
     loading    it has loaded and synced every part   ready       Repair._maybe_order_ready
     loading    a step fails                          failed      RepairRetries.retry
     ready      `DomainReady` is delivered            none        Repair.on_role_changed, on_filled
@@ -66,6 +67,7 @@ from replica_manager.core.transfer.agreed_parts import (
     may_still_send,
     take_part,
 )
+from replica_manager.core.transfer.cancelled_donors import needed_again
 from replica_manager.core.transfer.deadlines import FILL_FACTOR, TransferDeadline
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.settings import RepairSettings
@@ -73,6 +75,7 @@ from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.vote_count import Diverged, Exceeded
 from replica_manager.protocol.identifiers import DomainId, domain_id
 from replica_manager.protocol.peer_messages import Part, StateDigests
+from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import FRESH_TURNS_SINCE, LOCAL_SOURCES_SINCE
 
@@ -391,6 +394,9 @@ class Repair:
         self._booting = booting
         self._learner = LearnerWatch(server, settings.timeout_ms, cell, need, buffer)
         self._retries = RepairRetries(settings.timeout_ms, cell, buffer, booting)
+        self._cancelled: dict[DomainId, int] = {}
+        """The donors whose snapshots for the current vote were cancelled, each with the position of its activation."""
+        self._repeat_count = 0
 
     @property
     def lacks_donors(self) -> bool:
@@ -434,6 +440,7 @@ class Repair:
             None,
         )
         fresh.is_abort_ordered = False
+        self._cancelled.clear()
         self._feeds[fresh.name].await_state(point.point)
         self._retries.restart_timeout(now_ms)
 
@@ -514,7 +521,7 @@ class Repair:
             output.events.append(NamedEvent("filling_began", {"domain": fresh.name, "point": vote.point.point}))
         if vote.is_whole and not fresh.filling.is_whole:
             fresh.filling.is_whole = True
-            self._retries.disagreements = 0
+            self._retries.disagreements = self._repeat_count = 0
             data = {"domain": fresh.name, "point": vote.point.point, "parts": len(vote.agreed)}
             output.events.append(NamedEvent("repair_state_agreed", data))
         self._advance(fresh, output)
@@ -643,6 +650,31 @@ class Repair:
         if vote is not None and domain in vote.point.donors and not vote.is_exceeded:
             mark_proven_faulty(vote, self._cell, output)
 
+    def on_cancelled(self, domain: DomainId) -> None:
+        """Note that a domain was activated, and so cancels any snapshot that it has not finished (L6)."""
+        if self._need.fresh is not None:
+            self._cancelled[domain] = self._cell.sequence
+
+    def _maybe_ask_again(self, fresh: FreshDomain, now_ms: int, output: CoreOutput) -> None:
+        """Ask for new snapshots if the vote needs cancelled ones, once the requests that they gave way to are stable.
+
+        No donor is at fault, so this counts as a failed attempt only if it keeps happening.
+        """
+        vote = fresh.vote
+        if vote is None or vote.point.kind != REPAIR or vote.is_exceeded or fresh.failure:
+            return
+        if (donor := needed_again(vote, self._cancelled, self._cell, self._buffer.prefix)) is None:
+            return
+        reason = DONOR_ACTIVATED.format(domain=donor)
+        self._cancelled.clear()
+        self._repeat_count += 1
+        if vote.is_whole or self._repeat_count > ATTEMPTS_MAX:
+            self._retries.retry(fresh, reason, output)
+        else:
+            data = {"domain": fresh.name, "attempt": fresh.attempt, "reason": reason}
+            output.events.append(NamedEvent("repair_retried", data))
+            self._booting.order_point(fresh, now_ms, output)
+
     def on_filled(self, domain: DomainId, output: CoreOutput) -> None:
         """Handle the agreed entry that marks a local fresh domain as loaded; the domain now waits for its role."""
         if domain == self.fresh:
@@ -697,6 +729,7 @@ class Repair:
         if fresh.vote is None and not fresh.is_ordered and not fresh.failure:
             self._booting.put_to_use(fresh, now_ms, output)
         self._maybe_order_ready(fresh, output)
+        self._maybe_ask_again(fresh, now_ms, output)
         if self._need.fresh is not None and self._retries.has_timed_out(fresh, now_ms):
             self._on_timeout(fresh, output)
 

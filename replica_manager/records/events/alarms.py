@@ -44,6 +44,7 @@ RULES: Sequence[AlarmRule] = (
     # Replies are in doubt or are being withheld.
     AlarmRule("vote_exceeded", "vote_exceeded"),
     AlarmRule("state_vote_exceeded", "state_vote_exceeded"),
+    AlarmRule("replicas_split", "replicas_split"),
     AlarmRule("request_held", "request_held"),
     AlarmRule("request_disputed", "request_disputed"),
     AlarmRule("request_disputed", "results_contradicted"),
@@ -72,6 +73,8 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("server_lags", "server_lags"),
     AlarmRule("memory_lost", "memory_lost"),
     AlarmRule("domain_convicted", "role_changed", _reason_begins(PROVEN_FAULTY_PREFIX)),
+    AlarmRule("replica_damaged", "replica_damaged"),
+    AlarmRule("scrub_incomplete", "scrub_incomplete"),
     AlarmRule("repair_failing", "repair_retried", _is_repeated),
     AlarmRule("repair_failing", "domain_gone", _reason_begins(BOOT_FAILED_PREFIX)),
     AlarmRule("repair_failing", "replacement_retried", _is_repeated),

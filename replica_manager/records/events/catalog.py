@@ -123,7 +123,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
     "Snapshots, repairs and recoveries": (
         Entry("repair_began repair_retried repaired", "A repair started, is retried, or finished."),
         Entry(
-            "repair_ordered recovery_ordered checkpoint_ordered export_ordered",
+            "repair_ordered recovery_ordered checkpoint_ordered export_ordered scrub_ordered",
             "The position of a snapshot was agreed.",
             "point",
         ),
@@ -136,6 +136,10 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("next_booting next_filled", "A recovery's fresh domain boots, or has loaded the snapshot."),
         Entry("recovery_complete recovery_incomplete", "A recovery finished on all servers, or only on some."),
         Entry("checkpoint_complete", "`spare checkpoint` has compared the domains' states.", "digests"),
+        Entry("scrub_began scrub_complete scrub_incomplete", "This server's scrub has begun, finished, or failed."),
+        Entry("scrub_file_failed", "The times of the last scrub and recovery cannot be read or stored.", "reason"),
+        Entry("replica_damaged", "A replica's disk is damaged, or its state was outvoted.", "reason"),
+        Entry("replicas_split", "The replicas' states differ, and none has won the vote.", "groups"),
         Entry("export_retried state_exported export_failed", "Writing a state file is retried, finished, or failed."),
         Entry("state_imported", "A domain of a new cell has loaded the state file.", "digest"),
     ),

@@ -15,7 +15,7 @@ STEP_KINDS = frozenset(
     domain_booted domain_ready role_planned refreshed domain_rewound stall_began stall_ended vote_stalled round_opened
     sleeper_alerted sleeper_awake offer_ordered caught_up stalled_voted repaired repair_ordered recovery_ordered
     checkpoint_ordered export_ordered state_given repair_state_agreed filling_began state_handed_over next_booting
-    next_filled updates_spooled set_aside_deleted drill_injected machine_restored memory_released
+    next_filled updates_spooled set_aside_deleted drill_injected machine_restored memory_released scrub_ordered
     """.split()  # noqa: SIM905
 )
 _WARNINGS = frozenset(
@@ -33,7 +33,7 @@ _ERROR_ALARMS = frozenset(
     vote_exceeded state_vote_exceeded request_held cell_reboots below_threshold not_serving recovery_needed
     domain_convicted memory_lost repair_failing fencing_failed storage_failed audit_failed internal_error
     program_too_old member_keeps_ending member_start_failed member_replaced server_equivocated update_not_applied
-    effect_abandoned
+    effect_abandoned replica_damaged replicas_split
     """.split()  # noqa: SIM905
 )
 """Every other alarm is a warning."""

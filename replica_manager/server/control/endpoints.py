@@ -34,6 +34,7 @@ from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.replica import ReplicaServer
+from replica_manager.server.scrubs import Scrubs
 from replica_manager.server.stopping import leave_on_request
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
@@ -80,6 +81,9 @@ async def open_endpoints(
         config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report, archive
     )
     reloader.follow(handlers.backups.configure, stack)
+    reloader.follow(handlers.scrubs.configure, stack)
+    handlers.scrubs.begin(lifecycle)
+    server.core.backdate_recovery(handlers.scrubs.rested_ms)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
     control = start_management(
@@ -152,6 +156,8 @@ class ServerHandlers:
         self._transport, self._stop, self._clocks = transport, stop, clocks
         self._own = MemberId.server(server.core.settings.server)
         self.backups = BackupMark(config, self._own.number, archive)
+        scrubbed = (server.core.scrub, server.domains, server.service_watch)
+        self.scrubs = Scrubs(config, self._own.number, *scrubbed, server.flush, server.events.record)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)
 
     def by_name(self) -> dict[str, Handler]:
@@ -162,6 +168,7 @@ class ServerHandlers:
             "disputes": lambda _: self.disputes(None),
             "dispute": self.disputes,
             "checkpoint": self.checkpoint,
+            **self.scrubs.handlers(),
             "export": self._server.exports.export,
             **self.backups.handlers(lambda: self._server.health.takes_commands),
             "send_state": self._server.exports.send,
@@ -210,6 +217,7 @@ class ServerHandlers:
             **server.tally.report(),
             **member_report(self._config, self._own, self._transport.is_up, server.driver.counters.write_ms),
             **self.backups.report(),
+            **self.scrubs.report(),
         }
 
     def _version(self) -> dict[str, Any]:

@@ -116,6 +116,19 @@ _SERVER_MEASURES = (
         1e-6,
     ),
     _Measure(
+        "spare_last_scrub_timestamp_seconds", "Unix time of this server's last complete scrub.", ("last_scrub_s",)
+    ),
+    _Measure("spare_scrub_interval_seconds", "Configured time between scrubs; 0 if none.", ("scrub_interval_s",)),
+    _Measure("spare_last_recovery_timestamp_seconds", "Unix time of the last complete recovery.", ("last_recovery_s",)),
+    _Measure(
+        "spare_recovery_interval_seconds", "Configured time between recoveries; 0 if none.", ("recovery_interval_s",)
+    ),
+    _Measure(
+        "spare_schedule_start_timestamp_seconds",
+        "Unix time from which this server's first scrub and recovery are scheduled.",
+        ("scheduled_since_s",),
+    ),
+    _Measure(
         "spare_last_backup_timestamp_seconds",
         "Unix time of the last backup that passed its checks.",
         ("last_backup_s",),

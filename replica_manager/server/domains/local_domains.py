@@ -243,12 +243,16 @@ class LocalDomains:
         domain, suspension = record.spec.domain_id, record.suspension
         if record.is_gone:
             return None
+
+        def on_frames(frames: Sequence[FromWrapper]) -> None:
+            # A domain that answers nothing but pings must still look silent to the core.
+            if not suspension.owes_pong or (frames := suspension.without_pong(frames)):
+                self.on_frames(domain, frames)
+
         record.connecting = asyncio.ensure_future(
             self._connect(
                 record.spec,
-                lambda frames: self.on_frames(
-                    domain, suspension.without_pong(frames) if suspension.owes_pong else frames
-                ),
+                on_frames,
                 lambda reason: self._on_closed(domain, reason),
             )
         )
@@ -447,6 +451,13 @@ class LocalDomains:
         """Return the service name that the local domains report; empty if they disagree, since one may be faulty."""
         names = {record.service for record in self._domains.values() if record.link is not None}
         return names.pop() if len(names) == 1 else ""
+
+    def suspension(self, domain: DomainId) -> Suspension:
+        """Return the means to wake and ping a domain. Raises `UnknownDomain` unless it is connected."""
+        record = self._domains.get(domain)
+        if record is None or record.link is None:
+            raise UnknownDomain(f"{domain} is not running")
+        return record.suspension
 
     def memory_state(self, domain: DomainId) -> MemoryState:
         """Return whether the domain has given memory back."""

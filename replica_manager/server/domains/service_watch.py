@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from exec_wrapper.errors import UpdateNotApplied
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, SCRUB, STRAY_CHANGE, WARM_UP_FAILED, Notice, ScrubReport
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
 from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
 from replica_manager.system.durable_files import remove_mark, replace_file
@@ -37,6 +37,7 @@ class _Claims:
     warm_up_failure: str = ""
     failure: str = ""
     failure_s: float = 0.0
+    scrub: str | None = None
     outbox: OutboxClaim = field(default_factory=OutboxClaim)
 
 
@@ -61,6 +62,17 @@ class ServiceWatch:
         self._strays: dict[str, float] = {}
         self._samples: deque[tuple[float, int, int]] = deque()
         self._outbox = OutboxWatch(record, clock)
+        self._sources: list[Callable[[], Iterable[Condition]]] = []
+
+    def add_conditions(self, source: Callable[[], Iterable[Condition]]) -> None:
+        """Have `judge` add the conditions of `source` too."""
+        self._sources.append(source)
+
+    def take_scrub_report(self, domain: str) -> ScrubReport | None:
+        """Return what a domain has reported about the check of its disk since the last call."""
+        claims = self._claims.get(domain, _Claims())
+        text, claims.scrub = claims.scrub, None
+        return None if text is None else ScrubReport.parse(text)
 
     def listener(self, domain: str) -> Callable[[Notice], None]:
         """Return the receiver for the notices of a domain that has just booted."""
@@ -74,6 +86,8 @@ class ServiceWatch:
         text = printable(notice.text)
         if notice.kind == STRAY_CHANGE:
             self._on_stray(domain, text)
+        elif notice.kind == SCRUB:
+            claims.scrub = notice.text
         elif notice.kind == REQUESTS_FAILING:
             claims.failure, claims.failure_s = text, self._clock()
         elif notice.kind == WARM_UP_FAILED:
@@ -99,6 +113,8 @@ class ServiceWatch:
 
         `with_state` are the local domains that hold the state. The counts are totals that never decrease.
         """
+        for domain in self._claims.keys() & with_state:
+            self._claims.move_to_end(domain)  # many failed boots must not displace a domain that is in use
         claims = [self._claims[domain] for domain in with_state if domain in self._claims]
         texts = {one.warm_up_failure: Kind.WARM_UP_FAILED for one in claims if one.warm_up_failure}
         for one in claims:
@@ -108,11 +124,13 @@ class ServiceWatch:
                 )
         if self._is_often_disputed(request_count, dispute_count):
             texts["the replicas differ on a high share of requests; see `spare explain`"] = Kind.REQUESTS_FAILING
-        if not texts:
+        added = [Condition(Effect.DEGRADED, kind, text) for text, kind in texts.items()]
+        added += [one for source in self._sources for one in source()]
+        if not added:
             return health
-        conditions = (*health.conditions, *(Condition(Effect.DEGRADED, kind, text) for text, kind in texts.items()))
-        state = "degraded" if health.state == "serving" else health.state
-        return Health(state, health.faults_tolerated_now, conditions)
+        is_degraded = health.state == "serving" and any(one.effect is Effect.DEGRADED for one in added)
+        state = "degraded" if is_degraded else health.state
+        return Health(state, health.faults_tolerated_now, (*health.conditions, *added))
 
     def outbox_warnings(self, active: Iterable[str]) -> list[Condition]:
         """Return the conditions about mail. Only the `active` local domains count, since a passive one lags."""

@@ -9,12 +9,12 @@ the domain suspended, so it stops when the domain is activated.
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Final, Literal
 
 from exec_wrapper.protocol.wire import WARM_TOKEN, FromWrapper, Ping, Pong
-from replica_manager.hypervisor.interface import Hypervisor, HypervisorError
+from replica_manager.hypervisor.interface import Hypervisor, HypervisorError, UnknownDomain
 from replica_manager.hypervisor.paging import Pager
 from replica_manager.protocol.identifiers import DomainId
 
@@ -29,7 +29,7 @@ MemoryState = Literal["kept", "releasing", "released"]
 
 
 class Suspension:
-    """Invariant: the domain is paused if the core wants that, except during a warm-up of at most `wait_s_max`."""
+    """Invariant: the domain is paused if the core wants that, except during a warm-up and within `awake`."""
 
     def __init__(
         self,
@@ -49,17 +49,19 @@ class Suspension:
         self.owes_pong = False
         """Whether the domain's frames must pass through `without_pong`."""
         self._wanted = asyncio.Event()
-        self._warm = asyncio.Event()
+        self._pongs: dict[int, asyncio.Event] = {}
+        """By token, the answers that the domain owes."""
         self._switching = asyncio.Lock()
-        self._is_warming = False
+        self._awake_count = 0
+        self._is_closed = False
         self._kept_bytes = 0
         self._check_at_s = -math.inf
         self._task: asyncio.Task[None] | None = None
 
     async def suspend(self) -> None:
-        """Pause the domain, now or at the end of its warm-up. Raises `HypervisorError`."""
+        """Pause the domain, now or when it need no longer be awake. Raises `HypervisorError`."""
         async with self._switching:
-            if not self._is_warming:
+            if not self._awake_count:
                 await self._hypervisor.suspend(self._domain)
             self._wanted.set()
 
@@ -69,9 +71,37 @@ class Suspension:
             self._wanted.clear()
             await self._hypervisor.resume(self._domain)
 
+    @asynccontextmanager
+    async def awake(self) -> AsyncIterator[None]:
+        """Keep the domain running, even if the core wants it suspended. Raises `HypervisorError`."""
+        async with self._switching:
+            if self._wanted.is_set() and not self._awake_count:
+                await self._hypervisor.resume(self._domain)
+            self._awake_count += 1
+        try:
+            yield
+        finally:
+            async with self._switching:
+                self._awake_count -= 1
+                if self._wanted.is_set() and not self._awake_count and not self._is_closed:
+                    await self._hypervisor.suspend(self._domain)
+
+    async def ping(self, token: int) -> None:
+        """Send a `Ping`, and wait for its `Pong`, which the core will not see. Raises `UnknownDomain` if it stops."""
+        for earlier in list(self._pongs.values()):  # its caller may have stopped waiting
+            await earlier.wait()
+        if not self._is_closed:
+            answer = self._pongs[token] = asyncio.Event()
+            self.owes_pong = True
+            self._send(self._domain, Ping(token))
+            await answer.wait()
+        if self._is_closed:
+            raise UnknownDomain(f"{self._domain} has stopped")
+
     def maybe_release(self, pager: Pager, now_s: float) -> None:
         """Start a release in the background, if the domain is suspended and one is due."""
-        if not self._wanted.is_set() or now_s < self._check_at_s or self.memory == "releasing" or self.owes_pong:
+        is_busy = self.memory == "releasing" or self.owes_pong or self._awake_count
+        if not self._wanted.is_set() or now_s < self._check_at_s or is_busy:
             return
         self._check_at_s = now_s + CHECK_INTERVAL_S
         if pager.has_swap():
@@ -79,17 +109,19 @@ class Suspension:
             self._task = asyncio.create_task(self._release(pager))
 
     def without_pong(self, frames: Sequence[FromWrapper]) -> Sequence[FromWrapper]:
-        """Take out the answer to the warm-up. The core would convict a domain for a `Pong` that it does not owe."""
+        """Take out the answers to `ping`. The core would convict a domain for a `Pong` that it does not owe."""
         for index, frame in enumerate(frames):
-            if isinstance(frame, Pong) and frame.token == WARM_TOKEN:
-                self.owes_pong = False
-                self._warm.set()
-                return [*frames[:index], *frames[index + 1 :]]
+            if isinstance(frame, Pong) and frame.token in self._pongs:
+                self._pongs.pop(frame.token).set()
+                self.owes_pong = bool(self._pongs)
+                return [*frames[:index], *self.without_pong(frames[index + 1 :])]
         return frames
 
     def close(self) -> None:
         """Abandon any release, because the domain is about to be destroyed."""
-        self._check_at_s = math.inf
+        self._check_at_s, self._is_closed = math.inf, True
+        for answer in self._pongs.values():
+            answer.set()
         if self._task is not None:
             self._task.cancel()
 
@@ -123,18 +155,9 @@ class Suspension:
             await asyncio.sleep(_WRITING_POLL_S)
 
     async def _warm_up(self) -> None:
-        while not self._is_warming:
-            await self._wanted.wait()
-            async with self._switching:
-                if self._wanted.is_set():
-                    await self._hypervisor.resume(self._domain)
-                    self._is_warming = self.owes_pong = True
-        self._warm.clear()
-        self._send(self._domain, Ping(WARM_TOKEN))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._wait_s_max):
-                await self._warm.wait()
-        async with self._switching:
-            self._is_warming = False
-            if self._wanted.is_set():
-                await self._hypervisor.suspend(self._domain)
+        await self._wanted.wait()
+        async with self.awake():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._wait_s_max):
+                    if self._wanted.is_set():  # it may have been activated meanwhile
+                        await self.ping(WARM_TOKEN)

@@ -1,4 +1,4 @@
-"""Transitions that open and close snapshot positions: checkpoints, exports and repairs."""
+"""Transitions that open and close snapshot positions: checkpoints, scrubs, exports and repairs."""
 
 from replica_manager.core.cell.effects import (
     DomainFilled,
@@ -11,11 +11,20 @@ from replica_manager.core.cell.effects import (
 )
 from replica_manager.core.cell.entries import DomainReady, RecoveryPoint, RepairPoint
 from replica_manager.core.cell.state import CellState, release_point
-from replica_manager.core.cell.state_points import CHECKPOINT, EXPORT, RECOVERY, REPAIR, StatePoint, choose_donors
+from replica_manager.core.cell.state_points import (
+    CHECKPOINT,
+    EXPORT,
+    RECOVERY,
+    REPAIR,
+    SCRUB,
+    StatePoint,
+    choose_donors,
+)
 from replica_manager.core.cell.transitions.recovery import apply_recovery_point, note_filled
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import REPAIRED, TO_BE_FILLED
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import SCRUBS_SINCE
 
 
 def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
@@ -24,9 +33,30 @@ def apply_point(cell: CellState, sequence: int, server: int, entry: RecoveryPoin
         case kind if kind == RECOVERY:
             return apply_recovery_point(cell, sequence, entry.token)
         case kind if kind == EXPORT:
-            return _apply_export(cell, sequence, server, entry)
+            return (*_end_scrub(cell), *_apply_export(cell, sequence, server, entry))
+        case kind if kind == SCRUB and cell.version >= SCRUBS_SINCE:
+            return _apply_scrub(cell, sequence, server, entry)
         case _:
-            return _apply_checkpoint(cell, sequence, entry.token)
+            return (*_end_scrub(cell), *_apply_checkpoint(cell, sequence, entry.token))
+
+
+def _apply_scrub(cell: CellState, sequence: int, server: int, entry: RecoveryPoint) -> tuple[Effect, ...]:
+    """Request a snapshot from the passive replicas, or after the first attempt from all, if the cell is calm."""
+    donors = cell.domains_in(Role.PASSIVE) + (cell.domains_in(Role.ACTIVE) if entry.attempt else ())
+    if cell.state_point is not None or cell.restarting is not None or cell.is_overtaken(entry.seen) or not donors:
+        return ()
+    names, state_format = tuple(sorted(record.domain for record in donors)), cell.roll_outs.state_format
+    cell.state_point = StatePoint(sequence, SCRUB, names, entry.token, (), server, entry.attempt, state_format)
+    return (StateWanted(cell.state_point),)
+
+
+def _end_scrub(cell: CellState) -> tuple[Effect, ...]:
+    """Cancel an open scrub. It gives way to every other snapshot."""
+    current = cell.state_point
+    if current is None or current.kind != SCRUB:
+        return ()
+    cell.state_point = None
+    return (StateEnded(current.point),)
 
 
 def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
@@ -60,14 +90,25 @@ def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPo
 
 
 def apply_closed(cell: CellState, server: int, point: int, digests: list[tuple[str, bytes]]) -> tuple[Effect, ...]:
-    """Close a checkpoint with its digests, or an export at the request of its own server."""
+    """Close a checkpoint or scrub with its digests, or an export at the request of its own server."""
     current = cell.state_point
     if current is None or current.point != point or not current.is_preemptible:
         return ()
     if current.kind == EXPORT:
         return end_export(cell, server)
     cell.state_point = None
-    return (StateCompared(point, current.token, tuple((name, digest) for name, digest in digests)),)
+    return (_compare(cell, current, {DomainId(name): digest for name, digest in digests}),)
+
+
+def _compare(cell: CellState, point: StatePoint, digests: dict[DomainId, bytes]) -> StateCompared:
+    """If only active replicas differ, forbid a lightweight recovery, which would decide against them (D4)."""
+    is_scrub, missing = point.kind == SCRUB, tuple(donor for donor in point.donors if donor not in digests)
+    is_of_all = not is_scrub or point.attempt > 0
+    compared = StateCompared(point.point, point.token, tuple(digests.items()), is_scrub, is_of_all, missing)
+    passive = {digests[one.domain] for one in cell.domains_in(Role.PASSIVE) if one.domain in digests}
+    if cell.version >= SCRUBS_SINCE and len(passive) <= 1 and not compared.is_equal:
+        cell.recoveries.owes_comparison = True
+    return compared
 
 
 def end_export(cell: CellState, server: int) -> tuple[Effect, ...]:

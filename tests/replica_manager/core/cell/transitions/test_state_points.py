@@ -67,7 +67,8 @@ def test_a_checkpoint_ends_with_the_digests_of_its_snapshots() -> None:
     cell.checkpoint()
     digests = [(str(A0), bytes(32)), (str(P0), b"x" * 32)]
     assert cell.order(PointClosed(9, digests)) == ()
-    assert cell.order(PointClosed(1, digests), server=1) == (StateCompared(1, 5, tuple(digests)),)
+    compared = StateCompared(1, 5, tuple(digests), missing=(DomainId("s1.g1"), DomainId("s1.g2")))
+    assert cell.order(PointClosed(1, digests), server=1) == (compared,)
     assert cell.state.state_point is None
     assert cell.order(PointClosed(1, digests)) == (), "every server that knows orders it"
 

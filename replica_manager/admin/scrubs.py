@@ -1,0 +1,104 @@
+"""The operator's view of scrubs: the ages of the last scrub and recovery, and a check of all disks on request."""
+
+import threading
+from typing import NamedTuple
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from exec_wrapper.protocol.wire import SCRUB_DAMAGED, SCRUB_FAILED
+from replica_manager.admin.cell_view import CellView, look
+from replica_manager.admin.connections import connect
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.health import span_text
+
+OVERDUE_FACTOR, OVERDUE_MARGIN_S = 2, 3600
+"""The same delay as in the alerts. The interval counts from the end of a scrub or recovery, which can take hours."""
+TEXT_LENGTH_MAX = 500
+
+
+class Age(NamedTuple):
+    """How long ago a periodic task was last completed on every server that answers."""
+
+    interval_s: int
+    """0 if it is not scheduled."""
+    age_s: float | None
+    """None if a server has never completed it."""
+    is_overdue: bool
+
+    @property
+    def text(self) -> str:
+        """The age, for `spare status`."""
+        ago = "never" if self.age_s is None else f"{span_text(round(self.age_s) * 1_000_000)} ago"
+        return ago + ", overdue" * self.is_overdue + ", not scheduled" * (not self.interval_s)
+
+
+class Upkeep(NamedTuple):
+    """The last scrub and the last recovery of a cell."""
+
+    scrub: Age
+    recovery: Age
+    not_covered: list[str]
+    """What the servers' last scrubs have left out."""
+
+    @property
+    def lines(self) -> list[str]:
+        """The lines for `spare status`."""
+        ages = f"last scrub: {self.scrub.text}  last recovery: {self.recovery.text}"
+        return [ages, *(f"not scrubbed: {text}" for text in self.not_covered)]
+
+    @property
+    def document(self) -> dict[str, object]:
+        """The same as JSON."""
+        return {"scrub": self.scrub._asdict(), "recovery": self.recovery._asdict(), "not_covered": self.not_covered}
+
+
+def upkeep_of(view: CellView, now_s: float) -> Upkeep:
+    """Return the ages at the Unix time `now_s`. The oldest claim counts, so a liar cannot hide an overdue task."""
+    answers, rules = list(view.answers.values()), view.config.recovery
+
+    def age(key: str, interval_s: int) -> Age:
+        oldest_s = min((one.get(key) or one.get("scheduled_since_s") or now_s for one in answers), default=now_s)
+        age_s = round(max(0.0, now_s - oldest_s), 1)
+        is_overdue = bool(interval_s) and age_s > OVERDUE_FACTOR * interval_s + OVERDUE_MARGIN_S
+        return Age(interval_s, age_s if answers and all(one.get(key) for one in answers) else None, is_overdue)
+
+    gaps = sorted({one.get("scrub_not_covered", "") for one in answers} - {""})
+    return Upkeep(age("last_scrub_s", rules.scrub_interval_s), age("last_recovery_s", rules.interval_s), gaps)
+
+
+class DiskChecks(NamedTuple):
+    """The problems that a check of all disks has found, each with the reason."""
+
+    damaged: dict[str, str]
+    unchecked: dict[str, str]
+    """The domains, or whole servers, whose check has failed."""
+
+
+def check_disks(config: Config, timeout_s: float) -> DiskChecks:
+    """Have all servers check their domains' disks at full speed, except those that are down or of an older release."""
+    servers = [server for server, answer in look(config).answers.items() if answer.get("scheduled_since_s")]
+    results: list[tuple[str, tuple[str, str]]] = []
+    threads = [  # daemons, so that Ctrl-C need not wait for them
+        threading.Thread(target=lambda one: results.extend(_check(config, one, timeout_s)), args=(server,), daemon=True)
+        for server in servers
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    results.sort()
+    return DiskChecks(
+        {name: text[:TEXT_LENGTH_MAX] for name, (state, text) in results if state == SCRUB_DAMAGED},
+        {name: text[:TEXT_LENGTH_MAX] for name, (state, text) in results if state == SCRUB_FAILED},
+    )
+
+
+def _check(config: Config, server: int, timeout_s: float) -> list[tuple[str, tuple[str, str]]]:
+    try:
+        with connect(config, MemberId.server(server), timeout_s) as client:
+            answer = msgspec.convert(client.call("check_disks"), dict[str, tuple[str, str]])
+    except (ControlError, msgspec.ValidationError) as error:
+        return [(f"s{server}", (SCRUB_FAILED, str(error)))]
+    return [row for row in answer.items() if row[0].startswith(f"s{server}.")]  # a server speaks only for its own
