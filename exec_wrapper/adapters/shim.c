@@ -63,6 +63,7 @@
 #include "preload/lanes.c"
 #include "preload/sql.c"
 #include "preload/temporary.c"
+#include "preload/queries.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

@@ -129,7 +129,7 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
         if (next_mariadb_handler) note_refusal();
         self.lane_page = own;
     }
-    if (serves_sql) observe_sql_session();
+    if (serves_sql) observe_sql_session(), observe_sql_queries();
     note_database_message(fd);
     note_write(fd);
     ssize_t result = REAL(send)(fd, data, size, flags);

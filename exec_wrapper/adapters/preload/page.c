@@ -100,6 +100,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
 
 static void join(void);
 static void observe_sql_session(void);
+static void observe_sql_queries(void);
 static bool admit_connection(const struct sockaddr *to, socklen_t size);
 static uint64_t open_generation(void) { return page ? __atomic_load_n(&page->generation, __ATOMIC_ACQUIRE) : 0; }
 static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED); }

@@ -5,17 +5,17 @@ import re
 import struct
 import tempfile
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import chain
 from typing import IO, Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.sql import requests, row_order, wire
 from exec_wrapper.adapters.sql.requests import PAGE_BYTES, Reply
 from exec_wrapper.adapters.sql.wire import SESSION_TOO_LARGE, SqlError
 
-_FLOAT4, _TABLEOID, _BINARY_HEADER_BYTES = 700, -6, 19
+_FLOAT4, _TABLEOID = 700, -6
 _OWN_CONTEXT = re.compile(rb"(?:^|\n)(?:PL/pgSQL function|SQL function) \"?(?:spare_\w+|currval|lastval)\b.*")
 _TEMPORARY_SCHEMA = re.compile(rb"\bpg_temp_?\d+")
-_HEADER = re.compile(rb"\bstdout\b.*\bheader\b(?!\s+'?(?:false|off|0))", re.IGNORECASE | re.DOTALL)
+_CREATES_LARGE_OBJECT = re.compile(rb"permission denied for function lo_(?:create?|from_bytea|import)")
 _LOCK_CALL, _LOCK_CONFLICT = b"01SP1", b"55SP1"
 
 
@@ -68,7 +68,7 @@ class Result:
     """The result of one step."""
 
     def __init__(self, ordered_views: FrozenSet[bytes], local_columns: FrozenSet[int], has_turn: bool) -> None:
-        """See `SqlStore` for the first two arguments."""
+        """See `SqlStore` for `local_columns`. `ordered_views` has no effect."""
         self.status = requests.UNSYNCED
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
@@ -76,7 +76,7 @@ class Result:
         self.ends: List[int] = []
         """The size of the output at each ReadyForQuery."""
         self.may_depend_on_order = False
-        self._ordered_views, self._local_columns, self._has_turn = ordered_views, local_columns, has_turn
+        self._order, self._local_columns, self._has_turn = row_order.OrderReports(), local_columns, has_turn
         self._first_row = b""
         self._more_rows: Optional[Spool] = None
         self._row_count = 0
@@ -112,6 +112,7 @@ class Result:
         if self._skip_warnings:
             self._write_skip_warnings()
         count, self._row_count, kind = self._row_count, 0, self._first_row[:1]
+        report, self._order.current = self._order.current, b""
         if not count:
             return
         description = description if kind == b"D" else b""
@@ -125,14 +126,14 @@ class Result:
             rows = (
                 wire.encode_row([one and masks.get(at, one) for at, one in enumerate(wire.values(row))]) for row in rows
             )
-        fixed = row_order.sort_columns(text, index, description, self._ordered_views)
-        if fixed is not None:
-            rows = row_order.in_canonical_order(rows, description, fixed) if description else _sort_copy(rows, text)
-        for row in rows:
+        for row in self._order.arrange(rows, report, text, index, description):
             self.output.write(wire.message(kind, row))
 
     def add_report(self, kind: bytes, body: bytes) -> None:
         """Add an error or a notice, without its place in the server's source code."""
+        if body.startswith(row_order.REPORT):
+            self._order.add(body)
+            return
         fields = wire.report_fields(_TEMPORARY_SCHEMA.sub(b"pg_temp", body))
         if fields[b"C"] in (_LOCK_CALL, _LOCK_CONFLICT):
             self._require_turn()
@@ -145,11 +146,14 @@ class Result:
             self.may_depend_on_order = True
             if kind == b"E":  # Which rows precede an error depends on their order.
                 self._row_count, self.facts["failed_at"] = 0, self.done_count
+                self._order.current = b""
             fields.update({b"F": b"", b"L": b"", b"W": _OWN_CONTEXT.sub(b"", fields.get(b"W", b"")).strip()})
             if fields[b"M"] == CHANGED_RESULT.text.encode():
                 fields[b"R"] = b"RevalidateCachedQuery"  # By this, drivers know to prepare the statement again.
             if fields[b"M"].endswith(b'"spare_capture" is a system trigger'):
                 fields.update({b"C": b"0A000", b"M": b"TRIGGER ALL is not supported; use TRIGGER USER"})
+            if fields[b"C"] == b"42501" and _CREATES_LARGE_OBJECT.fullmatch(fields[b"M"]):
+                fields.update({b"C": b"0A000", b"M": b"large objects are not supported; use bytea"})
             kept = b"".join(name + value + b"\0" for name, value in fields.items() if value or name == b"M")
             if fields.get(b"R", b"").startswith(b"vacuum_is_"):
                 self._skip_warnings.append(wire.message(kind, kept + b"\0"))
@@ -183,13 +187,3 @@ def _masks(description: bytes, local_columns: FrozenSet[int]) -> Dict[int, bytes
             unknown = (b"-1", struct.pack(">f", -1)) if column.type == _FLOAT4 else (b"0", bytes(column.size))
             masks[at] = unknown[column.is_binary]
     return masks
-
-
-def _sort_copy(lines: Iterator[bytes], text: bytes) -> Iterator[bytes]:
-    """The header stays first. In binary format, it is part of the first message, and the trailer sorts last."""
-    yield from islice(lines, bool(_HEADER.search(text[-4096:])))
-    first = next(lines)
-    size = _BINARY_HEADER_BYTES if first.startswith(b"PGCOPY\n\xff") else 0
-    ordered = row_order.in_canonical_order(chain([first[size:]], lines), b"", [])
-    yield first[:size] + next(ordered)
-    yield from ordered

@@ -1,105 +1,68 @@
 """Gives rows the same order on all replicas, wherever their statement leaves the order open.
 
-The order in which a server finds rows depends on its history. Rows are therefore sorted if their statement reads a
-table without ORDER BY, and so are rows that ORDER BY considers equal. If in doubt, the server's order stays.
+The order in which a server finds rows depends on its history. Rows are therefore sorted if their statement reads only
+tables and has no ORDER BY, and so are rows that ORDER BY considers equal. `preload/queries.c` decides that from the
+server's query tree. If in doubt, the server's order stays.
 """
 
 import heapq
-import re
 from contextlib import ExitStack
 from functools import lru_cache
-from itertools import groupby
-from typing import Any, Callable, FrozenSet, Iterable, Iterator, List, Optional, Tuple
+from itertools import chain, groupby, islice
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Tuple
 
 from exec_wrapper.adapters.sql import wire
-from exec_wrapper.adapters.sql.statements import NESTING, name_of, shape, split
+from exec_wrapper.adapters.sql.statements import name_of, split
+from exec_wrapper.adapters.sql.text_order import sort_columns as sort_columns
 from exec_wrapper.adapters.stores.sql_records import spooled
 
 RUN_BYTES = 16 * 1024 * 1024
 """More rows are sorted in temporary files."""
-_AFTER_LIST = (b"from", b"into", b"where", b"union", b"intersect", b"except", b"order")
-_AFTER_ORDER = (b"limit", b"offset", b"fetch", b"for")
-_BEFORE_SOURCE = (b"", b"from", b"join", b"lateral", b"as", b"materialized", b"copy", b"over", b"(", b")")
-_DIRECTION = (b"asc", b"desc", b"nulls", b"first", b"last")
-_READS_TABLE = re.compile(
-    rb'^copy [\w"]|(?:\bfrom|\bjoin|\btable|^update) (?:\( )*+(?!select |values |rows )[\w"]++ (?:\. \S++ )?+(?!\()'
-)
-_HAS_OWN_ORDER = re.compile(
-    rb"\b(?:insert|recursive|ordinality|union all|over \([^()]* order by"
-    rb"|(?:unnest|generate_\w+|jsonb?_(?:array_elements|each|object_keys)\w*|regexp_matches|\w+_to_table) \() "
-)
+REPORT = b"O"
+"""Starts the notice that follows a plan's rows: `keep`, `open` or `cursor`, the columns of ORDER BY, and `:portal`."""
 _INTEGERS = (20, 21, 23, 26)
-_CACHED_BYTES_MAX = 16 * 1024
+_BINARY_HEADER_BYTES = 19
 _split = lru_cache(1)(split)
 
 
-def sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
-    """Return the columns that fix the order of a statement's rows, or None if the server's order must stay."""
-    analyze = _sort_columns if len(text) <= _CACHED_BYTES_MAX else _sort_columns.__wrapped__
-    return analyze(text, index, description, ordered_views)
+class OrderReports:
+    """What the server has reported about the statements of one step."""
+
+    def __init__(self) -> None:
+        self.current = b""
+        """The report on the running statement. It has none if it runs no plan."""
+        self._cursors: Dict[bytes, bytes] = {}
+
+    def add(self, notice: bytes) -> None:
+        """Take a notice that starts with `REPORT`."""
+        self.current, _, portal = notice[1:-1].partition(b":")
+        self._cursors[portal] = self.current
+
+    def arrange(
+        self, rows: Iterator[bytes], report: bytes, text: bytes, index: int, description: bytes
+    ) -> Iterator[bytes]:
+        """Order the rows of the statement at `index` in `text`. Without a description, they are the lines of COPY."""
+        if not description or b"declare" in text.lower():
+            tokens = next((one.tokens for one in _split(text)[index : index + 1]), [b""])
+            if not description:
+                return _sort_copy(rows, tokens) if tokens[0] == b"copy" and report in (b"", b"open") else rows
+            if tokens[0] == b"declare":  # All that is left of a cursor WITH HOLD. Any other could still move back.
+                report = self._cursors.get(name_of(tokens[1]), b"").replace(b"cursor", b"open")
+        if not report.startswith(b"open"):
+            return rows
+        return in_canonical_order(rows, description, [*map(int, report.split()[1:])])
 
 
-@lru_cache(256)
-def _sort_columns(text: bytes, index: int, description: bytes, ordered_views: FrozenSet[bytes]) -> Optional[List[int]]:
-    tokens = next((one.tokens for one in _split(text)[index : index + 1]), [b""])
-    if tokens[0] == b"declare" and b"for" in tokens[:-1]:
-        tokens = tokens[tokens.index(b"for") + 1 :]
-    if tokens[0] not in (b"select", b"with", b"table", b"update", b"delete", b"copy", b"("):
-        return None
-    names, items = [column.name for column in wire.columns(description)], _items(tokens, b"order", _AFTER_ORDER)
-    outline = shape(_without_scalar_queries(tokens))
-    if not _READS_TABLE.search(outline) or _HAS_OWN_ORDER.search(
-        outline.replace(b"union all", b"") if items else outline
-    ):
-        return None
-    if not items:
-        is_ordered = b" order by " in outline or not ordered_views.isdisjoint(map(name_of, tokens))
-        return None if is_ordered else []
-    selected = _items(tokens, b"select", _AFTER_LIST)
-    found = [_column_of(item, selected, names) for item in (items[0][1:], *items[1:])]
-    return None if -1 in found else found
-
-
-def _without_scalar_queries(tokens: List[bytes]) -> List[bytes]:
-    """Remove what is in parentheses, unless it may be a source of rows or a window."""
-    kept, depth = [b""], 0
-    for token in tokens:
-        if depth:
-            depth += NESTING.get(token, 0)
-            continue
-        is_source = kept[-1] in _BEFORE_SOURCE
-        depth = int(token == b"(" and not is_source and not (kept[-1] == b"," and b"from" in kept[-200:]))
-        kept.append(token)
-    return kept[1:]
-
-
-def _items(tokens: List[bytes], first: bytes, ends: Tuple[bytes, ...]) -> List[List[bytes]]:
-    """Return the comma-separated items that follow the word `first` outside all parentheses."""
-    items: List[List[bytes]] = []
-    depth, previous = 0, b""
-    for token in tokens:
-        is_keyword = not depth and previous not in (b".", b"as")
-        if is_keyword and items and token in ends:
-            break
-        if is_keyword and token == (b"," if items else first):
-            items.append([])
-        elif items:
-            items[-1].append(token)
-        depth, previous = depth + NESTING.get(token, 0), token
-    return items
-
-
-def _column_of(item: List[bytes], selected: List[List[bytes]], names: List[bytes]) -> int:
-    """Return the column that an item of ORDER BY names, or -1."""
-    while len(item) > 1 and item[-1] in _DIRECTION and (item[-2] != b"." and item[-2][-1:] not in b"+-*/|%<>="):
-        item = item[:-1]
-    if len(item) == 1 and item[0].isdigit():
-        return int(item[0][-9:]) - 1 if int(item[0][-9:]) <= len(names) else -1
-    if item and (len(item) == 1 or (len(item) == 3 and selected == [[item[0], b".", b"*"]] and item[1] == b".")):
-        return names.index(name_of(item[-1])) if names.count(name_of(item[-1])) == 1 else -1
-    if len(selected) != len(names) or any(one[-1:] == [b"*"] for one in selected):
-        return -1
-    return next((at for at, one in enumerate(selected) if item == one or [*item, b"as"] == one[:-1]), -1)
+def _sort_copy(lines: Iterator[bytes], tokens: List[bytes]) -> Iterator[bytes]:
+    """The header stays first. In binary format, it is part of the first message, and the trailer sorts last."""
+    options = [name_of(one).strip(b"'") for one in tokens[-tokens[::-1].index(b"to") :]] + [b""]
+    values = [options[at + 1].lower() for at, one in enumerate(options) if one in (b"header", b"&")]  # as in U&"..."
+    yield from islice(lines, any(one not in (b"false", b"off", b"0") for one in values))
+    first = next(lines)
+    size = _BINARY_HEADER_BYTES if first.startswith(b"PGCOPY\n\xff") else 0
+    ordered = in_canonical_order(chain([first[size:]], lines), b"", [])
+    yield first[:size] + next(ordered)
+    yield from ordered
 
 
 def in_canonical_order(rows: Iterable[bytes], description: bytes, fixed: List[int]) -> Iterator[bytes]:

@@ -26,18 +26,14 @@ _COMMANDS = {
     rb"(create|alter) (publication|subscription) ": "logical replication is not supported",
     rb"(create|alter) (role|user|database) .*connection limit \d": "CONNECTION LIMIT is not supported",
     rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
-    rb"(vacuum|analy[sz]e|cluster|reindex) .*\bverbose ": f"VERBOSE {_DIFFERS}",
+    rb"(vacuum|analy[sz]e|cluster|reindex) (\([^)]*|(full |freeze )*)\bverbose (?!false |off |0 )": (
+        f"VERBOSE {_DIFFERS}"
+    ),
     rb"set (session |local )?seed (=|to) ": "SET seed is not supported, because the front seeds each statement",
     rb"reindex (?=.*concurrently )(\([^)]*\) )?database ": "REINDEX DATABASE is supported only without CONCURRENTLY",
     rb"set transaction snapshot ": "snapshots cannot be shared; run pg_dump without --jobs",
 }
 _COMMAND = re.compile(b"|".join(b"(?P<n%d>%s)" % pair for pair in enumerate(_COMMANDS)))
-_NAME = re.compile(
-    rb" (?:(pg_stat(?:io)?_\w+|pg_stats(?:_\w+)?|pg_locks) "
-    rb"|(txid_(?:current\w*|status)|pg_current_(?:xact_id|snapshot|wal)\w*|pg_postmaster_start_time|pg_conf_load_time"
-    rb"|pg_(?:export_snapshot|cancel_backend|terminate_backend|relation_file\w+)|setseed) \("
-    rb"|(lo_(?:create?|from_bytea|import)) \()"
-)
 _MODE = rb"(isolation level (serializable|repeatable read|read (un)?committed)|read (only|write)|(not )?deferrable) "
 _BEGIN = re.compile(rb"(begin (work |transaction )?|start transaction )(%s((, )?%s){0,3})?" % (_MODE, _MODE))
 
@@ -69,12 +65,6 @@ def traits_of(tokens: list[bytes]) -> Traits:
     first, outline, reason = tokens[0], shape(tokens), ""
     if found := _COMMAND.match(outline):
         reason = list(_COMMANDS.values())[int(str(found.lastgroup)[1:])]
-    elif found := _NAME.search(outline):
-        reason = (
-            "large objects are not supported; use bytea"
-            if found[3]
-            else f"{(found[1] or found[2])[:63].decode()} {_DIFFERS}"
-        )
     if reason:
         return Traits([b""], refusal=SqlError("0A000", reason))
     is_query, begins = first in _QUERIES, first in (b"begin", b"start")

@@ -1,0 +1,104 @@
+"""Rows are sorted, and statements refused, by what the server has parsed and not by how they are spelled."""
+
+import pytest
+
+from tests.postgres.conftest import rows, sqlstate, value
+
+pytestmark = pytest.mark.db
+
+SCHEMA = """
+CREATE TABLE games AS SELECT 1 id;
+CREATE TABLE scores (name text, points int, game int DEFAULT 1);
+INSERT INTO scores VALUES ('max', 7), ('ann', 5), ('zoe', 9);
+CREATE FUNCTION ranking(int) RETURNS SETOF text LANGUAGE sql AS 'SELECT name FROM scores ORDER BY points DESC';
+CREATE FUNCTION listed(int) RETURNS SETOF text LANGUAGE plpgsql
+AS 'BEGIN PERFORM FROM games; RETURN QUERY SELECT ranking($1); PERFORM FROM games; END';
+CREATE OPERATOR ### (RIGHTARG = int, FUNCTION = ranking);
+CREATE VIEW best AS SELECT name FROM scores ORDER BY points DESC;
+CREATE VIEW "a {view}" AS TABLE best;
+CREATE VIEW called AS SELECT ranking(id) FROM games;
+CREATE VIEW plain AS TABLE scores;
+CREATE MATERIALIZED VIEW stored AS TABLE best;
+CREATE MATERIALIZED VIEW heap AS TABLE plain;
+"""
+RANKED = [
+    "SELECT ranking(id) FROM games",
+    "SELECT r FROM games, ranking(id) r",
+    "SELECT listed(id), id FROM games ORDER BY id",
+    "SELECT r FROM games CROSS JOIN LATERAL ROWS FROM (listed(id)) r",
+    "SELECT ### id FROM games",
+    "SELECT \"unnest\"('{zoe,max,ann}'::text[]) FROM games",
+    "SELECT jsonb_path_query('[\"zoe\", \"max\", \"ann\"]', '$[*]') #>> '{}' FROM games",
+    "SELECT x FROM games, xmltable('/a/b' PASSING '<a><b>zoe</b><b>max</b><b>ann</b></a>' COLUMNS x text PATH '.')",
+    'TABLE "a {view}"',
+    'TABLE U&"b\\0065st"',
+    "TABLE called",
+    "TABLE stored",
+    "VALUES ('zoe'), ('max'), ('ann')",
+    "WITH a AS (TABLE best) SELECT * FROM (TABLE a) b",
+    "SELECT name, rank() OVER w FROM scores WINDOW w AS (ORDER BY points DESC)",
+    'SELECT name, game AS ":resjunk" FROM scores ORDER BY 2, points DESC',
+    "SELECT name, points FROM scores ORDER BY points USING >",
+    "SELECT 'zoe' FROM games UNION ALL SELECT 'max' UNION ALL SELECT 'ann'",
+]
+OPEN = [
+    "TABLE scores",
+    "TABLE plain",
+    "TABLE heap",
+    'SELECT name AS best, 1 AS ordinality, 2 AS ") :sortClause (" FROM scores',
+    "SELECT name FROM scores WHERE name IN (TABLE best)",
+    "SELECT name FROM scores, lower(name)",
+    "WITH a AS (TABLE scores) TABLE a",
+    "UPDATE scores SET game = 1 RETURNING name",
+]
+
+
+def _names(db, query, **options) -> str:
+    return " ".join(row[0] for row in db.execute(query, **options))
+
+
+def _copied(db, statement) -> str:
+    with db.cursor().copy(statement) as copy:
+        return " ".join(row[0] for row in copy.rows())
+
+
+def test_a_stated_order_is_kept_and_an_open_one_is_the_same_on_all_replicas(db):
+    db.execute(SCHEMA)
+    for query, wanted in (dict.fromkeys(RANKED, "zoe max ann") | dict.fromkeys(OPEN, "ann max zoe")).items():
+        found = [_names(db, query), _names(db, query, prepare=True), _copied(db, f"COPY ({query}) TO STDOUT")]
+        assert found == [wanted] * 3, query
+    assert _names(db, "SELECT s.*, 1 FROM scores s ORDER BY (s.game)") == "ann max zoe"
+    assert _copied(db, 'COPY scores TO STDIN ("header")') == "name ann max zoe"
+    assert _copied(db, "COPY scores TO STDOUT (HEADER off) -- header") == "ann max zoe"
+    for query, wanted in ((RANKED[0], "zoe max ann"), (OPEN[0], "ann max zoe")):
+        db.execute(f"PREPARE p AS {query}; DECLARE c CURSOR WITH HOLD FOR {query}")
+        assert [_names(db, one) for one in ("EXECUTE p", "EXECUTE p", "FETCH ALL c")] == [wanted] * 3
+        db.execute("DEALLOCATE p")
+        db.execute("CLOSE c")
+    with db.transaction():
+        db.execute("CREATE TEMP VIEW fresh AS TABLE best; DECLARE s SCROLL CURSOR FOR TABLE scores")
+        assert _names(db, "TABLE fresh") == "zoe max ann"
+        assert rows(db, "FETCH ALL s") == rows(db, "FETCH BACKWARD ALL s")[::-1]
+        db.execute("DROP VIEW fresh")
+    assert "Identifier" not in str(rows(db, "EXPLAIN (VERBOSE, COSTS OFF) TABLE scores"))
+
+
+def test_only_built_in_objects_are_refused_however_they_are_named(db):
+    db.execute("""
+        CREATE TABLE pg_stat_history (pg_locks int); CREATE TABLE public.pg_stats (x int); CREATE TABLE setseed (x int);
+        CREATE FUNCTION public.txid_current() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 7; END';
+        CREATE TABLE lo_import (x int); CREATE VIEW activity AS SELECT pid FROM pg_stat_activity""")
+    assert rows(db, "SELECT pg_locks AS pg_stats_total FROM pg_stat_history, public.pg_stats") == []
+    assert value(db, "SELECT public.txid_current()") == 7
+    for query in (
+        'TABLE "pg_locks"',
+        "TABLE activity",
+        "SELECT lo_create(0)",
+        "TABLE pg_stats",
+        "TABLE pg_statio_user_tables",
+        'SELECT "txid_current"()',
+        "SELECT pg_terminate_backend(0)",
+        "COPY (SELECT setseed(0)) TO STDOUT",
+        "ALTER TABLE setseed ADD y bigint DEFAULT txid_current()",
+    ):
+        assert sqlstate(db, query) == "0A000", query
