@@ -7,15 +7,16 @@ Owns:   the recordings.
 Never:  looks into the history of the repository: a shallow checkout has none.
 Source: docs/decisions.md, 0026.
 
-Version 2 is release 0.1.0, and version 3 is release 0.2.0. Version 1 has only the first two kinds of file, and
-version 2 the first four:
+Versions 2, 3 and 4 are the releases 0.1.0, 0.2.0 and 0.3.0. Version 1 has only the first two kinds of file, version 2
+the first four, and version 3 the first six:
 
 - `program.tar.xz`: a mixed cell serves during a rolling upgrade;
 - `messages.xz`, `orders.xz`: encodings and state digests are unchanged;
 - `stored.tar.xz`: a stopped cell, state file, recording and approval still open;
 - `interface.xz`: no name, flag, key, route, event or metric is gone;
 - `byzantine.tar.xz`: stopped cells of `pbft` and `rebft` still open, with their keys, memberships and backups;
-- `stores.tar.xz`: the journals and backups of each store load whole.
+- `stores.tar.xz`: the journals and backups of each store load whole;
+- `postgresql.tar.xz`, `outbox.tar.xz`, `repository.tar.xz`: a database, waiting mail and archived updates survive.
 
 The fixtures do not cover the meaning of values, attributes set only in `__init__`, JSON keys that appear only during
 faults or operations, disks of virtual machines and containers, or `pbft` and `rebft` with best-effort determinism.

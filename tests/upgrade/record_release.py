@@ -15,6 +15,7 @@ from tests.upgrade.python_names import public_names
 from tests.upgrade.recordings import packed, unpack
 from tests.upgrade.stored_byzantine import make_byzantine
 from tests.upgrade.stored_files import make_stored, new_cell, require_every_write, restore_cell, wait_for_the_operator
+from tests.upgrade.stored_services import make_services
 from tests.upgrade.stored_stores import make_stores
 from tests.upgrade.vocabulary import required_inputs, vocabulary
 
@@ -28,6 +29,7 @@ def record_release(directory: Path) -> None:
         (directory / "stored.tar.xz").write_bytes(packed(make_stored(cell)))
     (directory / "byzantine.tar.xz").write_bytes(packed(make_byzantine()))
     (directory / "stores.tar.xz").write_bytes(packed(make_stores()))
+    make_services(directory)
     record_interface(directory)
 
 

@@ -12,6 +12,7 @@
 import json
 import os
 import stat
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
@@ -19,9 +20,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from exec_wrapper.adapters.shim import compile_command
 from exec_wrapper.adapters.stores.service_state import STATE_FORMAT, ServiceState
 from replica_manager.records.state_files.state_file import StateHead
 from tests.exec_wrapper.adapters.stores.file_subject import FileSubject
+from tests.exec_wrapper.adapters.stores.redis.servers import running_instance
 from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS
 from tests.exec_wrapper.database_servers import database_server
 from tests.replica_manager.records.state_files.memory_file import file_of
@@ -39,7 +42,9 @@ class Case(NamedTuple):
     schema: tuple[str, ...] = ()
     requests: tuple[tuple[str, ...], ...] = ()
     backup_query_count: int | None = None
-    """If set, the recorded backup lacks what the queries after this many read, so no code can restore that."""
+    """If set, the backup of version 3 lacks what the queries after this many read, so no code can restore that."""
+    since: int = 3
+    """The first version that has the case."""
 
 
 _SITE = (
@@ -94,6 +99,20 @@ CASES = {
         ),
         backup_query_count=1,  # The snapshots of release 0.2.0 leave out generated columns.
     ),
+    "redis": Case(
+        "redis",
+        (
+            *("DBSIZE", "GET name", "PEXPIRETIME session", "LRANGE log 0 -1", "SORT tags ALPHA", "HMGET user name age"),
+            *("ZRANGE scores 0 -1 WITHSCORES", "XRANGE events - +", "PFCOUNT visitors"),
+        ),
+        ("SET name first", "RPUSH log a b c"),
+        (
+            ("APPEND name -ü", "SET session data PXAT 4102444800000", "LPOP log"),
+            ("SADD tags a b c", "SPOP tags", "PFADD visitors 1 2 3"),
+            ("MULTI", "HSET user name n age 1", "ZADD scores 0.1 a -inf b", "EXEC", "XADD events * number 1"),
+        ),
+        since=4,
+    ),
 }
 SEEDS = range(12)
 
@@ -103,6 +122,12 @@ def empty_subject(kind: str, directory: Path) -> Iterator[Any]:
     """Give a service with an empty store; a database has a server of its own."""
     if kind == "files":
         yield FileSubject(directory)
+        return
+    if kind == "redis":
+        subprocess.run(compile_command(f"{directory}/shim.so"), check=True)
+        with running_instance(f"{directory}/shim.so") as instance:
+            instance.reset()
+            yield instance
         return
     with database_server(kind) as spec:
         subject = SUBJECTS[kind](spec)
@@ -116,6 +141,8 @@ def content_of(subject: Any, case: Case) -> list[list[str]]:
     """Return what the service finds in its store, without the help of the store's code."""
     if case.kind == "files":
         return [_describe_file(path, subject.root) for path in sorted(subject.root.rglob("*"))]
+    if case.kind == "redis":
+        return [[repr(subject.run(query))] for query in case.queries]
     if case.kind == "postgresql":
         subject.run("SET TimeZone = UTC")
     return [sorted(map(repr, subject.run(query))) for query in case.queries]

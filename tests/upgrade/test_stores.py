@@ -12,12 +12,15 @@ from replica_manager.records.state_files.state_disk import OpenStateFile
 from tests.upgrade.recordings import unpack_recorded, versions_with
 from tests.upgrade.stored_stores import CASES, PART_BYTES, content_of, empty_subject
 
-pytestmark = [
-    pytest.mark.parametrize("version", versions_with("stores.tar.xz")),
-    pytest.mark.parametrize(
-        "name", [pytest.param(name, marks=() if name == "files" else pytest.mark.db) for name in CASES]
-    ),
-]
+pytestmark = pytest.mark.parametrize(
+    ("version", "name"),
+    [
+        pytest.param(version, name, marks=() if name == "files" else pytest.mark.db)
+        for version in versions_with("stores.tar.xz")
+        for name, case in CASES.items()
+        if version >= case.since
+    ],
+)
 
 
 @pytest.fixture
@@ -48,7 +51,9 @@ def test_the_journal_gives_every_write(name: str, recorded: Path, tmp_path: Path
         assert content_of(subject, case) == content
 
 
-def test_the_backup_gives_every_write_and_the_same_snapshot(name: str, recorded: Path, tmp_path: Path) -> None:
+def test_the_backup_gives_every_write_and_the_same_snapshot(
+    version: int, name: str, recorded: Path, tmp_path: Path
+) -> None:
     """A restore compares the digest of the loaded state with that of the file."""
     case, (point, parts) = CASES[name], read_backup(recorded)
     with (
@@ -57,6 +62,9 @@ def test_the_backup_gives_every_write_and_the_same_snapshot(name: str, recorded:
     ):
         state.open()
         state.set_state(point, iter(parts))
-        content, count = json.loads((recorded / "content.json").read_text()), case.backup_query_count
+        content, count = (
+            json.loads((recorded / "content.json").read_text()),
+            case.backup_query_count if version == 3 else None,
+        )
         assert content_of(subject, case)[:count] == content[:count]
         assert list(state.take_state(PART_BYTES)) == parts
