@@ -20,7 +20,7 @@ from replica_manager.byzantine.client_messages import ReadOutvoted, Reads, Recal
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
-from replica_manager.byzantine.donor import Donor, Spool
+from replica_manager.byzantine.donor import Spool
 from replica_manager.byzantine.execution import Execution, Outcomes
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.halting import Standing
@@ -29,6 +29,7 @@ from replica_manager.byzantine.journal import Journal
 from replica_manager.byzantine.messages import (
     Beacon,
     Cosigned,
+    DigestGiven,
     FetchState,
     Manifest,
     PeerMessage,
@@ -42,6 +43,7 @@ from replica_manager.byzantine.passive import Passive
 from replica_manager.byzantine.reads import Reading
 from replica_manager.byzantine.recovery import Recovery
 from replica_manager.byzantine.replies import Replies, result_of
+from replica_manager.byzantine.scrub import Scrub, ScrubbingDonor
 from replica_manager.byzantine.settings import Application, Settings
 from replica_manager.byzantine.settlement import SETTLE_SESSION, ResultVote
 from replica_manager.byzantine.skipping import Skipping
@@ -57,7 +59,7 @@ SYNC_OPERATIONS = 20_000
 """The domain syncs after this many operations, or after half the history. That bounds the replay after a power cut."""
 BEACON_MS = 1000
 _NO_SERVER = -1
-_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck, ResultVote, Beacon, Cosigned)
+_OWN_MESSAGES = (Update, StateOffer, FetchState, StateFetched, Stuck, ResultVote, Beacon, Cosigned, DigestGiven)
 
 
 class ByzantineCore:
@@ -115,8 +117,10 @@ class ByzantineCore:
         self._skipping = Skipping(context, scan)
         self._execution = (BestEffort if is_best_effort else Execution)(context, self._replies, self._outcomes)
         self._execution.archiving = None if archive is None else Archiving(context, archive)
-        self._donor = Donor(context, self._domains, spool)
+        self._donor = ScrubbingDonor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
+        self.scrub = Scrub(context, self._domains, self._donor, self._recovery)
+        """See `protocol.scrubs.Scrubbing`."""
         self._reading = Reading(context, self._domains)
         self.running = self._reading.running
         self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)
@@ -200,6 +204,8 @@ class ByzantineCore:
                 self._jobs.on_beacon(sender, message)
             case Cosigned():
                 self._jobs.on_cosigned(sender, message)
+            case DigestGiven():
+                self.scrub.on_digest(sender, message)
             case StateOffer() if transfer is not None:
                 transfer.on_offer(sender, message)
             case StateFetched() if transfer is not None:
@@ -235,6 +241,7 @@ class ByzantineCore:
             self._outcomes.on_heartbeat(self._domains.serving)
             self._skipping.on_heartbeat(self._domains.serving, self._execution.sequence)
             self._donor.on_heartbeat()
+            self.scrub.on_heartbeat()
             self._recovery.on_heartbeat()
             self._jobs.on_heartbeat(self._domains.serving)
             self._maintain_log()
@@ -283,6 +290,8 @@ class ByzantineCore:
     def _on_other_frame(self, feed: Feed, frame: FromWrapper) -> bool:
         """Return whether the domain is still connected."""
         transfer = self._recovery.transfer if feed is self._domains.fresh else None
+        if self._donor.take_pong(feed.domain, frame):
+            return True
         if isinstance(frame, Failed):
             self._domains.on_gone(feed, WRAPPER_ERROR.format(text=frame.text))
         elif isinstance(frame, StatePart):

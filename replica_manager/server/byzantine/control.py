@@ -22,6 +22,7 @@ from replica_manager.config.signing_files import SigningFileError
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.health import span_text
+from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.byzantine.status import LOOK_S, StatusSource
 from replica_manager.server.control.control_socket import Handler, checked_parameters
@@ -32,6 +33,7 @@ from replica_manager.server.control.management_port import start_management
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.reloading import Reloader
+from replica_manager.server.scrubs import Scrubs
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import monotonic_ms
 
@@ -53,12 +55,21 @@ async def open_endpoints(
     methods = Methods(server, source, lifecycle)
     reloader = reloader or Reloader(config, own, server.events.record)
     reloader.follow(source.backups.configure, stack)
+    scrubs = Scrubs(
+        config, server.id, server.core.scrub, server.domains, server.service_watch, server.touch, server.record
+    )
+    reloader.follow(scrubs.configure, stack)
+    scrubs.begin(lifecycle)
+
+    def status() -> dict[str, Any]:
+        return source.status() | scrubs.report()
 
     handlers: dict[str, Handler] = {
         **{name: getattr(methods, name) for name in Methods.NAMES},
         **image_handlers(config, server.id),
         **server.pause.handlers(),
-        "status": lambda _: source.status(),
+        **scrubs.handlers(),
+        "status": lambda _: status(),
         "events": events_handler(server.events),
         "read_log": read_log_handler(CellPaths.of(config), own),
         **source.backups.handlers(lambda: source.health.takes_commands),
@@ -80,7 +91,7 @@ async def open_endpoints(
     lifecycle.repeat(LOOK_S, source.look)
     if address := next(one.admin_address for one in config.server if one.id == server.id):
         bound = listening_address(config, MemberId.server(server.id), parse_address(address))
-        await serve_health(bound.text, source.status, server.events.report, stack)
+        await serve_health(bound.text, status, server.events.report, stack)
 
 
 class Methods:
@@ -90,6 +101,7 @@ class Methods:
         "accept_clock",
         "explain",
         "handover",
+        "judge_states",
         "new_key",
         "offer",
         "part",
@@ -194,6 +206,13 @@ class Methods:
         if number > wanted:
             raise RequestRefused("under_way", "a later checkpoint or export has replaced the snapshot")
         return manifest if number == wanted else None
+
+    def judge_states(self, parameters: Parameters) -> bool:
+        """Act on the `digests` that the operator has collected at `point`. Its own is from `domain`."""
+        digests = {server: text.encode() for server, text in _parameter(parameters, "digests", list[tuple[int, str]])}
+        domain = DomainId(_parameter(parameters, "domain", str))
+        self._server.touch()
+        return self._core.scrub.judge(domain, _number(parameters, "point"), digests)
 
     def recover(self, parameters: Parameters) -> dict[str, Any]:
         """Begin to replace the domain, with `image` if that is given. Return the status from before."""
