@@ -90,6 +90,7 @@ nav:
           - tasks/replace-a-host.md
           - tasks/free-disk-space.md
           - tasks/run-a-recovery.md
+          - tasks/scrub.md
           - tasks/run-a-drill.md
           - tasks/verify-the-audit-log.md
 
