@@ -182,3 +182,14 @@ def test_l6_a_repair_asks_again_as_soon_as_its_activated_donor_is_free() -> None
     cell.proceed(PASSIVE_1, ACTIVE_1)
     cell.pass_time(200)
     assert role(cell, FRESH_0) is Role.PASSIVE
+
+
+def test_l6_an_export_asks_again_as_soon_as_its_activated_donor_is_free() -> None:
+    cell = new_cell(is_blocking=True, is_repairing=False)
+    cell.pause(PASSIVE_0, PASSIVE_1)
+    cell.cores[0].order_export(7)
+    cell.settle()
+    kill(cell, ACTIVE_1)
+    cell.proceed(PASSIVE_0, PASSIVE_1)
+    cell.pass_time(200)
+    assert (len(cell.told("state_cancelled")), len(cell.exported)) == (1, 1)

@@ -270,6 +270,7 @@ class EntryHandler:
         if point is not None and core.rest.is_blocking and core.cell.version >= SCRUBS_SINCE:
             # The domain's own server cancels the snapshot at this same entry, so no other must go on waiting for it.
             core.repair.on_cancelled(domain)
+            core.export.on_cancelled(domain)
             if feed is None:
                 self._domains.close_points(core.board.excuse(domain))
         if feed is None or not feed.is_blocking or point is None or not feed.owes_state(point.point):

@@ -25,6 +25,7 @@ from replica_manager.core.transfer.agreed_parts import (
     mark_proven_faulty,
     take_part,
 )
+from replica_manager.core.transfer.cancelled_donors import needed_again
 from replica_manager.core.transfer.deadlines import TransferDeadline
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.settings import RepairSettings
@@ -32,6 +33,7 @@ from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.core.voting.vote_count import Diverged, Exceeded
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Part, StateDigests
+from replica_manager.protocol.reasons import DONOR_ACTIVATED
 from replica_manager.protocol.roles import Role
 
 FILE = DomainId("file")
@@ -52,6 +54,8 @@ class Export:
         self._token = 0
         """The token of the current export; 0: none."""
         self._attempt = 0
+        self._cancelled: dict[DomainId, int] = {}
+        """The donors whose snapshots for the current vote were cancelled, each with the position of its activation."""
         self._vote: StateVote | None = None
         self._deadline = TransferDeadline(0, settings.timeout_ms)
         self.filling: Filling | None = None
@@ -126,6 +130,7 @@ class Export:
         is_own = (point.kind, point.host, point.token) == (EXPORT, self._server, self._token)
         if is_own and point.attempt == self._attempt:
             self._vote, self._deadline = StateVote(point), TransferDeadline(self._looked_ms, self._settings.timeout_ms)
+            self._cancelled.clear()
             self.service_time_us = self._cell.last_timestamp_us
 
     def on_state_digests(self, report: StateDigests, output: CoreOutput) -> None:
@@ -140,6 +145,11 @@ class Export:
         """Count the votes again if a donor was retired, since it sends no more parts."""
         if self._vote is not None and role is Role.RETIRED and domain in self._vote.point.donors:
             self._judge(self._vote, output)
+
+    def on_cancelled(self, domain: DomainId) -> None:
+        """Note that a domain was activated, and so cancels any snapshot that it has not finished (L6)."""
+        if self._vote is not None:
+            self._cancelled[domain] = self._cell.sequence
 
     def on_suspected(self, domain: DomainId, output: CoreOutput) -> None:
         """Count the votes again if a donor is suspected, since it is no longer awaited."""
@@ -219,6 +229,9 @@ class Export:
         if not self.is_under_way:
             return
         vote, filling = self._vote, self.filling
+        if vote is not None and (donor := needed_again(vote, self._cancelled, self._cell, self._buffer.prefix)):
+            self._try_again(DONOR_ACTIVATED.format(domain=donor), output)
+            return
         # A passive replica cannot reach the snapshot position while an earlier request is not stable.
         is_waiting = vote is not None and self._buffer.prefix < vote.point.point - 1
         if is_waiting:
