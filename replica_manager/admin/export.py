@@ -66,16 +66,7 @@ def fetch_state(
     """
     member = MemberId.server(serving_server(config) if server is None else server)
     try:
-        with (
-            contextlib.closing(StateFileWriter(path, may_overwrite=may_overwrite)) as writer,
-            contextlib.closing(_state_items(config, member, report)) as items,
-        ):
-            done = _receive(items, writer, report, _reserve_bytes(config, path.parent))
-            writer.finish(lambda written: _require_intact(written, done["digest"]))
-            return {**done, "file": str(path)}
-    except OSError as error:
-        # The error may name the temporary file, which is gone.
-        raise OSError(error.errno, error.strerror, str(path if path.parent.is_dir() else path.parent)) from error
+        return write_state(config, path, _state_items(config, member, report), report, may_overwrite=may_overwrite)
     except RequestRefused as error:
         if error.code != "not_found" or fault_model(config.cell).liars_max:
             raise
@@ -87,11 +78,31 @@ def fetch_state(
     return done
 
 
+def write_state(
+    config: Config, path: Path, items: Generator[Mapping[str, Any]], report: Reporter, *, may_overwrite: bool
+) -> Mapping[str, Any]:
+    """Write the items of `send_state` to a file, and read it back. Raises `StateFileError` and `OSError`."""
+    try:
+        with (
+            contextlib.closing(StateFileWriter(path, may_overwrite=may_overwrite)) as writer,
+            contextlib.closing(items),
+        ):
+            done = _receive(items, writer, report, _reserve_bytes(config, path.parent))
+            writer.finish(lambda written: _require_intact(written, done["digest"]))
+            return {**done, "file": str(path)}
+    except OSError as error:
+        # The error may name the temporary file, which is gone.
+        raise OSError(error.errno, error.strerror, str(path if path.parent.is_dir() else path.parent)) from error
+
+
+def snapshot_limit_s(config: Config) -> float:
+    """A server makes two attempts, and ends each after `state_ms` without progress."""
+    return 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
+
+
 def _state_items(config: Config, member: MemberId, report: Reporter) -> Generator[Mapping[str, Any]]:
     """Yield the items of `send_state`."""
-    # A server makes two attempts, and ends each after `state_ms` without progress.
-    limit_s = 2 * config.timeouts.state_ms / 1000 + TIMEOUT_S
-    yield from operations_of(config).state_items(config, member.number, report, limit_s)
+    yield from operations_of(config).state_items(config, member.number, report, snapshot_limit_s(config))
 
 
 def _reserve_bytes(config: Config, directory: Path) -> int:
@@ -168,4 +179,7 @@ def serving_server(config: Config) -> int:
     if view.state == UNKNOWN and not view.answers:
         raise no_server_responds(config, view.silent)
     reachable = "reachable " if view.elsewhere else ""
-    raise ControlUnavailable(f"no {reachable}server of cell {config.cell.name} is serving", "see `spare status`")
+    remedy = "; if its quorum is lost, run `spare backup DIR --halted`" if fault_model(config.cell).liars_max else ""
+    raise ControlUnavailable(
+        f"no {reachable}server of cell {config.cell.name} is serving", f"see `spare status`{remedy}"
+    )

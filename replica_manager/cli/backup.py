@@ -1,5 +1,6 @@
 """`spare backup`."""
 
+import shlex
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,6 +45,8 @@ _POSITIVE = click.IntRange(1, SETTING_MAX)
 @click.option("--init", "is_init", is_flag=True, help="Create the repository of [backup], and its password.")
 @click.option("--updates", is_flag=True, help="List the archived updates with their sequence numbers and times.")
 @click.option("--since", type=Point(), help="With --updates, where to begin.  [default: the last backup]")
+@click.option("--halted", is_flag=True, help="With pbft or rebft: back up a cell that has lost its quorum.")
+@click.option("--accept-loss", is_flag=True, help="With --halted, accept that acknowledged writes may be missing.")
 @timeline_option
 @load_option
 @config_option
@@ -63,6 +66,8 @@ def backup(
     updates: bool = False,
     since: "Target | None" = None,
     timeline: str = "",
+    halted: bool = False,
+    accept_loss: bool = False,
     **overrides: int | None,
 ) -> int:
     """Write a backup to DIRECTORY, verify it, then delete expired ones.
@@ -81,6 +86,10 @@ def backup(
         raise click.UsageError("--since and --timeline need --updates")
     if directory in ("list", "verify") and not Path(directory).is_dir():
         raise click.UsageError(f"did you mean --{directory}? For a directory of that name, write ./{directory}")
+    if halted or accept_loss:
+        has_others = any((is_init, updates, if_due, schedule, is_listing, verify, set(overrides.values()) - {None}))
+        target = _halted_directory(directory, halted=halted, has_others=has_others)
+        return _run_halted(settings.load(), target, output, accept_loss=accept_loss, may_load=may_load)
     config = settings.load()
     rules = _rules(config, directory, overrides)
     if if_due and (reason := _reason_to_skip(config, rules, is_named=bool(directory))):
@@ -146,6 +155,32 @@ def _run_once(config: "Config", rules: "BackupSection", output: str, *, if_due: 
             raise
         return _show_skipped(str(error), output)
     return _show_skipped("none is due", output) if outcome is None else _show_outcome(outcome, output, indent=2)
+
+
+def _halted_directory(directory: str | None, *, halted: bool, has_others: bool) -> Path:
+    if not halted:
+        raise click.UsageError("--accept-loss needs --halted")
+    if not directory or has_others:
+        raise click.UsageError("--halted needs a directory, takes no other action, and deletes no backup")
+    return Path(directory).absolute()
+
+
+def _run_halted(config: "Config", directory: Path, output: str, *, accept_loss: bool, may_load: bool) -> int:
+    from replica_manager.admin.byzantine.halted_backup import take_halted_backup
+
+    if not config.cell.is_byzantine:
+        raise click.UsageError("--halted is for the modes pbft and rebft; for this cell, see Recovery in the runbook")
+    outcome = take_halted_backup(config, directory, progress(), accepts_loss=accept_loss, may_load=may_load)
+    code = _show_outcome(outcome, output, indent=2)
+    count, servers = outcome.exported["liars_needed"], ", ".join(map(str, outcome.exported["vouching_servers"]))
+    if not count:
+        click.echo("warning: acknowledged writes may be missing, even if no server has lied", err=True)
+    elif output != "json":
+        click.echo(f"no acknowledged write is missing, unless at least {count} of the servers {servers} lied")
+    if code == ExitCode.OK:
+        click.echo("stop the old cell before the new one serves, including servers that are unreachable now", err=True)
+        click.echo(f"then run: spare restore {shlex.quote(str(directory))} --fresh", err=True)
+    return code
 
 
 def _run_schedule(config: "Config", rules: "BackupSection", output: str, *, may_load: bool) -> int:

@@ -122,6 +122,13 @@ def give_command(config: Config, membership: Membership, command: Command | Reco
     return _submit(config, membership, (), command).number
 
 
+def give_unordered(config: Config, membership: Membership, command: Command, slot: int) -> tuple[int, list[int]]:
+    """Like `give_command`, for a snapshot of a halted cell. Also return the servers that take it at `slot`."""
+    request, data, servers = _sign(config, membership, (), command)
+    donors = ask_servers(config, lambda _, client: client.call("take_unordered", request=data, slot=slot), servers)
+    return request.number, sorted(donors)
+
+
 def give_request(config: Config, payload: bytes, limit_s: float) -> tuple[Outcome, bytes]:
     """Have the service execute a request of the operator. Return the outcome and reply that `f + 1` servers confirm.
 
@@ -149,6 +156,15 @@ def give_request(config: Config, payload: bytes, limit_s: float) -> tuple[Outcom
 def _submit(
     config: Config, membership: Membership, operations: tuple[bytes, ...], command: Command | Reconfigure | None
 ) -> Request:
+    request, data, servers = _sign(config, membership, operations, command)
+    ask_servers(config, lambda _, client: client.call("submit", request=data), servers)
+    return request
+
+
+def _sign(
+    config: Config, membership: Membership, operations: tuple[bytes, ...], command: Command | Reconfigure | None
+) -> tuple[Request, str, list[int]]:
+    """Return the request, its encoding for a control message, and the servers that respond."""
     directory = key_directory(config)
     signer = Ed25519Signer(signing_files.read_secrets(directory, OPERATOR))
     if not signer.can_sign(membership.operator):
@@ -164,6 +180,4 @@ def _submit(
         request = msgspec.structs.replace(
             request, command=Reconfigure(msgspec.structs.replace(command.membership, retired=()))
         )
-    data = base64.b64encode(msgspec.msgpack.encode(request)).decode()
-    ask_servers(config, lambda _, client: client.call("submit", request=data), used)
-    return request
+    return request, base64.b64encode(msgspec.msgpack.encode(request)).decode(), list(used)

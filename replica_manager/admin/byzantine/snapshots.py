@@ -17,6 +17,7 @@ from replica_manager.admin.byzantine.orders import (
     current_membership,
     decoded,
     give_command,
+    give_unordered,
     polls,
 )
 from replica_manager.admin.byzantine.verdict import InvalidAnswer, checked, confirmed, needed_count, shortened
@@ -43,21 +44,35 @@ RENEWALS = 4
 class Snapshot:
     """One snapshot of all servers. Creating it gives the command, and waits for the offers."""
 
-    def __init__(self, config: Config, limit_s: float, *, keeps_parts: bool, state_format: int = 0) -> None:
+    def __init__(
+        self,
+        config: Config,
+        limit_s: float,
+        *,
+        keeps_parts: bool,
+        state_format: int = 0,
+        halted_slot: int | None = None,
+    ) -> None:
         """With `keeps_parts`, wait only until `f + 1` offers agree; otherwise also for the other servers.
+
+        With `halted_slot`, the command is not ordered, and only the servers at that slot take a snapshot.
 
         Raises:
             ControlError: the command was not accepted, or fewer than `f + 1` servers have offered a snapshot in time.
         """
         self._config, self._membership = config, current_membership(config)
         self._needed = needed_count(config.cell.f, self._membership)
-        self._number = give_command(config, self._membership, StateWanted(state_format, keeps_parts).command)
+        command, self._halted_slot = StateWanted(state_format, keeps_parts).command, halted_slot
+        if halted_slot is None:
+            self._number, asked = give_command(config, self._membership, command), [one.id for one in config.server]
+        else:
+            self._number, asked = give_unordered(config, self._membership, command, halted_slot)
+        servers = [one for one in asked if one in self._membership.weights]
         self.offers: dict[int, Offer] = {}
         self.errors: dict[int, ControlError] = {}
         """Why each of the other members has no offer."""
         self._arrived: queue.Queue[tuple[int, Offer | ControlError]] = queue.Queue()
         self._is_over = False
-        servers = [one.id for one in config.server if one.id in self._membership.weights]
         for server in servers:
             threading.Thread(target=self._poll, args=(server, limit_s), daemon=True).start()
         try:
@@ -68,6 +83,7 @@ class Snapshot:
         self.errors |= {server: late for server in servers if server not in (*self.offers, *self.errors)}
         if len(self.offers) < self._needed:
             reasons = "; ".join(f"server {server}: {error}" for server, error in sorted(self.errors.items()))
+            reasons = reasons or f"only {len(servers)} could be asked"
             raise RequestRefused(
                 "export_failed", f"too few servers have taken a snapshot: {reasons}", "see `spare status`"
             )
@@ -179,7 +195,7 @@ class Snapshot:
     ) -> Generator[Mapping[str, Any], None, bool]:
         """Yield at least one part, and more until `end_s`. Return whether the state is complete."""
         manifest = decoded(self._read(server, client, None, MANIFEST_BYTES_MAX), Manifest, server)
-        if manifest.digest.hex() != self.agreed:
+        if manifest.digest.hex() != self.agreed or self._halted_slot not in (None, manifest.slot):
             raise InvalidAnswer("its manifest is not the agreed one")
         point, digests = manifest.sequence + 1, manifest.part_digests
         part_bytes_max = Application.of(self._membership).state_part_bytes_max

@@ -10,7 +10,7 @@ from agreement.pbft.pending import Pending
 from agreement.pbft.replica import Replica
 from replica_manager.admin.byzantine import membership_plan, verdict
 from replica_manager.admin.byzantine.snapshots import Sources
-from replica_manager.byzantine import domains, link_proof
+from replica_manager.byzantine import domains, halting, link_proof
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.donor import Donor
 from replica_manager.byzantine.feed import Feed
@@ -36,6 +36,8 @@ REMOVALS: dict[str, Removal] = {
         "is_last == (index == len(self._digests) - 1)",
     ),
     "no_state_at_limit": edit(Donor.on_heartbeat, "self._serve_at_limit()", "pass"),
+    "halted_floor_ignored": edit(halting.vouchers, " and floor <= slot", ""),
+    "halted_servers_do_not_fetch": edit(Replica.on_halted, "= True", "= False"),
     "skip_by_quorum": edit(Skipping._may_skip, "sequence == self._allowed and ", ""),
     "promise_after_restart": edit(Skipping._is_unanswered, ", context.restart_slot)", ", 0)"),
     "promise_not_kept": together(
@@ -105,6 +107,7 @@ _READS = {"read_think_ms": 10, "faults": (), "faults_ms": 2000, "bytes_per_ms": 
 _STALE = _LIAR | _READS | {"attacks": ("late commits",), "latency_ms": 3, "is_rebft": False, "loss": 0, "spike": 0}
 _STATE = "the state is the fold"
 
+_SHORT = _FOUR | {"adversary": "", "faults": (), "faults_ms": 100}
 CANARIES = {
     "quorum_less_one": Canary("one digest per slot", _FOUR | {"adversary": "twins"}),
     "weak_certificate_of_f": Canary(_STATE, _LIAR | {"is_rebft": True, "attacks": ("updates",)}),
@@ -160,6 +163,8 @@ CANARIES = {
     ),
     "file_f_ignored": Canary("a backup is the state of a correct server", RARE["hidden rise of f"]),
     "trusted_epoch_ignored": Canary("status confirms no lie", RARE["hidden rise of f"]),
+    "halted_floor_ignored": Canary("as many servers lie as it says", _SHORT),
+    "halted_servers_do_not_fetch": Canary("fetch from each other", _SHORT),
     "first_source_kept": Canary("a slow source costs one turn", _FOUR | {"faults": ()}),
     "claim_blocks_change": Canary("no claim blocks a reconfiguration", _FOUR | {"faults": ()}),
     "certificate_locks_out": Canary("liveness", _FOUR | {"adversary": "silence", "faults": ("stolen certificate",)}),

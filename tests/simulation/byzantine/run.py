@@ -10,6 +10,7 @@ from tests.simulation.byzantine.cell import Cell
 from tests.simulation.byzantine.clients import DEADLINE_MS
 from tests.simulation.byzantine.conduct import check_waste
 from tests.simulation.byzantine.faults import Faults
+from tests.simulation.byzantine.halt import Halt
 from tests.simulation.byzantine.operator import is_live
 from tests.simulation.byzantine.options import CLIENTS, Options, draw_options
 from tests.simulation.byzantine.order import LETHAL
@@ -22,6 +23,8 @@ from tests.simulation.cell.rules import RuleBroken, require
 CALM_US = 60_000_000
 """How long each step after the faults may take. The view timeout may have doubled several times."""
 OPEN_CALLS_MAX = 8
+HALTED_SHARE = 0.3
+"""Of the runs in which the cell has caught up."""
 KEYS = (b"a", b"b", b"c")
 
 
@@ -72,6 +75,8 @@ class Run:
             checkers.check_memory(cell, server)
         check_waste(cell)
         cell.bandwidth.check()
+        if self._offering and not self._unfinished() and world.random.random() < HALTED_SHARE:
+            Halt(cell, self._members).run()
 
     # -- load ------------------------------------------------------------------------------------------------------
 
