@@ -89,6 +89,12 @@ def test_mail_and_webhooks_are_part_of_the_update(cell: Cell) -> None:
     assert json.loads(cell.notices(OUTBOX)[-1])["waiting"] == 0
 
 
+def test_sendmail_queues_a_mail_unless_all_its_recipients_are_malformed(cell: Cell) -> None:
+    run = "subprocess.run([sys.executable, '-IS', os.environ['SENDMAIL'], %r], input=b'text').returncode"
+    assert [cell.run(run % to) for to in ("jane doe@home.test", "jane doe@home.test, ann@home.test")] == ["65", "0"]
+    assert [mail.recipients for mail in cell.deliver()] == [["jane doe@home.test", "ann@home.test"]]
+
+
 def test_what_a_request_does_not_wait_for_belongs_to_it(cell: Cell) -> None:
     for expression in (f"call_without_waiting('{HOST}', '/hook')", "in_thread(lambda: (time.sleep(0.05), smtp()))"):
         assert cell.order(request(expression)).update
