@@ -24,11 +24,14 @@ _INDEXES = """
 _IS_LOCKED = """
     SELECT count(*) FROM pg_lock_status() WHERE mode = 'AccessExclusiveLock' AND locktype IN ('relation', 'object')
 """
-# The function exists only in this transaction, so that the catalogs stay equal on all replicas.
+# The functions exist only in this transaction, so that the catalogs stay equal on all replicas. In a database for SQL
+# clients, the usual `pg_table_size` returns NULL.
 _CHECK = """
     CREATE FUNCTION spare_capture.check_index(regclass, boolean) RETURNS void LANGUAGE c STRICT
     AS '$libdir/amcheck', 'bt_index_check';
-    SELECT spare_capture.check_index(%d, %s)
+    CREATE FUNCTION spare_capture.checked_bytes(regclass) RETURNS bigint LANGUAGE internal STRICT AS 'pg_table_size';
+    SELECT spare_capture.check_index({index}, {is_plain})
+    WHERE greatest(spare_capture.checked_bytes({table}), spare_capture.checked_bytes({index})) <= {bytes_max}
 """
 _CORRUPTED, _LOCK_TIMEOUT = ("XX001", "XX002"), "55P03"
 
@@ -48,9 +51,7 @@ def _check_index(execute: Execute, index: int) -> Optional[Uncovered]:
     for _, name, table, is_plain in execute(_INDEXES + " AND c.oid = %d" % index):
         execute("BEGIN; SET LOCAL lock_timeout = 100")
         try:
-            size = execute("SELECT greatest(pg_table_size(%d), pg_table_size(%d))" % (table, index))[0][0]
-            if size and size <= QUERIED_BYTES_MAX:
-                execute(_CHECK % (index, is_plain))
+            execute(_CHECK.format(index=index, table=table, is_plain=is_plain, bytes_max=QUERIED_BYTES_MAX))
         except psycopg2.Error as error:
             if error.pgcode in _CORRUPTED:
                 raise Damage("PostgreSQL's index %s is broken, or does not match its table" % name) from None
