@@ -1,0 +1,1 @@
+"""Tests of a domain's check of its own disk."""

@@ -1,0 +1,95 @@
+"""Damage that no checksum shows, and healthy disks that could be taken for damaged ones."""
+
+import mmap
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.adapters.stores.files import FileStore
+from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
+from exec_wrapper.scrub.innodb_pages import check_innodb_pages
+from exec_wrapper.scrub.steps import Query, Uncovered
+from tests.exec_wrapper.adapters.conftest import shim_library as shim_library
+from tests.exec_wrapper.adapters.stores.sql_subjects import MariaDbSubject
+from tests.exec_wrapper.database_servers import database_server
+from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica
+
+
+def uncovered_by(check) -> str:
+    results = (step.run() if isinstance(step, Query) else step for step in check)
+    return "; ".join(result.text for result in results if isinstance(result, Uncovered))
+
+
+def test_writes_that_are_not_captured_yet_are_no_damage_and_are_not_lost(tmp_path: Path):
+    (top := tmp_path / "live").mkdir()
+    (top / "moved").mkdir()
+    for name in ("written", "mapped", "moved/file"):
+        (top / name).write_text("old")
+    with closing(FileStore("files", top, tmp_path / "shadow")) as store:
+        store.open()
+        (top / "written").write_text("new")
+        (top / "moved").rename(top / "elsewhere")
+        with (top / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[:] = b"new"
+            assert not damage_in(store.check_disk(top))
+        assert not damage_in(store.check_disk(top))
+        changes = dict(store.describe_update(store.capture().update))
+        assert changes["file written"] == changes["file mapped"] == b"new"
+
+
+@pytest.mark.db
+@pytest.mark.disk
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["postgresql", "sql"])
+def test_a_lost_write_to_an_index_is_found(kind, shim_library):
+    with filled_replica(kind, shim_library) as replica:
+        path = replica.disk.path / "db/data" / replica.sql.run("SELECT pg_relation_filepath('people_pkey')")[0][0]
+        outdated = path.read_bytes()
+        replica.write(8)
+        replica.settle()
+        replica.stop()
+        path.write_bytes(outdated)
+        replica.start()
+        assert "people_pkey" in damage_in(replica.state.check_disk())
+
+
+@pytest.mark.db
+@pytest.mark.disk
+@pytest.mark.long
+def test_a_database_without_checksums_opens_and_is_named(shim_library):
+    with filled_replica("postgresql", shim_library) as replica:
+        content, template = replica.content(), replica.disk.path / "db/template"
+        replica.stop()
+        subprocess.run([f"{POSTGRESQL_PROGRAMS}/pg_checksums", "--disable", template], check=True)
+        for path in template.glob("global/[0-9]*"):  # As `initdb` writes them without checksums.
+            pages = bytearray(path.read_bytes())
+            pages[8::8192] = pages[9::8192] = bytes(len(pages) // 8192)
+            path.write_bytes(pages)
+        replica.start(rebuilds=True)
+        assert replica.content() == content
+        assert "without data checksums" in uncovered_by(replica.state.check_disk())
+
+
+@pytest.mark.db
+@pytest.mark.long
+def test_other_formats_of_mariadb_are_named_and_damaged_flags_are_no_other_format():
+    kinds = ["", "ROW_FORMAT=COMPRESSED", "PAGE_COMPRESSED=1", "ENGINE=MyISAM", "PARTITION BY HASH (id) PARTITIONS 2"]
+    with database_server("mariadb", settings={"innodb-file-per-table": "on", "innodb-page-size": "8k"}) as spec:
+        subject, data = MariaDbSubject(spec), Path(spec.options["data_directory"])
+        for number, kind in enumerate(kinds):
+            subject.run(f"CREATE TABLE t{number} (id int PRIMARY KEY) {kind} SELECT seq AS id FROM seq_1_to_999")
+        subject.run("CREATE VIEW v AS SELECT * FROM t0")
+        subject.run_unlogged("FLUSH TABLES t0, t1, t2 FOR EXPORT")
+        subject.disconnect()
+        with closing(subject.store):
+            subject.store.open()
+            uncovered = uncovered_by(subject.store.check_disk(data))
+        assert (uncovered.count("compressed"), uncovered.count("MyISAM"), uncovered.count("failed")) == (2, 1, 0), (
+            uncovered
+        )
+        with (data / "site/t0.ibd").open("r+b") as file:
+            file.seek(57)
+            file.write(b"\x34")
+        assert "t0.ibd" in damage_in(step for step in check_innodb_pages(data) if not isinstance(step, Uncovered))
