@@ -6,7 +6,8 @@ gigabytes through a cell, or packing them into an image, would take far longer t
     python -m benchmarks.recovery.mariadb_site wrap SEED DISK LINK      a domain
     python -m benchmarks.recovery.mariadb_site serve DIRECTORY          its HTTP server, with the sockets in DIRECTORY
 
-`POST /ID` edits a row of the large table, and replies with the number of edits so far.
+`POST /ID` edits a row of the large table, and replies with the number of edits so far. `PUT /ID` does not count
+its edit, so its cost stays constant.
 """
 
 import socketserver
@@ -88,6 +89,12 @@ def _serve(run: str) -> None:
     database = pymysql.connect(unix_socket=f"{run}/mysqld.sock", user="www-data", database=_DATABASE, ssl_disabled=True)
 
     class Handler(BaseHTTPRequestHandler):
+        def do_PUT(self) -> None:
+            with database.cursor() as cursor:
+                cursor.execute("UPDATE page SET version = version + 1 WHERE id = %s", [int(self.path[1:])])
+            database.commit()
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
         def do_POST(self) -> None:
             with database.cursor() as cursor:
                 cursor.execute("UPDATE page SET version = version + 1 WHERE id = %s", [int(self.path[1:])])
