@@ -1,5 +1,6 @@
 """The points of an archive as operators write them: a sequence number or a time."""
 
+import re
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -8,6 +9,12 @@ import click
 if TYPE_CHECKING:
     from replica_manager.admin.backups.catalog import Target
 
+_TIME = re.compile(
+    r"(\d{4}-\d\d-\d\d|\d{8}(?=T))"
+    r"([T ](\d\d:\d\d(:\d\d([.,]\d{1,6}0*)?)?|\d{6})( ?Z| UTC| ?[+-](0\d|1[0-4])(:?(00|30|45))?)?)?",
+    re.ASCII,
+)
+"""`fromisoformat` alone reads `14.35` as a fraction of a second, and `14-05` as an hour with an offset."""
 timeline_option = click.option(
     "--timeline", default="", metavar="NAME", help="The history that is meant, as `spare backup --list` names it."
 )
@@ -26,7 +33,9 @@ class Point(click.ParamType):  # type: ignore[type-arg]
         if text.isascii() and text.isdigit() and len(text) < 19 and int(text):
             return Target(sequence=int(text))
         try:
-            moment = datetime.fromisoformat(text.replace(" UTC", "Z"))
+            moment = datetime.fromisoformat(
+                re.sub(" (?=[Z+-])", "", text.replace(" UTC", "Z")) if _TIME.fullmatch(text) else ""
+            )
             first, second = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
         except (ValueError, OverflowError):
             self.fail(f"{text!r} is neither a sequence number nor a time such as 2026-12-29T14:05:00+01:00", param, ctx)

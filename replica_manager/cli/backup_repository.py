@@ -9,15 +9,17 @@ from typing import Any, NamedTuple
 import click
 from msgspec.structs import replace
 
-from replica_manager.admin.backups.archiver import Archiver
-from replica_manager.admin.backups.catalog import Base, Catalog, Target, moment_text, timeline_name
-from replica_manager.admin.backups.collecting import has_running_server
+from replica_manager.admin.backups.archiver import RECHECK_S, Archiver
+from replica_manager.admin.backups.catalog import Base, Catalog, Plan, Target, moment_text, timeline_name
+from replica_manager.admin.backups.collecting import has_running_server, survey
 from replica_manager.admin.backups.directory import BackupError
+from replica_manager.admin.backups.history import OtherHistory, compare
 from replica_manager.admin.backups.off_site import OffSite, Stored
 from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import Repository, UnreadableBase, UnreadableVolume
+from replica_manager.admin.backups.repository import Repository, UnreadableBase, UnreadableVolume, unreadable_error
 from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_directory
 from replica_manager.admin.backups.scratch import scratch_directory
+from replica_manager.admin.backups.targets import exact_plan
 from replica_manager.admin.backups.writing import tell_servers
 from replica_manager.admin.services.loading import NoInstance, Trial
 from replica_manager.cli.exit_codes import ExitCode
@@ -147,6 +149,10 @@ def _test_all(config: Config, rules: BackupSection, catalog: Catalog, *, may_loa
 def list_backups(config: Config, rules: BackupSection, output: str, *, verify: bool, may_load: bool) -> int:
     """List the backups and the archive; with `verify`, after a test restore of each."""
     catalog = open_repository(config).catalog(accepts_other=True)
+    if verify and catalog.cell != config.cell.name:
+        message = f"{rules.repository} has no backups of cell {config.cell.name}, but only of cell {catalog.cell}"
+        raise BackupError(message, "run `spare backup`; to test those of the other cell, use its cell file")
+    _warn_of(config, catalog)
     tests = _test_all(config, rules, catalog, may_load=may_load) if verify else {}
     rows, remarks = list[dict[str, Any]](), list[str]()
     for base, reasons in catalog.reasons_to_keep(rules).items():
@@ -156,8 +162,6 @@ def list_backups(config: Config, rules: BackupSection, output: str, *, verify: b
         texts = (trial.reason, archive_trial and _archive_text(archive_trial), tail and _tail_text(tail))
         remarks += [f"backup {base.number}: {text}" for text in texts if text]
     outcomes = {trial.result for trials in tests.values() for trial in trials if trial}
-    if rows and "failed" not in outcomes and verify and rows[-1]["verified"] and catalog.cell == config.cell.name:
-        tell_servers(config, "note_restore_test")
     spans = list(_spans(catalog))
     if output == "json":
         print_json({"repository": rules.repository, "cell": catalog.cell, "backups": rows, "archive": spans})
@@ -169,10 +173,55 @@ def list_backups(config: Config, rules: BackupSection, output: str, *, verify: b
         click.echo(f"{rules.repository} has no backups of cell {config.cell.name}")
     if "failed" in outcomes:
         raise BackupError("the test restore has failed", "see backup_overdue in the runbook")
+    if verify and rows:
+        _require_restorable(config)
     if may_load and any(one.load.result == "untried" for one in tests.values()):
         hint = "run this as root on a machine that has the cell's image; --no-load checks only the checksums"
         raise BackupError("this was no test restore, because no instance of the service starts here", hint)
+    if verify and rows and rows[-1]["verified"]:
+        tell_servers(config, "note_restore_test")
     return ExitCode.ERROR if verify and not rows else ExitCode.OK
+
+
+def _warn(text: str) -> None:
+    click.echo(inert(f"warning: {text}"), err=True)
+
+
+def _warn_of(config: Config, catalog: Catalog) -> None:
+    if catalog.cell != config.cell.name:
+        _warn(f"the repository has no backups of cell {config.cell.name}; these are those of cell {catalog.cell}")
+    if catalog.unreadable:
+        _warn(str(unreadable_error(catalog)))
+
+
+def _require_restorable(config: Config) -> None:
+    """Intact backups are not enough: they must lead to the end of the archive, which must be the running cell's."""
+    repository, timeline = open_repository(config), None
+    if (catalog := repository.catalog()).unreadable:
+        raise unreadable_error(catalog)
+    if config.backup.is_archiving and _serves(config):
+        found, catalog, problem = compare(config, repository, RECHECK_S)
+        if problem:
+            raise problem
+        if not (timeline := found.timeline) or timeline not in catalog.timelines:
+            raise BackupError("the running cell has no backup since it was created or restored", "run `spare backup`")
+    try:
+        chosen = catalog.choose_timeline(Target())
+    except ArchiveError as error:
+        if not timeline and catalog.newest not in catalog.timelines:
+            raise
+        _warn(f"a restore needs --timeline, because {error}")
+        chosen = catalog.timelines[-1]
+    if timeline and timeline != chosen:
+        _warn(f"to restore the running cell, name --timeline {timeline_name(timeline)}")
+    catalog.plan(timeline or chosen, Target())
+
+
+def _serves(config: Config) -> bool:
+    try:
+        return bool(survey(config).serving)
+    except ControlError:
+        return False
 
 
 def _show_timelines(rows: list[dict[str, Any]], spans: list[dict[str, Any]]) -> None:
@@ -207,9 +256,9 @@ def _span_text(span: dict[str, Any]) -> str:
     return f"archive{' after a gap' * span['follows_gap']}: {covered}{last}"
 
 
-def _push(config: Config, repository: Repository, report: Callable[[str], None]) -> None:
+def _push(config: Config, repository: Repository, report: Callable[[str], None]) -> int:
     with scratch_directory() as scratch:
-        Archiver(config, repository, scratch, report).push(may_begin=False)
+        return Archiver(config, repository, scratch, report).push(may_begin=False)
 
 
 def archive_last_updates(config: Config) -> None:
@@ -231,24 +280,44 @@ def archive_last_updates(config: Config) -> None:
         raise BackupError(message, hint) from error
 
 
-def _current_catalog(config: Config, repository: Repository, report: Callable[[str], None]) -> Catalog:
-    """Return the catalog, with the updates that a running cell has not uploaded yet."""
-    catalog = repository.catalog(accepts_other=True)
-    if not config.backup.is_archiving or catalog.cell != config.cell.name or not catalog.bases:
-        return catalog
+def _current_catalog(config: Config, repository: Repository, *, is_named: bool) -> tuple[Catalog, int]:
+    """Return the catalog with the newest updates of a running cell, and that cell's timeline or else 0."""
+    catalog, timeline = repository.catalog(accepts_other=True), 0
+    if config.backup.is_archiving and catalog.cell == config.cell.name and catalog.bases:
+        if not has_running_server(config):
+            progress()("note: no server answers, so no newer updates were fetched from the cell")
+        else:
+            try:
+                timeline = _push(config, repository, progress())
+            except ControlError as error:
+                if isinstance(error, OtherHistory) and not is_named:
+                    raise OtherHistory(str(error), f"{error.hint}; --timeline uses the archive as it is") from error
+                _warn(f"no newer updates were fetched from the cell: {error}")
+            catalog = repository.catalog()
+    _warn_of(config, catalog)
+    return catalog, timeline
+
+
+def _plan(config: Config, repository: Repository, target: Target, name: str) -> tuple[Catalog, Plan]:
+    catalog, running = _current_catalog(config, repository, is_named=bool(name))
     try:
-        _push(config, repository, report)
-    except ControlError as error:
-        report(f"note: no newer updates were fetched from the cell: {error}")
-    return repository.catalog()
+        plan = exact_plan(repository, catalog, target, name)
+    except UnreadableVolume as error:
+        hint = f"a time cannot be placed without them; name a sequence number, such as --until {error.point}"
+        raise ArchiveError(str(error), hint) from error
+    if not name and running and plan.base.timeline > running:
+        names = f"{timeline_name(running)}, but {timeline_name(plan.base.timeline)} has begun later"
+        raise ArchiveError(f"the running cell is on timeline {names}", "choose one with --timeline")
+    return catalog, plan
 
 
 def list_updates(config: Config, since: Target | None, timeline_text: str, output: str) -> int:
     """Print one line for each archived update from `since` on; by default those since the last backup."""
     repository = open_repository(config)
-    catalog = _current_catalog(config, repository, progress())
-    timeline = catalog.choose_timeline(since or Target(), timeline_text)
-    sequence, time_us = since or Target(catalog.bases_of(timeline)[-1].point)
+    catalog, running = _current_catalog(config, repository, is_named=bool(timeline_text))
+    is_own = running and not since and not timeline_text
+    timeline = running if is_own else catalog.choose_timeline(since or Target(), timeline_text)
+    sequence, time_us = since or Target(max((one.point for one in catalog.bases_of(timeline)), default=None))
     stop_heartbeat()
     if output != "json":
         click.echo(f"timeline {timeline_name(timeline)}\n{'SEQUENCE':>10}  {'TIME':29}  {'SIZE':>9}  REQUEST")
@@ -279,8 +348,7 @@ def _show_update(record: Record, output: str) -> None:
 def state_until(config: Config, until: Target | None, timeline_text: str, images: Path | None) -> Iterator[Path]:
     """Give a temporary state file with everything in the repository before `until`."""
     repository, report, target = open_repository(config), progress(), until or Target()
-    catalog = _current_catalog(config, repository, report)
-    plan = catalog.plan(timeline := catalog.choose_timeline(target, timeline_text), target)
+    catalog, plan = _plan(config, repository, target, timeline_text)
     if images:
         config = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(images.absolute())))
     with scratch_directory() as scratch:
@@ -299,7 +367,7 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
             except NoInstance as error:
                 hint = f"run this as root, with the cell's image; --until {plan.base.point} restores the backup alone"
                 raise NoInstance(f"the updates cannot be applied, because {error}", hint) from error
-        lines = [f"timeline {timeline_name(timeline)}, backup {plan.base.number}"]
+        lines = [f"timeline {timeline_name(plan.base.timeline)}, backup {plan.base.number}"]
         for words, record in (("last update included", found.last), ("first update left out", found.excluded)):
             if record is not None:
                 lines.append(f"{words}: {record.sequence} at {moment_text(record.time_us)}  {record.label}".rstrip())

@@ -9,6 +9,7 @@ Position = Annotated[int, Meta(ge=0, lt=2**62)]
 Timeline = Annotated[int, Meta(ge=0, lt=2**35)]
 """Names one history of a cell, in which a sequence number has one meaning: the Unix time at which the history was first
 archived. 0 is none."""
+Digest = Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{64})?\Z")]
 
 
 class UpdateSink(Protocol):
@@ -34,3 +35,7 @@ class Holdings(Struct, frozen=True):
     pushed_through: Position = 0
     pushed_age_s: Annotated[float, Meta(ge=0, le=1e18)] = 1e18
     """What an archiver has last reported, and how long ago."""
+    pushed_chain: Digest = ""
+    """The digest of the chain at `pushed_through`; empty if the server or that archiver is of release 0.3.0."""
+    run: Digest = ""
+    """Differs after each start of the server, whose files may have been replaced meanwhile."""

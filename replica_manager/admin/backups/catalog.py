@@ -8,18 +8,23 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
 from replica_manager.admin.backups.directory import Backup, reasons_to_keep
 from replica_manager.config.schema import BackupSection
+from replica_manager.protocol.archiving import Digest
+from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.segment import ArchiveError
 
 FORMAT = "1"
 _TIMELINE_FORMAT = "%Y%m%dT%H%M%SZ"
 _WITH_ARCHIVE = {"last", "daily", "weekly", "timeline"}
 """The reasons for which a base keeps all later updates. The others never expire, so the archive would grow for ever."""
+Mask = Annotated[int, msgspec.Meta(ge=0, le=255)]
+"""Each byte of a snapshot's files is stored XOR this; see `Repository.store`."""
+_CHOOSE = "choose one with --timeline; see `spare backup --list`"
 
 
 class Base(msgspec.Struct, frozen=True, tag="base", tag_field="kind"):
@@ -35,6 +40,17 @@ class Base(msgspec.Struct, frozen=True, tag="base", tag_field="kind"):
     load: Literal["verified", "failed", "untried"]
     state_format: int
     snapshot: str = ""
+    chain: Digest = ""
+    newest: int = 0
+    """The timelines up to this one had begun when it was stored."""
+    mask: Mask = 0
+    unreadable: str = ""
+    """The snapshots that could not be read when it was taken, joined by `+`."""
+
+    @property
+    def end(self) -> Link:
+        """The place in the history that it has the state of."""
+        return Link(self.point - 1, self.chain)
 
 
 class Volume(msgspec.Struct, frozen=True, tag="updates", tag_field="kind"):
@@ -46,6 +62,23 @@ class Volume(msgspec.Struct, frozen=True, tag="updates", tag_field="kind"):
     last_us: int
     """The highest agreed time in it; 0 if it has no update."""
     snapshot: str = ""
+    first_us: int = 0
+    """The lowest; 0 if that is not known."""
+    chain_after: Digest = ""
+    chain: Digest = ""
+    newest: int = 0
+    """As in `Base`."""
+    mask: Mask = 0
+
+    @property
+    def start(self) -> Link:
+        """The place in the history that it continues."""
+        return Link(self.after, self.chain_after)
+
+    @property
+    def end(self) -> Link:
+        """The place that it leads to."""
+        return Link(self.through, self.chain)
 
 
 class Target(NamedTuple):
@@ -86,7 +119,7 @@ def moment_text(time_us: int) -> str:
 def tags_of(cell: str, content: Base | Volume) -> list[str]:
     """Return the tags of a snapshot."""
     fields = {"format": FORMAT, "cell": cell, **msgspec.to_builtins(content)}
-    return ["spare", *(f"{key}={value}" for key, value in fields.items() if key != "snapshot")]
+    return ["spare", *(f"{key}={value}" for key, value in fields.items() if key != "snapshot" and value != "")]
 
 
 def read_catalog(snapshots: Iterable[Mapping[str, Any]], cell: str, *, accepts_other: bool = False) -> "Catalog":
@@ -95,7 +128,8 @@ def read_catalog(snapshots: Iterable[Mapping[str, Any]], cell: str, *, accepts_o
     Raises:
         ArchiveError: a snapshot of that cell has tags that this release does not understand.
     """
-    rows = [dict(tag.partition("=")[::2] for tag in one["tags"]) | {"snapshot": one["id"]} for one in snapshots]
+    snapshots = list(snapshots)
+    rows = [_fields(one) for one in snapshots if "tags" in one]
     if accepts_other and len(cells := {row.get("cell", "") for row in rows}) == 1:
         (cell,) = cells
     found = []
@@ -107,9 +141,18 @@ def read_catalog(snapshots: Iterable[Mapping[str, Any]], cell: str, *, accepts_o
             found.append(msgspec.convert(row, Base | Volume, strict=False))
         except msgspec.ValidationError as error:
             raise ArchiveError(f"{name} has invalid tags: {error}", "correct them with `restic tag`") from error
-    bases = sorted((one for one in found if isinstance(one, Base)), key=lambda one: (one.number, one.point))
-    volumes = sorted((one for one in found if isinstance(one, Volume)), key=lambda one: (one.after, -one.through))
-    return Catalog(cell, bases, volumes)
+    # A masked snapshot takes the place of a damaged one with the same content.
+    bases = sorted((one for one in found if isinstance(one, Base)), key=lambda one: (one.number, one.point, one.mask))
+    volumes = [one for one in found if isinstance(one, Volume)]
+    volumes.sort(key=lambda one: (one.after, -one.through, -one.mask, one.chain))
+    return Catalog(cell, bases, volumes, [one["id"][:8] for one in snapshots if "tags" not in one])
+
+
+def _fields(snapshot: Mapping[str, Any]) -> dict[str, Any]:
+    fields = dict(tag.partition("=")[::2] for tag in snapshot["tags"]) | {"snapshot": snapshot["id"]}
+    if "newest" not in fields and "time" in snapshot:  # release 0.3.0
+        fields["newest"] = int(datetime.fromisoformat(snapshot["time"]).timestamp()) - 1
+    return fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +164,25 @@ class Catalog:
     """Oldest first."""
     volumes: Sequence[Volume]
     """By `after`, and the longest first."""
+    unreadable: Sequence[str] = ()
+    """The short ids of the snapshots that cannot be read, and so may be of any cell."""
+
+    @property
+    def contents(self) -> list[Base | Volume]:
+        """The bases and the volumes."""
+        return [*self.bases, *self.volumes]
+
+    @property
+    def newest(self) -> int:
+        """The timeline that has begun last, with or without a base."""
+        return max((one.timeline for one in self.contents), default=0)
+
+    def end(self, timeline: int) -> Link | None:
+        """Return the last place in a timeline that the archive, or a base that is bound to it, has reached."""
+        ends = [one.end for one in self.volumes_of(timeline)] + [
+            one.end for one in self.bases_of(timeline) if one.chain
+        ]
+        return max(ends, key=lambda one: one.through, default=None)
 
     @property
     def timelines(self) -> list[int]:
@@ -166,7 +228,7 @@ class Catalog:
             ArchiveError: there is none, or the target is ambiguous.
         """
         timelines = self.timelines
-        names, hint = ", ".join(map(timeline_name, timelines)), "choose one with --timeline; see `spare backup --list`"
+        names, hint = ", ".join(map(timeline_name, timelines)), _CHOOSE
         if not timelines:
             raise ArchiveError(f"the repository has no backup of cell {self.cell}", "check `repository` in [backup]")
         if name:
@@ -175,10 +237,33 @@ class Catalog:
             return found
         if target.sequence is not None and len(timelines) > 1:
             raise ArchiveError(f"sequence numbers begin again in each of the timelines {names}", hint)
+        return self._current() if target.time_us is None else self._current_at(target.time_us)
+
+    def _current(self) -> int:
+        """A cell that stores something after another timeline has begun was not replaced by it, as in a drill."""
+        last = self.bases[-1]
+        if not last.timeline:
+            return _only(0, {one.timeline for one in self.volumes if one.last_us > last.service_time_us > 0})
+        if (newest := self.newest) not in self.timelines:
+            message = f"the newest timeline, {timeline_name(newest)}, has no backup"
+            raise ArchiveError(message, f"run `spare backup` if its cell runs; for a former timeline, {_CHOOSE}")
+        return _only(newest, {last.timeline, *(one.timeline for one in self.contents if one.newest >= newest)})
+
+    def _current_at(self, time_us: int) -> int:
+        times = [(one.timeline, one.service_time_us) for one in self.bases]
+        times += [(one.timeline, one.last_us) for one in self.volumes]
+        # The name of a timeline still shows when it began after its first backups have expired.
+        begun = {one for one, at_us in times if 0 < at_us < time_us or (one and (one + 1) * 1_000_000 <= time_us)}
+        return _only(max(begun, default=min(self.timelines)), begun & {one for one, at_us in times if at_us >= time_us})
+
+    def _is_before(self, base: Base, target: Target) -> bool:
         if target.time_us is None:
-            return timelines[-1]
-        begun = {one.timeline for one in self.bases if (one.service_time_us or one.taken_s * 1e6) < target.time_us}
-        return next((one for one in reversed(timelines) if one in begun), timelines[0])
+            return target.sequence is None or base.point <= target.sequence
+        if base.service_time_us:
+            return base.service_time_us < target.time_us
+        # The cell has had no request, but may have begun with an imported state.
+        times_us = [one.first_us or one.last_us for one in self.volumes_of(base.timeline) if one.last_us]
+        return min([base.taken_s * 1_000_000, *times_us]) <= target.time_us
 
     def plan(self, timeline: int, target: Target) -> Plan:
         """Return the shortest way to the state just before `target`.
@@ -187,7 +272,7 @@ class Catalog:
             ArchiveError: the target is before the oldest base, in or behind a gap, or past the archive's end.
         """
         bases = [one for one in self.bases_of(timeline) if one.load != "failed" or one.point == target.sequence]
-        earlier = [one for one in bases if _is_before(one, target)]
+        earlier = [one for one in bases if self._is_before(one, target)]
         if not earlier:
             oldest = (
                 f"the oldest is at {_place(bases[0].point, bases[0].service_time_us)}" if bases else "none has loaded"
@@ -204,9 +289,16 @@ class Catalog:
             is_reached = is_reached or bool(later and plan.point == later[0].point)
         else:
             is_reached = is_last if target.sequence is None else plan.point == target.sequence
+        newest = self.bases_of(timeline)[-1]
+        if is_reached and target == Target() and newest != base and (newest.point > plan.point or not timeline):
+            message = f"the newest backup, {newest.number}, did not load, and the archive does not lead to it"
+            raise ArchiveError(message, f"--until {newest.point} tries it; --until {plan.point} gives an older state")
         if is_reached:
             return plan._replace(time_us=target.time_us)
         place = _place(end, max((base.service_time_us, *(one.last_us for one in plan.volumes))))
+        if is_last and timeline != self.timelines[-1]:
+            message = f"timeline {timeline_name(timeline)} ends before {target.text}, at {place}"
+            raise ArchiveError(message, "a later timeline may have no backup from then; see `spare backup --list`")
         if is_last:
             message = f"{target.text} is past the end of the archive, at {place}"
             raise ArchiveError(message, "to restore all of it, omit --until")
@@ -279,7 +371,8 @@ def _place(sequence: int, time_us: int) -> str:
     return f"sequence {sequence}" + (f", {moment_text(time_us)}" if time_us else "")
 
 
-def _is_before(base: Base, target: Target) -> bool:
-    if target.time_us is not None:
-        return base.service_time_us < target.time_us
-    return target.sequence is None or base.point <= target.sequence
+def _only(timeline: int, others: set[int]) -> int:
+    if others - {timeline}:
+        names = " and ".join(map(timeline_name, sorted({timeline, *others})))
+        raise ArchiveError(f"the timelines {names} overlap in time, as after a drill", _CHOOSE)
+    return timeline

@@ -72,6 +72,12 @@ class Survey:
         ages_s = sorted(one.pushed_age_s for one in self.current.values())
         return next(iter(ages_s[self.needed - 1 :]), float("inf"))
 
+    def since(self, former: "Survey") -> "Survey":
+        """Return this survey with the servers as silent that have not run all the time since `former`."""
+        runs = {server: one.run for server, one in former.holdings.items()}
+        same = {server: one for server, one in self.holdings.items() if one.run == runs.get(server)}
+        return Survey(same, self.needed, self.silent_count + len(self.holdings) - len(same))
+
     def ends_after(self, cursor: int) -> dict[int, int]:
         """Return how far each server that has the next sequence number continues without a gap."""
         ranges = ((server, *pair) for server, one in self.current.items() for pair in one.ranges)
@@ -128,7 +134,7 @@ def next_segment(config: Config, found: Survey, cursor: int) -> Segment | None:
     """Return the longest segment after `cursor` that enough servers send; None if there is none."""
     ends = found.ends_after(cursor)
     for through in sorted(set(sorted(ends.values(), reverse=True)[found.needed - 1 :]), reverse=True):
-        read = partial(_read, config, found.timeline, cursor, through)
+        read = partial(_read, config, found, cursor, through)
         sources, counts = [server for server, end in ends.items() if end >= through], Counter[bytes]()
         # If one server is enough, a second one is asked only after the first has failed.
         for group in [sources] if found.needed > 1 else [[server] for server in sources]:
@@ -144,12 +150,13 @@ def next_segment(config: Config, found: Survey, cursor: int) -> Segment | None:
     return None
 
 
-def _read(config: Config, timeline: int, after: int, through: int, server: int) -> bytes:
+def _read(config: Config, found: Survey, after: int, through: int, server: int) -> bytes:
     bytes_max = 2 * BATCH_BYTES + config.limits.frame_bytes_max
     data, deadline_s = bytearray(), time.monotonic() + READ_S
     with connect_as_peer(config, MemberId.server(server), ASK_S) as client:
         client.stream_timeout_s = READ_S / 4
-        for piece in client.stream("archive_read", timeline=timeline, after=after, through=through):
+        run = found.holdings[server].run
+        for piece in client.stream("archive_read", timeline=found.timeline, after=after, through=through, run=run):
             data += checked(piece, bytes, server)
             if len(data) > bytes_max or time.monotonic() > deadline_s:
                 raise InvalidAnswer(f"server {server} sends too much, or too slowly")

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from replica_manager.admin.backups.ages import backup_ages
-from replica_manager.admin.backups.archiver import Archiver
+from replica_manager.admin.backups.archiver import Archiver, UpdatesMissing
 from replica_manager.admin.backups.catalog import Base, Catalog, Plan
 from replica_manager.admin.backups.collecting import survey
 from replica_manager.admin.backups.directory import BackupError, is_due
+from replica_manager.admin.backups.history import UnknownHistory
 from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import STATE_FILE, Repository
-from replica_manager.admin.backups.restic import ResticFailed
+from replica_manager.admin.backups.repository import STATE_FILE, Repository, unreadable_error
 from replica_manager.admin.backups.scratch import Content, remove_abandoned, subdirectory
 from replica_manager.admin.backups.writing import RETRY_DELAYS_S, export_with_retries, tell_servers
 from replica_manager.admin.cell_view import look_at_servers, servers_here
@@ -78,19 +78,23 @@ class OffSite:
         return self._archiver.push() if self._rules.is_archiving else 0
 
     def is_due(self, catalog: Catalog, timeline: int) -> bool:
-        """Return whether this interval has no backup yet, or the archive has none to continue."""
+        """Return whether this interval has no backup yet, or a restore needs a new one."""
         is_scheduled = is_due(catalog.as_backups(), self._rules.interval_s, datetime.now(UTC))
+        if catalog.bases and not set(catalog.unreadable) <= set(catalog.bases[-1].unreadable.split("+")):
+            return True
         return is_scheduled or bool(timeline and catalog.needs_base(timeline))
 
     def take(self, *, only_if_due: bool = False) -> Stored | None:
         """Store a backup, read it back and test it. Delete what has expired only if no test has failed."""
-        timeline = self._timeline()
+        timeline, is_confirmed = self._timeline(may_wait=only_if_due)
         catalog = self._repository.catalog()
         if only_if_due and not self.is_due(catalog, timeline):
             return None
-        base, trial = self._store(timeline, max((one.number for one in catalog.bases), default=0) + 1)
-        with contextlib.suppress(*FAILURES):  # The backup is complete without the archive.
+        base, trial = self._store(timeline if is_confirmed else self._timeline(may_wait=False)[0], catalog)
+        try:
             self.push()
+        except FAILURES as error:  # The backup is complete without the archive.
+            self._report(f"warning: the writes during the backup are not archived yet: {error}")
         catalog = self._repository.catalog()
         stored = Stored(base, trial, self.test_archive(catalog, base) if trial.result != "failed" else None)
         if stored.has_failed:
@@ -103,6 +107,9 @@ class OffSite:
             )
         expired = list(catalog.expired(self._rules))
         deleted = tuple(one for one in expired if isinstance(one, Base))
+        if catalog.unreadable:  # restic cannot tell which data they use, and deletes none.
+            self._report(f"warning: {(damage := unreadable_error(catalog))}; {damage.hint}")
+            return stored._replace(retention_problem=str(damage) * bool(deleted))
         try:
             with self._archiver.lock:  # restic allows no upload meanwhile
                 self._repository.restic.forget([one.snapshot for one in expired], prunes=bool(deleted))
@@ -110,27 +117,29 @@ class OffSite:
             return stored._replace(retention_problem=str(error))
         return stored._replace(deleted=deleted)
 
-    def _timeline(self) -> int:
-        """Like `push`. An archive that has to wait for a server does not hold a backup up."""
+    def _timeline(self, *, may_wait: bool) -> tuple[int, bool]:
+        """Like `push`, and return whether the history is confirmed. Waiting for a server does not hold a backup up."""
         try:
-            return self.push()
-        except BackupError as error:
-            if isinstance(error, ResticFailed) or not (timeline := survey(self._config).timeline):
+            return self._archiver.push(may_wait=may_wait) if self._rules.is_archiving else 0, True
+        except (UpdatesMissing, UnknownHistory) as error:
+            if not (timeline := survey(self._config).timeline):
                 raise
             self._report(f"warning: {error}")
-            return timeline
+            return timeline, isinstance(error, UpdatesMissing)
 
-    def _store(self, timeline: int, number: int) -> tuple[Base, Trial]:
+    def _store(self, timeline: int, catalog: Catalog) -> tuple[Base, Trial]:
+        number = max((one.number for one in catalog.bases), default=0) + 1
+        # Damaged data stays in the repository until the last backup without a mask has expired.
+        mask = 0 if all(one.mask for one in catalog.bases) else catalog.bases[-1].mask
         with subdirectory(self._scratch) as directory:
             path, taken_s = directory / "backup" / STATE_FILE, int(time.time())
             path.parent.mkdir()
             self._repository.note(directory, Content(timeline, 0, number))
             export_with_retries(self._config, path, self._report, RETRY_DELAYS_S)
-            if timeline and survey(self._config).timeline != timeline:
-                raise BackupError("the cell has begun a new timeline during the backup", "run the command again")
             with OpenStateFile(path) as file:
                 head, digest = read_summary(file, file.name)
             self._repository.note(directory, Content(timeline, head.point - 1, number))
+            chain = self._archiver.link_at(timeline, head.point - 1).digest if timeline else ""
             # The result goes into a tag, so the file is loaded first. What is read back must then have its digest.
             trial = try_loading(self._config, path, self._report, may_load=self._may_load)
             base = Base(
@@ -143,16 +152,18 @@ class OffSite:
                 file.size,
                 trial.result,
                 head.state_format,
+                chain=chain,
+                newest=catalog.newest,
+                mask=mask,
+                unreadable="+".join(catalog.unreadable),
             )
-            self._report(f"storing backup {number} in {self._rules.repository}")
+            self._report(f"storing backup {number} in {self._rules.repository}, and reading it back")
             base = self._repository.store(path.parent, base)
-            try:
-                self._report(f"reading backup {number} back")
-                self._repository.fetch_base(base, path)
-            except (ArchiveError, BackupError):
-                with contextlib.suppress(BackupError):  # It must not take the place of a good one.
-                    self._repository.restic.forget([base.snapshot])
-                raise
+        if base.mask != mask:
+            self._report(
+                f"warning: the repository has damaged data, so backup {number} was stored again without using it; "
+                "`spare backup --verify` shows which older backups are affected"
+            )
         return base, trial
 
     def test_base(self, base: Base) -> Trial:
@@ -183,7 +194,7 @@ class OffSite:
                 with contextlib.suppress(NoInstance):
                     return self._compare(plan, base)
                 reason = "no instance of the service starts here"
-            for _ in self._repository.records(plan.volumes, plan.base.point - 1):
+            for _ in self._repository.records(plan.volumes, *plan.base.end):
                 pass
         except (ArchiveError, BackupError, InstanceFailed) as error:
             return Trial("failed", str(error))

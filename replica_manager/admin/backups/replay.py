@@ -39,7 +39,7 @@ class _Changes:
     """Iterates over the changes of a plan, and remembers where they have ended."""
 
     def __init__(self, repository: Repository, plan: Plan) -> None:
-        self._records, self._plan = repository.records(plan.volumes, plan.base.point - 1), plan
+        self._records, self._plan = repository.records(plan.volumes, *plan.base.end), plan
         self.count = 0
         self.last: Record | None = None
         self.excluded: Record | None = None

@@ -156,7 +156,7 @@ def _fresh_image(config: Config, state: StateFile, name: str) -> Iterator[Wrappe
     from images.catalog import Catalog
     from replica_manager.admin.services.instance import Instance
 
-    if os.geteuid() != 0 or subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
+    if os.geteuid() != 0 or not _may_mount():
         raise InstanceFailed("Running an image needs root, outside the confinement of the packaged units.")
     catalog = Catalog(Path(config.hypervisor.image_dir))
     with Instance(catalog, boot_image(config, config.server[0].id, name)) as instance:
@@ -192,6 +192,14 @@ def _fresh_command(config: Config, state: StateFile, name: str) -> Iterator[Wrap
         finally:
             runner.run(hypervisor.destroy(spec.domain_id))
             runner.run(hypervisor.close())
+
+
+def _may_mount() -> bool:
+    command = ["unshare", "--mount", "true"]
+    try:
+        return not subprocess.run(command, capture_output=True, check=False, timeout=START_TIMEOUT_S).returncode
+    except subprocess.TimeoutExpired as error:
+        raise InstanceFailed(f"`unshare --mount` has not ended in {START_TIMEOUT_S:g} s.") from error
 
 
 def _timeout_s(state: StateFile) -> float:

@@ -9,7 +9,7 @@ from msgspec.structs import astuple
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.archiving import Position, Timeline
+from replica_manager.protocol.archiving import Digest, Position, Timeline
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.control_socket import Handler, checked_parameters
 from replica_manager.server.storage.update_archive import UpdateArchive
@@ -34,15 +34,21 @@ class _Pushed(msgspec.Struct):
     through: Position
     age_s: float
     has_gap: bool
+    chain: Digest = ""
 
 
 def archive_handlers(archive: UpdateArchive, is_serving: Callable[[], bool]) -> dict[str, Handler]:
     """Return the methods by name."""
 
+    def require_same_run(parameters: dict[str, Any]) -> None:
+        if parameters.get("run", archive.run) != archive.run:
+            raise RequestRefused("not_ready", "this server has restarted since the archiver compared its history")
+
     async def holdings(_parameters: dict[str, Any]) -> Any:
         return msgspec.to_builtins(await archive.holdings(is_serving=is_serving()))
 
     async def read(parameters: dict[str, Any]) -> AsyncIterator[bytes]:
+        require_same_run(parameters)
         data = await archive.read(*astuple(checked_parameters(parameters, _Read, "archive_read")))
         for start in range(0, len(data), PIECE_BYTES):
             yield data[start : start + PIECE_BYTES]
@@ -52,8 +58,9 @@ def archive_handlers(archive: UpdateArchive, is_serving: Callable[[], bool]) -> 
         return {}
 
     async def pushed(parameters: dict[str, Any]) -> dict[str, Any]:
+        require_same_run(parameters)
         asked = checked_parameters(parameters, _Pushed, "archive_pushed")
-        await archive.note_pushed(asked.timeline, asked.through, asked.age_s, has_gap=asked.has_gap)
+        await archive.note_pushed(asked.timeline, asked.through, asked.age_s, has_gap=asked.has_gap, chain=asked.chain)
         return {}
 
     return {"archive": holdings, "archive_read": read, "archive_begin": begin, "archive_pushed": pushed}

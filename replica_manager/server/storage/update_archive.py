@@ -10,6 +10,7 @@ from an incomplete log may give sequence numbers a second meaning, so it begins 
 
 import asyncio
 import contextlib
+import secrets
 import shutil
 import time
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from msgspec.structs import replace
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
-from replica_manager.protocol.archiving import RANGES_MAX, Holdings, Position, Timeline
+from replica_manager.protocol.archiving import RANGES_MAX, Digest, Holdings, Position, Timeline
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record, Segment, encode_segment
 from replica_manager.server.storage.archive_files import ArchiveFiles
@@ -44,6 +45,7 @@ class _Notes(msgspec.Struct, frozen=True):
     pushed_through: Position = 0
     pushed_s: float | None = None
     gap_s: float | None = None
+    pushed_chain: Digest = ""
 
 
 class UpdateArchive:
@@ -57,6 +59,8 @@ class UpdateArchive:
         Each flush advances to the source's `position`. A source without one calls `advance` for every request.
         """
         self._files, self._report, self._position = ArchiveFiles(directory, bytes_max), report, position
+        self.run = secrets.token_hex(32)
+        """See `Holdings.run`."""
         self._notes_file = directory / "notes.json"
         try:
             self._notes = msgspec.json.decode(self._notes_file.read_bytes(), type=_Notes)
@@ -168,6 +172,7 @@ class UpdateArchive:
         *earlier, last = await self._in_thread(self._files.ranges, await self.flush())
         notes = self._notes
         found = Holdings(notes.timeline, is_serving, (*earlier[: RANGES_MAX - 1], last), notes.pushed_through)
+        found = replace(found, pushed_chain=notes.pushed_chain, run=self.run)
         return found if notes.pushed_s is None else replace(found, pushed_age_s=abs(time.time() - notes.pushed_s))
 
     async def read(self, timeline: int, after: int, through: int) -> bytes:
@@ -181,12 +186,15 @@ class UpdateArchive:
         if former and self._offered < self.through:  # That position was in the former history.
             self.through = self._after = self._offered
 
-    async def note_pushed(self, timeline: int, through: int, age_s: float, *, has_gap: bool) -> None:
+    async def note_pushed(self, timeline: int, through: int, age_s: float, *, has_gap: bool, chain: str = "") -> None:
         """Delete the updates that are in the repository. It has every write that is older than `age_s`."""
 
         def store() -> None:
-            now_s, reached = round(time.time(), 3), max(through, self._notes.pushed_through)
-            self._store(_Notes(timeline, reached, now_s - age_s, now_s if has_gap else self._notes.gap_s), reached)
+            now_s, notes = round(time.time(), 3), self._notes
+            if through >= notes.pushed_through:
+                notes = replace(notes, pushed_through=through, pushed_chain=chain)
+            notes = replace(notes, pushed_s=now_s - age_s, gap_s=now_s if has_gap else notes.gap_s)
+            self._store(notes, notes.pushed_through)
 
         await self._on(timeline, store)
         self._problem = ""

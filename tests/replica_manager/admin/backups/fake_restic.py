@@ -5,10 +5,10 @@ import tarfile
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Self
 
 from replica_manager.admin.backups.directory import BackupError
-from replica_manager.admin.backups.restic import Restic
+from replica_manager.admin.backups.restic import Restic, ResticFailed
 
 
 class FakeRestic(Restic):
@@ -17,6 +17,9 @@ class FakeRestic(Restic):
         self.directory = directory
         self.tags: dict[str, list[str]] = {}
         self.is_down = False
+
+    def cached(self) -> Self:
+        return self
 
     def snapshots(self, tags: Sequence[str]) -> list[dict[str, Any]]:
         return [{"id": name, "tags": own} for name, own in list(self.tags.items()) if set(tags) <= set(own)]
@@ -29,6 +32,8 @@ class FakeRestic(Restic):
         return name
 
     def fetch(self, snapshot: str, name: str, file: IO[bytes]) -> None:
+        if snapshot not in self.tags:
+            raise ResticFailed("restic dump has failed")
         if name != "/":
             file.write((self.directory / f"{snapshot}{name}").read_bytes())
             return

@@ -1,6 +1,7 @@
 """The servers' archives and the archiver, without a cell: what reaches the repository if servers lag, fail or lie."""
 
 import asyncio
+import shutil
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,10 +13,13 @@ import pytest
 from agreement.identifiers import MemberId
 from replica_manager.admin.backups import archiver, collecting
 from replica_manager.admin.backups.archiver import Archiver
+from replica_manager.admin.backups.catalog import Base, Target
 from replica_manager.admin.backups.directory import BackupError
+from replica_manager.admin.backups.history import OtherHistory, UnknownHistory
 from replica_manager.admin.backups.repository import Repository
+from replica_manager.admin.backups.targets import exact_plan
 from replica_manager.config.schema import BackupSection, CellSection, Config, ServerSection, ServiceSection
-from replica_manager.protocol.control_errors import ControlUnavailable
+from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record, Segment, decode_segment, encode_segment
 from replica_manager.server.control.backup_mark import archive_handlers
 from replica_manager.server.storage.update_archive import UpdateArchive
@@ -69,6 +73,24 @@ class Cell:
             self.servers[number].archive.skip_to(sequences.start - 1)
             for sequence in sequences:
                 self.servers[number].archive.add_update(sequence, sequence, data)
+
+    def copy_files(self) -> None:
+        for server in self.servers:
+            server.call("archive")
+            shutil.copytree(server.directory, server.directory.with_suffix(".copy"))
+
+    def put_back(self, *servers: int) -> None:
+        for server in [self.servers[one] for one in servers] or self.servers:
+            shutil.rmtree(server.directory)
+            shutil.copytree(server.directory.with_suffix(".copy"), server.directory)
+            server.start()
+
+    def add_base(self, timeline: int, point: int) -> Base:
+        (directory := self.restic.directory / f"base{point}").mkdir()
+        chain = self.archiver.link_at(timeline, point - 1).digest
+        return self.repository.store(
+            directory, Base(timeline, point, point, "0", point - 1, 1, 0, "untried", 1, "", chain)
+        )
 
     def ranges(self) -> list[tuple[int, int]]:
         timeline = self.archiver.push()
@@ -225,6 +247,132 @@ def test_one_server_cannot_falsify_the_archive_of_a_cell_with_pbft(make: Callabl
     cell.write(range(6, 9), 2, 3)
     assert cell.archived() == [(sequence, b"x") for sequence in range(1, 9)]
     assert not any("gap" in line for line in cell.lines)
+
+
+@pytest.mark.parametrize("count", [2, 4])
+@pytest.mark.parametrize("position", [7, 10, 20])
+@pytest.mark.parametrize("has_chain", [True, False])
+def test_files_that_were_put_back_begin_a_timeline_wherever_the_cell_has_got_to(
+    make: Callable[[int], Cell], count: int, position: int, has_chain: bool
+) -> None:
+    cell = make(count)
+    cell.write(range(1, 6))
+    first = cell.archiver.push()
+    if not has_chain:
+        remove_chains(cell, first, 5)
+    cell.copy_files()
+    cell.write(range(6, 11), data=b"undone")
+    cell.archiver.push()
+    cell.put_back()
+    cell.write(range(6, position + 1))
+    with pytest.raises(OtherHistory, match="put back"):
+        cell.archiver.push(may_begin=False)
+    assert cell.ranges() == [(position, position)]
+    assert cell.repository.catalog().ranges(first) == [(0, 10)]
+
+
+def remove_chains(cell: Cell, timeline: int, through: int) -> None:
+    """Leave the tags and the notes that release 0.3.0 wrote."""
+    for tags in cell.restic.tags.values():
+        tags[:] = [one for one in tags if not one.startswith(("chain", "first_us", "newest", "mask"))]
+    for server in cell.servers:
+        server.call("archive_pushed", timeline=timeline, through=through, age_s=0, has_gap=False)
+
+
+def test_an_archive_without_a_chain_is_continued(make: Callable[[int], Cell]) -> None:
+    cell = make(2)
+    cell.write(range(1, 6))
+    remove_chains(cell, cell.archiver.push(), 5)
+    cell.archiver.push()
+    cell.write(range(6, 9))
+    assert cell.archived() == [(sequence, b"x") for sequence in range(1, 9)]
+
+
+@pytest.mark.parametrize(("count", "stale"), [(2, ()), (2, (0,)), (4, ()), (4, (0, 1, 2))])
+def test_servers_that_have_missed_a_report_stay_on_their_timeline(
+    make: Callable[[int], Cell], count: int, stale: tuple[int, ...]
+) -> None:
+    cell = make(count)
+    cell.write(range(1, 6))
+    cell.copy_files()
+    cell.archiver.push()
+    cell.put_back(*stale)
+    cell.write(range(6, 9))
+    assert cell.ranges() == [(0, 8)]
+
+
+def test_one_server_of_a_cell_with_pbft_neither_ends_a_timeline_nor_continues_it(make: Callable[[int], Cell]) -> None:
+    cell = make(4)
+    cell.copy_files()
+    cell.write(range(1, 6))
+    first = cell.archiver.push()
+    cell.servers[0].call("archive_pushed", timeline=first, through=5, age_s=0, has_gap=False, chain="0" * 64)
+    cell.servers[2].is_up = cell.servers[3].is_up = False
+    with pytest.raises(UnknownHistory):
+        cell.archiver.push()
+    cell.servers[2].is_up = cell.servers[3].is_up = True
+    assert cell.archiver.push() == first
+    cell.put_back(1, 2, 3)
+    cell.write(range(1, 9), data=b"other")
+    assert cell.archiver.push() != first
+
+
+def test_a_report_from_before_a_restart_is_refused(make: Callable[[int], Cell]) -> None:
+    server = make(2).servers[0]
+    before = server.call("archive")
+    server.start()
+    with pytest.raises(RequestRefused, match="restarted"):
+        server.call("archive_pushed", timeline=before["timeline"], through=5, age_s=0, has_gap=False, run=before["run"])
+
+
+def test_updates_are_not_applied_to_a_base_of_another_history(make: Callable[[int], Cell]) -> None:
+    cell = make(2)
+    cell.write(range(1, 9))
+    base = cell.add_base(timeline := cell.archiver.push(), 5)
+    volumes = cell.repository.catalog().volumes_of(timeline)
+    assert [one.sequence for one in cell.repository.records(volumes, *base.end)] == [5, 6, 7, 8]
+    with pytest.raises(ArchiveError, match="another history"):
+        next(cell.repository.records(volumes, 3, base.chain))
+
+
+def test_a_backup_does_not_wait_for_ever_for_the_updates_before_it(make: Callable[[int], Cell]) -> None:
+    cell = make(2)
+    timeline, cell.servers[1].is_up = cell.archiver.push(), False
+    cell.write(range(4, 9), 0)
+    base = cell.add_base(timeline, 7)
+    assert cell.ranges() == [(0, 0), (6, 8)]
+    plan = cell.repository.catalog().plan(timeline, Target())
+    assert [one.sequence for one in cell.repository.records(plan.volumes, *base.end)] == [7, 8]
+
+
+def test_a_volume_is_read_although_an_archiver_has_replaced_it(make: Callable[[int], Cell]) -> None:
+    cell = make(2)
+    cell.write(range(1, 3))
+    cell.archiver.push()
+    volumes = cell.repository.catalog().volumes[:1]
+    cell.write(range(3, 5))
+    cell.archiver.push()
+    cell.restic.forget([volumes[0].snapshot])
+    assert [one.sequence for one in cell.repository.records(volumes, 0)] == [1, 2]
+
+
+@pytest.mark.parametrize("has_chain", [True, False])
+def test_a_time_is_refused_exactly_if_the_earlier_requests_are_no_prefix(
+    make: Callable[[int], Cell], monkeypatch: pytest.MonkeyPatch, has_chain: bool
+) -> None:
+    monkeypatch.setattr(archiver, "VOLUME_SEGMENTS", 2)
+    cell, times_us = make(2), [1, 10, 20, 60, 61, 62, 63, 30, 40, 70]
+    for sequence, time_us in enumerate(times_us, 1):
+        cell.servers[0].archive.add_update(sequence, time_us, b"x")
+        timeline = cell.archiver.push()
+    cell.add_base(timeline, 2)
+    if not has_chain:
+        remove_chains(cell, timeline, 10)
+    for time_us in (10, 20, 30, 64, 70):
+        exact_plan(cell.repository, cell.repository.catalog(), Target(time_us=time_us), "")
+    for time_us, first, last in ((31, 4, 8), (60, 4, 9), (63, 7, 9)):
+        with pytest.raises(ArchiveError, match=f"sequence {first}, .* sequence {last}"):
+            exact_plan(cell.repository, cell.repository.catalog(), Target(time_us=time_us), "")
 
 
 def test_every_change_or_truncation_of_a_segment_is_noticed() -> None:

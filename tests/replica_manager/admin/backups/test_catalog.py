@@ -174,3 +174,45 @@ def test_an_earlier_base_replaces_a_damaged_one_only_if_the_archive_connects_the
 
 def test_a_tail_ends_at_a_gap_or_at_the_end_of_the_archive() -> None:
     assert [plan and plan.point for plan in map(WITH_GAP.tail, WITH_GAP.bases)] == [None, 71, 101]
+
+
+@pytest.mark.parametrize(
+    "rest", [" 14.35", " 14:35.50", "_14-05", "-14-05", "+01:00", " 14-05", " 14:05-30", " 14:05:00.1234567", " 24:01"]
+)
+def test_a_time_that_could_be_misread_is_refused(rest: str) -> None:
+    with pytest.raises(click.BadParameter):
+        Point().convert(f"2026-12-29{rest}", None, None)
+
+
+def test_timelines_that_overlap_must_be_named() -> None:
+    drill = (base(1, 11), volume(5, 30), base(2, 3, NEW), volume(0, 40, NEW))
+    for later in (volume(30, 2000), base(3, 2000)):
+        found = catalog(*drill, replace(later, newest=NEW))
+        for target in (Target(), Target(time_us=at(20, NEW))):
+            with pytest.raises(ArchiveError, match="overlap"):
+                found.choose_timeline(target)
+        assert found.choose_timeline(Target(time_us=at(20))) == OLD
+
+
+def test_a_former_timeline_does_not_stand_in_for_one_without_a_backup() -> None:
+    with pytest.raises(ArchiveError, match="has no backup"):
+        catalog(base(1, 11), volume(0, 40, NEW)).choose_timeline(Target())
+
+
+def test_an_expired_point_of_a_later_timeline_is_not_past_the_end() -> None:
+    found, target = catalog(base(1, 11), volume(5, 30), base(5, 90, NEW)), Target(time_us=at(20, NEW))
+    with pytest.raises(ArchiveError, match="no backup from before"):
+        found.plan(found.choose_timeline(target), target)
+
+
+def test_an_imported_state_is_not_older_than_every_time() -> None:
+    found = catalog(replace(base(1, 3, NEW), service_time_us=0), volume(0, 40, NEW))
+    assert found.plan(NEW, Target(time_us=at(20, NEW))).base.number == 1
+    with pytest.raises(ArchiveError, match="no backup from before"):
+        found.plan(NEW, Target(time_us=at(20)))
+
+
+@pytest.mark.parametrize("timeline", [0, OLD])
+def test_an_older_backup_does_not_stand_in_for_one_that_did_not_load(timeline: int) -> None:
+    with pytest.raises(ArchiveError, match="did not load"):
+        catalog(base(1, 11, timeline), replace(base(2, 21, timeline), load="failed")).plan(timeline, Target())

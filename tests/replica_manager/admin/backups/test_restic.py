@@ -1,10 +1,22 @@
-"""What operators read when restic fails."""
+"""How restic is run, and what operators read when it fails."""
 
+import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from replica_manager.admin.backups.catalog import Volume
+from replica_manager.admin.backups.directory import BackupError
+from replica_manager.admin.backups.repository import Repository, segment_name
 from replica_manager.admin.backups.restic import Restic, ResticFailed
+from replica_manager.admin.backups.time_limits import run_limited
+from replica_manager.admin.backups.variables import read_variables
+from replica_manager.config.findings import ConfigError
+from replica_manager.lab.cell import write_config
+from replica_manager.records.archive.segment import Kind, Record, Segment, encode_segment
+from tests.replica_manager.hosts.fake_hosts import TEXT
+from tests.restores.vault import HANG, Vault
 
 RETRY = "Save(<lock/1>) returned error, retrying after 1s: write 1: no space left on device\n"
 
@@ -15,6 +27,7 @@ RETRY = "Save(<lock/1>) returned error, retrying after 1s: write 1: no space lef
         ("Fatal: wrong password or no key found", "wrong password or no key found", "/password"),
         (f"{RETRY * 9}Fatal: no lock: no space left on device", "no lock: no space left on device", "free space"),
         ("Fatal: no config\nIs there a repository at the following location?\n/vault", "no config", "mounted"),
+        ('{"message_type":"exit_error","code":11,"message":"invalid lock\\u0021"}', "invalid lock!", "30 minutes"),
         ("broken\ngithub.com/restic/restic/internal.Load\n\tload.go:1", "broken", "check the repository"),
     ],
 )
@@ -29,3 +42,75 @@ def test_a_failure_has_its_cause_once_and_a_next_step(
     with pytest.raises(ResticFailed) as caught:
         Restic("/vault", tmp_path).snapshots([])
     assert (str(caught.value), step in caught.value.hint) == (f"restic snapshots has failed on /vault: {cause}", True)
+
+
+def test_the_exit_code_0_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "password").touch()
+    (tmp_path / "restic").write_text(f"#!/bin/sh\necho {'a' * 64}\n")
+    (tmp_path / "restic").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    restic = Restic("/vault", tmp_path)
+    with pytest.raises(ResticFailed, match="still there"):
+        restic.forget(["aaaaaaaa"])
+    with pytest.raises(ResticFailed, match="no snapshot"):
+        restic.store(tmp_path, "shop", [])
+    with pytest.raises(ResticFailed, match="not a list"):
+        restic.snapshots([])
+
+
+@pytest.mark.parametrize("text", ["A=b#c", '\ufeffA="b#c"\r\n', "export A='b#c' # why", "# why\n\n A = b#c\t# why"])
+def test_a_variable_has_neither_its_quotes_nor_its_comment(tmp_path: Path, text: str) -> None:
+    (file := tmp_path / "environment").write_text(text)
+    assert read_variables(file, "/vault") == {"A": "b#c"}
+
+
+@pytest.mark.parametrize(
+    "text", [b"secret", b'A="secret', b"A=secret\xff", b"RESTIC_REPOSITORY=rest:http://u:secret@b/"]
+)
+def test_a_wrong_variable_is_refused_without_its_value(tmp_path: Path, text: bytes) -> None:
+    (file := tmp_path / "environment").write_text("RESTIC_REPOSITORY=rest:http://u:secret@a/")
+    assert read_variables(file, "rest:http://a")
+    file.write_bytes(text)
+    with pytest.raises(BackupError) as caught:
+        read_variables(file, "rest:http://a")
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("place", ["u@vault.test:/shop", "vault.test:shop", "https://vault.test/", "S3:a", "local:a"])
+def test_a_repository_that_would_be_in_another_place_is_refused(tmp_path: Path, place: str) -> None:
+    write_config(tmp_path / "spare.toml", f'{TEXT}\n[backup]\nrepository = "/srv/{place}"\n')
+    with pytest.raises(ConfigError, match="repository"):
+        write_config(tmp_path / "spare.toml", f'{TEXT}\n[backup]\nrepository = "{place}"\n')
+
+
+@pytest.fixture
+def vault() -> Iterator[Vault]:
+    with Vault() as made:
+        yield made
+
+
+@pytest.mark.slow
+def test_a_request_without_an_answer_ends_the_call(vault: Vault, tmp_path: Path) -> None:
+    ((keys := vault.write_keys(tmp_path)) / "environment").write_text("SPARE_RESTIC_STALL_S=1")
+    vault.fault = lambda *_: HANG
+    with pytest.raises(ResticFailed, match="1 s without progress"):
+        Restic(vault.url, keys).snapshots([])
+
+
+@pytest.mark.slow
+def test_a_program_that_makes_progress_has_a_limit_too() -> None:
+    assert run_limited(["dd", "if=/dev/zero", "of=/dev/null"], 600, 0.1) == (None, b"", "it was stopped after 0.1 s.\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["data", "index", "snapshots"])
+def test_a_new_snapshot_does_not_inherit_damage(vault: Vault, tmp_path: Path, kind: str) -> None:
+    repository = Repository(Restic(vault.url, vault.write_keys(tmp_path)), "shop")
+    segment = Segment(0, 1, [Record(Kind.UPDATE, 1, data=os.urandom(9000))])
+    (directory := tmp_path / "volume").mkdir()
+    (directory / segment_name(segment)).write_bytes(encode_segment(segment))
+    repository.store(directory, Volume(1, 0, 1, 0))
+    vault.flip_bit(max(vault.names(kind), key=lambda name: len(vault.files[name])))
+    stored, catalog = repository.store(directory, Volume(2, 0, 1, 0)), repository.catalog()
+    assert list(repository.records(catalog.volumes_of(2), 0)) == segment.records
+    assert (bool(stored.mask), len(catalog.unreadable)) == (kind == "data", kind == "snapshots")

@@ -13,11 +13,18 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.spare_common import Failure, decode_files, respond, write_directory
 
+TIMEOUT_S = 3600
+
 
 def run(hint: str, *command: str, **variables: str) -> str:
     """Run a command that must succeed, and return its output."""
     environment = {**os.environ, **variables}
-    done = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    try:
+        done = subprocess.run(
+            command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=TIMEOUT_S
+        )
+    except subprocess.TimeoutExpired as error:
+        raise Failure(f"`{' '.join(command)}` has not ended in {TIMEOUT_S} s", hint) from error
     if done.returncode:
         cause, _, own_hint = done.stderr.decode(errors="replace").strip().partition("\nhint: ")
         raise Failure(cause.removeprefix("error: "), hint or own_hint)
