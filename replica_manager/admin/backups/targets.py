@@ -15,8 +15,8 @@ def exact_plan(repository: Repository, catalog: Catalog, target: Target, name: s
     # What was unreadable before the base was stored cannot continue it. A place in a timeline has only one state.
     is_older = set(catalog.unreadable) <= set(plan.base.unreadable.split("+"))
     if not is_older and not (name and target.sequence):
-        last = f"--timeline {timeline_name(timeline)} --until {plan.point}"
-        hint = f"name a timeline and a sequence number, such as {last}; see `spare backup --list`"
+        place = f"--timeline {timeline_name(timeline)} --until {plan.point if target.time_us is None else 'SEQUENCE'}"
+        hint = f"name a timeline and a sequence number, such as {place}; see `spare backup --list` and `--updates`"
         raise ArchiveError("a snapshot that cannot be read may have later writes, or a later timeline", hint)
     if target.time_us is not None:
         _require_one_place(repository, catalog, timeline, target.time_us)
