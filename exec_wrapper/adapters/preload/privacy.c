@@ -31,7 +31,7 @@ static long check_schema(EIGHT_WORDS) {
 }
 
 /* The large values of the store's tables are in another schema, and an older view needs no name to reach a table. */
-static long check_relation(EIGHT_WORDS) {
+static long check_own_relation(EIGHT_WORDS) {
     if (is_local_oid(b) && !is_superuser()) {
         const char *schema = name_of_schema(SERVER(uint32_t (*)(uint32_t), "get_rel_namespace")(b));
         if (is_listed(schema, "|spare_capture|pg_toast|")) deny("the tables of replication");
@@ -39,14 +39,16 @@ static long check_relation(EIGHT_WORDS) {
     return unchecked_relation(a, b, c, d, e, f, g, h);
 }
 
-static long check_copy(EIGHT_WORDS) {
+static long check_command(EIGHT_WORDS) {
     if (!strcmp(tag_of(a), "COPY") && ((struct copy_statement *)utility_of(a)->statement)->file && !is_superuser())
         deny("the files and programs of a replica; use COPY with STDIN or STDOUT, or \\copy");
+    if (is_listed(tag_of(a), "|CREATE DATABASE|CREATE SUBSCRIPTION|") && !is_superuser())
+        deny("another database; a cell replicates only its own");
     return unchecked_utility(a, b, c, d, e, f, g, h);
 }
 
 static void protect_store(void) {
     unchecked_access = chain_hook(EXPORTED("object_access_hook"), check_schema, NULL);
-    unchecked_relation = chain_hook(EXPORTED("get_relation_info_hook"), check_relation, NULL);
-    unchecked_utility = chain_hook(EXPORTED("ProcessUtility_hook"), check_copy, NULL);
+    unchecked_relation = chain_hook(EXPORTED("get_relation_info_hook"), check_own_relation, NULL);
+    unchecked_utility = chain_hook(EXPORTED("ProcessUtility_hook"), check_command, NULL);
 }
