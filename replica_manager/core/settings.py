@@ -65,6 +65,10 @@ class CoreSettings:
     records_kept: int = RECORDS_KEPT
     backlog: SpoolSettings = field(default_factory=lambda: SpoolSettings(disk_bytes_max=0))
     """Limits of the updates that are kept for absent servers. Without disk space, this server does not resume."""
+    has_several_images: bool = False
+    """Whether the cell file names several images. A new cell then takes requests only once it knows who runs which."""
+    has_second_image: bool = False
+    """Whether the cell file gives this server's two domains different images."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

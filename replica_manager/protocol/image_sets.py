@@ -28,6 +28,15 @@ def name_of(image: str) -> str:
     return image.rpartition("-")[0] or image
 
 
+def next_image_set(running: str, wanted: str) -> str:
+    """Return the next image set on the way to `wanted`. It has at most one new image, and two names if possible."""
+    old = images_in(running)
+    new = [image for image in images_in(wanted) if image not in old]
+    if len(new) < 2 or not old:
+        return wanted
+    return image_set((new[0], min(old, key=lambda image: name_of(image) == name_of(new[0]))))
+
+
 def origins_of(records: Collection[DomainRecord]) -> dict[DomainId, str]:
     """Return a label for each domain that is equal for those that are expected to share defects.
 

@@ -3,10 +3,11 @@
 The table only records role changes. `transitions` decides whether an entry may cause one.
 """
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from replica_manager.core.cell.effects import DomainSuspected, RoleChanged
 from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of, server_of
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import (
     ABANDONED,
     BOOTSTRAPPED,
@@ -28,6 +29,9 @@ class DomainRecords(dict[DomainId, DomainRecord]):
         super().__init__((record.domain, record) for record in records)
         self._by_role: dict[str, tuple[DomainRecord, ...]] = {}
         self._by_server: dict[int, tuple[DomainRecord, ...]] = {}
+        self.is_mixed = False
+        """Whether the domains that are not retired run several images. Every vote reads it."""
+        self._forget_selections()
 
     def __setitem__(self, domain: DomainId, record: DomainRecord) -> None:
         super().__setitem__(domain, record)
@@ -40,6 +44,7 @@ class DomainRecords(dict[DomainId, DomainRecord]):
     def _forget_selections(self) -> None:
         self._by_role.clear()
         self._by_server.clear()
+        self.is_mixed = len({one.image for one in self.values() if one.image and one.role is not Role.RETIRED}) > 1
 
     def in_role(self, role: Role) -> tuple[DomainRecord, ...]:
         """Return the domains in `role`, sorted by name."""
@@ -162,12 +167,12 @@ class DomainTable:
         self.records[record.domain] = record
         return RoleChanged(record.domain, record.role, record.reason)
 
-    def retire_surplus(self, position: int) -> Iterator[RoleChanged]:
+    def retire_surplus(self, position: int, image_sets: Mapping[int, str] | None = None) -> Iterator[RoleChanged]:
         """Retire the passive replicas that another passive replica on the same server has replaced.
 
         A suspected replica is kept until then, and is never destroyed on suspicion alone. Two unsuspected ones arise
         when a domain was active for a while. One that was never active is preferred, because its state consists only of
-        updates that were voted on.
+        updates that were voted on. A server with two images in `image_sets` keeps both in use above all.
 
         Nothing is retired on a server without an active domain. Its unsuspected replica is about to become active, and
         the cell would be one replica short if the other servers crashed at that moment.
@@ -177,6 +182,11 @@ class DomainTable:
             clean = [record for record in own if record.is_clean_passive]
             if not clean or not any(record.role is Role.ACTIVE for record in own):
                 continue
+            pair = images_in((image_sets or {}).get(server, ""))
+            if len(pair) > 1:
+                active = {record.image for record in own if record.role is Role.ACTIVE}
+                wanted = [record for record in clean if record.image in pair]
+                clean = [record for record in wanted if record.image not in active] or wanted or clean
             kept = min(clean, key=lambda record: (record.was_active, -generation_of(record.domain)))
             for record in own:
                 if record.role is Role.PASSIVE and record.domain != kept.domain:

@@ -11,6 +11,9 @@ So at most one domain runs an unproven image, and a passive replica on the previ
 This matters because `f+1` domains with the same bug would outvote the correct ones. Any failure halts the roll-out: the
 previous images are settled again, and the same steps lead back to them.
 
+A server may have two images, one for each domain (`protocol.image_sets`). A roll-out then brings in at most one new
+image, and ends when the server's domains run both.
+
 Source: SPARE §4.5.4; docs/protocol.md, M5: one unproven image at a time.
 """
 
@@ -18,6 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import (
     WAITS_FOR_ACTIVE,
@@ -95,6 +99,11 @@ class RollOut:
         """Return the image that a server's domains should run at the end."""
         return self.former[server] if self.halted else self.targets[server]
 
+    def new_images(self, server: int) -> list[str]:
+        """Return the images that the roll-out brings to a server: one, or none."""
+        former = images_in(self.former.get(server, ""))
+        return [image for image in images_in(self.targets.get(server, "")) if image not in former]
+
     def needs_proof(self, server: int) -> bool:
         """Whether the new image has yet to be proven on this server. A rollback needs no proof."""
         return not self.halted and server not in self.proved
@@ -163,6 +172,15 @@ class RollOuts:
         return images_in(*(self.settled | ({} if self.current is None else self.current.former)).values())
 
     @property
+    def in_use(self) -> dict[int, str]:
+        """The image set of each server: the settled one, or the new one while the server is proving it."""
+        current = self.current
+        if current is None or not current.proving:
+            return self.settled
+        server = int(server_of(DomainId(current.proving)))
+        return self.settled | {one: images for one, images in current.targets.items() if one == server}
+
+    @property
     def ends_with_one_image(self) -> bool:
         """Whether a roll-out is in progress after which all domains run the same image."""
         current = self.current
@@ -176,6 +194,10 @@ class RollOuts:
         self.begun_count += 1
         former = {server: self.settled[server] for server in targets}
         self.current = RollOut(self.begun_count, token, position, targets, former)
+        for server, images in sorted(targets.items()):
+            if not self.current.new_images(server):  # it only gives up one of its two images
+                self.current.proved.append(server)
+                self.settled[server] = images
         return self.current
 
     def end(self, position: int) -> RollOut:
@@ -243,7 +265,7 @@ def plan_roll_out(
             if roll_out.needs_proof(server) and f_prime < 1:
                 return Waiting(WAITS_FOR_SERVER)
             objection = _missing_passive(present, live_servers)
-            return Waiting(objection) if objection else RollStep(server, place, roll_out.wanted(server))
+            return Waiting(objection) if objection else RollStep(server, place, _next_image(roll_out, server, own))
         if roll_out.needs_proof(server):
             return Waiting(WAITS_FOR_ACTIVE.format(server=server))
         coming = _coming_on_another(roll_out, server, records)
@@ -257,14 +279,24 @@ def plan_roll_out(
 def _coming_on_another(roll_out: RollOut, server: int, records: Sequence[DomainRecord]) -> str:
     """Return a starting domain that booted another image than the intended one. It is replaced once it is passive."""
     own = [one for one in records if one.server == server and one.role is Role.STARTING]
-    return next((one.domain for one in own if one.image != roll_out.wanted(server)), "")
+    return next((one.domain for one in own if one.image not in images_in(roll_out.wanted(server))), "")
 
 
 def _misplaced(roll_out: RollOut, server: int, own: Sequence[DomainRecord]) -> Role | None:
     """Return the role of the next domain to replace. The passive replica is replaced only after the image is proven."""
-    wanted = roll_out.wanted(server)
-    places = (Role.ACTIVE,) if roll_out.needs_proof(server) else (Role.ACTIVE, Role.PASSIVE)
-    return next((role for role in places if any(one.role is role and one.image != wanted for one in own)), None)
+    is_proven = not roll_out.needs_proof(server)
+    wanted = images_in(roll_out.wanted(server)) if is_proven else roll_out.new_images(server)
+    for role in (Role.ACTIVE, Role.PASSIVE) if is_proven else (Role.ACTIVE,):
+        if any(one.role is role and one.image not in wanted for one in own):
+            return role
+    return Role.PASSIVE if len(wanted) > 1 and len({one.image for one in own}) == 1 else None
+
+
+def _next_image(roll_out: RollOut, server: int, own: Sequence[DomainRecord]) -> str:
+    """Return the image to prove, or else the wanted one that the fewest of the server's domains run."""
+    if roll_out.needs_proof(server):
+        return roll_out.new_images(server)[0]
+    return min(images_in(roll_out.wanted(server)), key=[one.image for one in own].count)
 
 
 def _missing_passive(present: Sequence[DomainRecord], live_servers: Sequence[int]) -> str:

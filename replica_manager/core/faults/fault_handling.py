@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from replica_manager.core.cell.effects import RoundOpened
 from replica_manager.core.cell.entries import Convicted, Demote, Offer, Promote, Stalled, encode_entry
 from replica_manager.core.cell.state import CellState, is_reviving
+from replica_manager.core.cell.transitions.images import has_image_rule
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
@@ -89,7 +90,7 @@ class FaultHandling:
         self._offered: tuple[int, set[DomainId]] = (0, set())
         self._ahead: tuple[int, set[DomainId]] = (0, set())
         self._roles_seen = (0, 0)
-        self._planned_at = -1
+        self._planned_at = self._recounted_at = -1
 
     # -- findings of the voter ---------------------------------------------------------------------------------
 
@@ -372,8 +373,16 @@ class FaultHandling:
             self.clock.restart(now_ms)
         self._looked_ms = now_ms
         self.look(now_ms, output)
+        if self._cell.table.records.is_mixed:
+            self._maybe_recount()
         self.offer(now_ms, output)
         self._plan(now_ms, output)
+
+    def _maybe_recount(self) -> None:
+        """Whether a result waits for another image also depends on suspicions and on the roll-out (S11)."""
+        if self._recounted_at != self._cell.roles_changed_at and has_image_rule(self._cell):
+            self._recounted_at = self._cell.roles_changed_at
+            self._voter.recount()
 
     def _plan(self, now_ms: int, output: CoreOutput) -> None:
         """On the lowest live server, propose the next step towards normal roles once roles have stopped changing."""
@@ -386,7 +395,9 @@ class FaultHandling:
         active, passive = self._cell.lasting, self._cell.domains_in(Role.PASSIVE)
         rolling, threshold, extra = self._cell.roll_outs.current, self._cell.threshold, self._settings.extra_active
         proving = "" if rolling is None else rolling.proving
-        step = plan_roles(active, passive, threshold, extra, self._newest_voters(), proving, self._newest_dissenters())
+        voters, dissenters = self._newest_voters(), self._newest_dissenters()
+        is_mixed = self._cell.table.records.is_mixed and has_image_rule(self._cell)
+        step = plan_roles(active, passive, threshold, extra, voters, proving, dissenters, keeps_images=is_mixed)
         if step is None or (not step.is_promotion and self._is_stalled()):
             return
         self._planned_at = self._cell.sequence

@@ -16,6 +16,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.image_sets import origins_of
 from replica_manager.protocol.roles import DomainRecord
 
 
@@ -36,6 +37,8 @@ def plan_roles(
     voted: Collection[DomainId] | None,
     kept: str = "",
     dissenters: Collection[DomainId] = (),
+    *,
+    keeps_images: bool = False,
 ) -> Step | None:
     """Return the next step; None if the roles are as wanted or no step is possible now.
 
@@ -47,6 +50,7 @@ def plan_roles(
         voted: the domains that voted on the newest stable request; None if there is no such request.
         kept: a domain that is proving a new image. It stays active unless it is suspected.
         dissenters: the domains that were outvoted on that request, under best-effort determinism.
+        keeps_images: whether the active domains should run two images, because a result needs votes from both.
     """
     clean = [record for record in passive if record.is_clean_passive]
     healthy = sum(1 for record in active if not record.suspicion)
@@ -55,7 +59,8 @@ def plan_roles(
         chosen = _to_promote(active, clean)
         return Step(chosen.domain, True, f"{healthy} of {wanted} wanted domains are active and not suspected")
     if len(active) > wanted:
-        return _maybe_demote(active, threshold, voted, kept) or _maybe_demote_dissenter(
+        needed = _needed_for_diversity(active) if keeps_images else ()
+        return _maybe_demote(active, threshold, voted, kept, needed) or _maybe_demote_dissenter(
             active, threshold, voted, kept, dissenters
         )
     return _maybe_move(active, clean)
@@ -67,13 +72,25 @@ def _to_promote(active: Sequence[DomainRecord], clean: Sequence[DomainRecord]) -
     return min(clean, key=lambda record: (load[record.server], record.server, record.domain))
 
 
+def _needed_for_diversity(active: Sequence[DomainRecord]) -> list[DomainId]:
+    """Return the domains without which the other active ones would all run one image."""
+    origins = origins_of(active)
+    counts = Counter(origins.values())
+    return [domain for domain, origin in origins.items() if len(counts) == 2 and counts[origin] == 1]
+
+
 def _maybe_demote(
-    active: Sequence[DomainRecord], threshold: int, voted: Collection[DomainId] | None, kept: str
+    active: Sequence[DomainRecord],
+    threshold: int,
+    voted: Collection[DomainId] | None,
+    kept: str,
+    needed: Collection[DomainId],
 ) -> Step | None:
     load = Counter(record.server for record in active)
 
-    def rank(record: DomainRecord) -> tuple[bool, bool, int, int, DomainId]:
-        return bool(record.suspicion), record.domain != kept, load[record.server], record.since, record.domain
+    def rank(record: DomainRecord) -> tuple[bool, bool, int, bool, int, DomainId]:
+        is_spare = record.domain not in needed
+        return bool(record.suspicion), record.domain != kept, load[record.server], is_spare, record.since, record.domain
 
     chosen = max(active, key=rank)
     staying = [record for record in active if record is not chosen]

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.recoveries import Renewal
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.recovery import in_order_of_renewal
@@ -15,6 +16,7 @@ from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.transfer.state_vote import StateVote
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.roles import DomainRecord, Role
 
 
@@ -96,8 +98,10 @@ class FreshNeed:
             has_passive = any(record.is_clean_passive for record in own)
             return not current.point and not renewal.fresh and (current.turn == self._server or not has_passive)
         member = self._cell.members.get(self._server)
-        if member is None or not member.is_live or any(record.is_clean_passive for record in own):
+        if member is None or not member.is_live:
             return False
+        if any(record.is_clean_passive for record in own):
+            return bool(self._cell.roll_outs.settled) and lacks_image(self._cell, self._server)
         lasting = self._cell.lasting
         healthy = [record for record in lasting if record.server == self._server and not record.suspicion]
         if len(healthy) > 1 and len(lasting) > self._cell.threshold + self._settings.extra_active:
@@ -127,11 +131,26 @@ class FreshNeed:
 
     @property
     def image(self) -> str:
-        """The image that a fresh domain of this server should boot now; empty if the cell has recorded none."""
+        """The image that a fresh domain of this server should boot now; empty if the cell has recorded none.
+
+        Of two images, it is the one that the domains which stay do not run (docs/protocol.md, S13).
+        """
+        images = self._images
+        if len(images) < 2:
+            return "".join(images)
+        if self.fresh is not None and self.fresh.image in images:
+            return self.fresh.image
+        staying = self.filled() if self.is_joining else domains_that_stay(self._cell, self._server)
+        here = [self._cell.domains[domain].image for domain in staying]
+        everywhere = [record.image for record in copies(self._cell)]
+        return min(images, key=lambda image: (here.count(image), everywhere.count(image)))
+
+    @property
+    def _images(self) -> list[str]:
         current = self._cell.recoveries.current
         if current is not None and current.place and self.renewal is not None:
-            return current.image
-        return self._cell.roll_outs.settled.get(self._server, "")
+            return [current.image]
+        return images_in(self._cell.roll_outs.settled.get(self._server, ""))
 
     def filled(self) -> list[DomainId]:
         """Return this server's fresh domains that have loaded a snapshot and have no role yet, oldest first."""
@@ -147,7 +166,7 @@ class FreshNeed:
         return [record for record in starting if record.domain != under_way and self._is_filled(record.domain)]
 
     def _is_outdated(self, record: DomainRecord) -> bool:
-        return bool(record.image) and self.image not in ("", record.image)
+        return bool(record.image and self._images) and record.image not in self._images
 
     def _is_filled(self, name: DomainId) -> bool:
         feed = self._feeds.get(name)
@@ -170,6 +189,14 @@ class FreshNeed:
         behind = (self._buffer.waiting_count(self._feeds[name].cursor) for name in filled)
         is_near = all(count <= self._settings.feed.refresh_updates_max for count in behind)
         return tuple(filled[: self._settings.domains_to_join]) if is_near else None
+
+
+def lacks_image(cell: CellState, server: int) -> bool:
+    """Whether no domain of a server runs one of its two images, and no recovery or roll-out is about to change that."""
+    images = images_in(cell.roll_outs.settled.get(server, ""))
+    if len(images) < 2 or cell.recoveries.current is not None or cell.roll_outs.current is not None:
+        return False
+    return not {record.image for record in copies(cell) if record.server == server}.issuperset(images)
 
 
 def domains_that_stay(cell: CellState, server: int) -> frozenset[DomainId]:

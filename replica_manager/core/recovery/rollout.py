@@ -45,7 +45,8 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.request_log import RequestLog
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import DomainId, generation_of
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE, image_set
 from replica_manager.protocol.roles import Role
 
 ORDER_AGAIN_MS = 2_000
@@ -91,6 +92,8 @@ class RollOutDriver:
         buffer: UpdateBuffer,
         booted: Mapping[DomainId, str],
         dissenters: Container[DomainId],
+        *,
+        has_second_image: bool = False,
     ) -> None:
         """Create the roll-out logic of one server.
 
@@ -104,6 +107,7 @@ class RollOutDriver:
         self._requests = requests
         self._buffer = buffer
         self._booted = booted
+        self._has_second_image = has_second_image
         self._ordered: dict[str, tuple[object, int]] = {}
         self._dissenters = dissenters
         self.proof: Proof | None = None
@@ -169,11 +173,16 @@ class RollOutDriver:
         if self._server in self._cell.roll_outs.settled:
             return
         own = [one for one in self._cell.domains_of(self._server) if one.role in (Role.ACTIVE, Role.PASSIVE)]
-        images = {self._booted.get(one.domain, "") for one in own}
+        # `SettleImage` names the image of generation 1 first, and that of generation 2 last.
+        own.sort(key=lambda one: generation_of(one.domain) == 2)
+        images = list(dict.fromkeys(self._booted.get(one.domain, "") for one in own))
+        is_complete = len(images) == 1
+        if self._has_second_image:
+            is_complete = len(own) > 1 and len(images) <= 2 and self._cell.version >= DIVERSITY_SINCE
         formats = [self._feeds[one.domain].state_format for one in own if one.domain in self._feeds]
         # Wait until every local domain has reported its snapshot format.
-        if len(images) == 1 and "" not in images and len(formats) == len(own) and min(formats) > 0:
-            (image,) = images
+        if is_complete and "" not in images and len(formats) == len(own) and min(formats) > 0:
+            image = image_set(images)
             self._maybe_order("settle", image, SettleImage(self._server, image, min(formats)), now_ms, output)
 
     def _maybe_order_step(self, current: RollOut, now_ms: int, output: CoreOutput) -> None:

@@ -16,8 +16,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 
+from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import StatePoint
-from replica_manager.core.voting.vote_count import Stable, VoteOutcome, count_votes
+from replica_manager.core.voting.image_rule import ImageVote
+from replica_manager.core.voting.vote_count import Exceeded, Stable, VoteOutcome, count_votes
 from replica_manager.protocol.identifiers import DomainId, server_of
 
 _END = sha256(b"end of a state").digest()
@@ -63,6 +65,8 @@ class StateVote:
         """Whether the end of the snapshot is agreed, so that `agreed` is complete."""
         self.is_exceeded = False
         """Whether more than `f'` snapshots were found to differ. None of them is used after that."""
+        self.tie = ""
+        """Who stands against whom, if the snapshots differ by image (`image_rule`); otherwise empty."""
 
     def report(self, domain: DomainId, first: int, part_digests: Sequence[bytes], *, is_complete: bool) -> bool:
         """Record part digests from a donor; return whether they contain anything new.
@@ -110,17 +114,19 @@ class StateVote:
         f_prime: int,
         is_counted: Callable[[DomainId], bool],
         is_present: Callable[[DomainId], bool],
+        cell: CellState | None = None,
     ) -> VoteOutcome:
         """Agree on as many parts as the votes allow, and return the outcome for the first part that is not agreed.
 
         `Stable` means that the end is agreed, so the snapshot is complete.
 
         `is_counted` returns whether a donor's votes count, and `is_present` whether it can still send parts.
+        With `cell`, the donors' images are considered too.
         """
         while True:
             index = len(self.agreed)
             votes: dict[DomainId, bytes] = {}
-            silent = 0
+            silent: list[DomainId] = []
             for domain, reported in self._reported.items():
                 vote = reported.vote_at(index)
                 if not is_counted(domain):
@@ -128,8 +134,12 @@ class StateVote:
                 if vote is not None:
                     votes[domain] = vote
                 elif is_present(domain):
-                    silent += 1
-            outcome = count_votes(votes, threshold, f_prime, silent, 0)
+                    silent.append(domain)
+            outcome = count_votes(votes, threshold, f_prime, len(silent), 0)
+            if cell is not None and cell.table.records.is_mixed and not self.is_whole:
+                images = ImageVote(cell, self.votes_at(index), is_snapshot=True)
+                outcome = images.count(silent, 0)
+                self.tie = images.sides() if isinstance(outcome, Exceeded) and outcome.is_tie else ""
             if self.is_whole or not isinstance(outcome, Stable):
                 return outcome
             donor = self._reported[next(domain for domain, vote in votes.items() if vote == outcome.digest)]
@@ -138,6 +148,14 @@ class StateVote:
                 return outcome
             self.agreed.append(donor.parts[index])
             self._agreed_chain.append(outcome.digest)
+
+    def votes_at(self, index: int) -> dict[DomainId, bytes]:
+        """Return the votes on a part, or on the end of the snapshot, of all donors that have got that far."""
+        return {domain: vote for domain, one in self._reported.items() if (vote := one.vote_at(index)) is not None}
+
+    def agreed_at(self, index: int) -> bytes:
+        """Return the vote that has won for an agreed part, or for the agreed end."""
+        return _Reported(self.agreed, self._agreed_chain, is_complete=True).vote_at(index) or b""
 
     def dissenters(self) -> list[DomainId]:
         """Return the donors that differ from the agreed parts, sorted by name."""

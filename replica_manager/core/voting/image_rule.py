@@ -17,21 +17,11 @@ from collections.abc import Collection, Mapping
 
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.images import has_image_rule, is_heard
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Pending, Stable, VoteOutcome, count_votes
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.image_sets import DIVERSITY_SINCE, name_of, origins_of
-from replica_manager.protocol.reasons import SERVER_LEFT
+from replica_manager.protocol.image_sets import name_of, origins_of
 from replica_manager.protocol.roles import DomainRecord, Role
-
-
-def has_image_rule(cell: CellState) -> bool:
-    """Whether the rule applies. Older protocol versions and the baseline modes have no way to end a tie."""
-    return cell.version >= DIVERSITY_SINCE and cell.mode.has_passive_replicas
-
-
-def is_heard(record: DomainRecord) -> bool:
-    """Whether a domain's vote can contradict another image. The departure of its server must not end a tie."""
-    return record.is_counted or record.reason == SERVER_LEFT.format(server=record.server)
 
 
 class ImageVote:
@@ -151,6 +141,11 @@ class ImageVote:
 
     def _tie(self) -> Exceeded:
         return Exceeded(tuple(sorted(set(self._votes.values()))), is_tie=True)
+
+
+def lacks_second_image(cell: CellState, domains: Collection[DomainId]) -> bool:
+    """Whether equal votes of these domains would have to wait for a vote from another image."""
+    return ImageVote(cell, dict.fromkeys(domains, b"")).objection(domains) is not None
 
 
 def outvoted(cell: CellState, digests: Mapping[DomainId, bytes]) -> tuple[DomainId, ...] | None:

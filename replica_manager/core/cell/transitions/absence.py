@@ -28,6 +28,7 @@ from replica_manager.core.cell.effects import Effect, RepairRefused
 from replica_manager.core.cell.entries import Resuming
 from replica_manager.core.cell.state import Absence, CellState, release_point
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import RESUMING, RESUMPTION_REVOKED, VOTE_TIMED_OUT
 from replica_manager.protocol.roles import DomainRecord, Role
 from replica_manager.protocol.version import RESUMPTION_SINCE
@@ -63,7 +64,11 @@ def resumable(cell: CellState, server: int) -> list[DomainId]:
     """Return the former domains with whose disks a server may resume now. They run the image that it should use."""
     absence, image = cell.absences.get(server), cell.roll_outs.settled.get(server, "")
     disks = () if absence is None else absence.disks
-    return [domain for domain in disks if domain in cell.domains and cell.domains[domain].image == image]
+    return [
+        domain
+        for domain in disks
+        if domain in cell.domains and cell.domains[domain].image in (images_in(image) or [""])
+    ]
 
 
 def apply_resuming(cell: CellState, sequence: int, entry: Resuming) -> tuple[Effect, ...]:

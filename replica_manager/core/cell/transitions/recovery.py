@@ -23,8 +23,10 @@ from replica_manager.core.cell.rollouts import RollStep
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.absence import revoke_all
+from replica_manager.core.cell.transitions.images import with_second_image
 from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
 from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import NEXT_GENERATION, SWITCHED, SWITCHED_TO_IMAGE
 from replica_manager.protocol.roles import DomainRecord, Role
 
@@ -83,7 +85,7 @@ def apply_recovery_point(cell: CellState, sequence: int, number: int) -> tuple[E
     donors = cell.domains_in(Role.PASSIVE)
     if current.kind == RESILIENT:
         donors += cell.domains_in(Role.ACTIVE)
-    names = tuple(sorted(record.domain for record in donors))
+    names = with_second_image(cell, [record.domain for record in donors])
     state_format = cell.roll_outs.state_format
     cell.state_point = StatePoint(sequence, RECOVERY, names, number, current.fresh, state_format=state_format)
     return (*effects, StateWanted(cell.state_point))
@@ -169,7 +171,10 @@ def _take_place(
     effects = (
         cell.table.change(fresh, place, SWITCHED_TO_IMAGE.format(number=current.number, image=fresh.image), sequence),
     )
-    former = [one for one in active if one.image != current.image] if place is Role.ACTIVE else []
+    # An active domain on the server's other image stays, and the role planner makes it passive.
+    wanted = [] if roll_out is None else images_in(roll_out.wanted(renewal.server))
+    staying = wanted if len(wanted) > 1 else [current.image]
+    former = [one for one in active if one.image not in staying] if place is Role.ACTIVE else []
     if former:
         renewal.old, renewal.successor = former[0].domain, fresh.domain
     else:

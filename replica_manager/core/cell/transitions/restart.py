@@ -34,6 +34,7 @@ from replica_manager.core.cell.restarting import End, Restarting
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.core.cell.transitions.absence import revoke_all
 from replica_manager.protocol.identifiers import DomainId, generation_of
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.reasons import (
     AHEAD_OF_HELD_REQUEST,
     BACK_AFTER_RESTART,
@@ -249,8 +250,8 @@ def _is_revivable(cell: CellState, domain: DomainId) -> bool:
 
 def _has_trusted_image(cell: CellState, record: DomainRecord) -> bool:
     current = cell.roll_outs.current
-    former = None if current is None else current.former.get(record.server)
-    return record.image in ("", cell.roll_outs.settled.get(record.server, record.image), former)
+    former = "" if current is None else current.former.get(record.server, "")
+    return record.image in ("", *images_in(cell.roll_outs.settled.get(record.server, record.image), former))
 
 
 def release_ended(cell: CellState) -> None:

@@ -28,7 +28,8 @@ from replica_manager.core.cell.rollouts import (
 )
 from replica_manager.core.cell.state import CellState, is_reviving, release_point
 from replica_manager.core.cell.transitions.restart import conclude_restart
-from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.identifiers import DomainId, generation_of, server_of
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE, images_in
 from replica_manager.protocol.reasons import (
     CELL_RESTARTING,
     DOMAIN_CHANGED_ROLE,
@@ -60,9 +61,11 @@ def apply_settled(cell: CellState, entry: SettleImage) -> tuple[Effect, ...]:
     if not cell.is_live(entry.server) or entry.server in settled:
         return ()
     settled[entry.server] = entry.image
+    first, *second = images_in(entry.image)
     for record in cell.domains_of(entry.server):
         if not record.image:
-            cell.table.note_image(record, entry.image, entry.state_format)
+            image = second[0] if second and generation_of(record.domain) > 1 else first
+            cell.table.note_image(record, image, entry.state_format)
     raised = _maybe_raise_format(cell) if set(settled) == set(cell.members) else ()
     return (ImageSettled(entry.server, entry.image), *raised)
 
@@ -71,7 +74,11 @@ def apply_roll_out(cell: CellState, sequence: int, entry: RollOutBegun) -> tuple
     """Start a roll-out on the servers whose image changes, or refuse it."""
     roll_outs, wanted = cell.roll_outs, dict(entry.images)
     objection = _objection(cell, wanted)
-    targets = {server: image for server, image in wanted.items() if image != roll_outs.settled.get(server)}
+    targets = {
+        server: image
+        for server, image in wanted.items()
+        if set(images_in(image)) != set(images_in(roll_outs.settled.get(server, "")))
+    }
     if not objection and not targets:
         objection = IMAGE_ALREADY_RUNS
     if objection:
@@ -92,7 +99,20 @@ def _objection(cell: CellState, wanted: dict[int, str]) -> str:
     if away:
         return SERVER_ABSENT.format(server=away[0])
     unknown = [server for server in sorted(wanted) if server not in cell.roll_outs.settled]
-    return IMAGE_UNKNOWN.format(server=unknown[0]) if unknown else ""
+    return IMAGE_UNKNOWN.format(server=unknown[0]) if unknown else image_set_objection(cell, wanted)
+
+
+def image_set_objection(cell: CellState, wanted: dict[int, str]) -> str:
+    """Return why the servers cannot change to these image sets in one roll-out; empty if they can."""
+    for server, text in sorted(wanted.items()):
+        images = images_in(text)
+        if len(images) not in (1, 2):
+            return f"server {server} needs one image or two"
+        if len(images) > 1 and cell.version < DIVERSITY_SINCE:
+            return f"two images on one server need protocol version {DIVERSITY_SINCE}"
+        if len(set(images) - set(images_in(cell.roll_outs.settled.get(server, "")))) > 1:
+            return f"server {server} can prove only one new image at a time"
+    return ""
 
 
 def apply_proof(cell: CellState, entry: ProveImage) -> tuple[Effect, ...]:
@@ -104,7 +124,7 @@ def apply_proof(cell: CellState, entry: ProveImage) -> tuple[Effect, ...]:
     current.proving = ""
     current.proved.append(server)
     cell.roll_outs.settled[server] = current.targets[server]
-    return (ImageProved(current.number, server, DomainId(entry.domain), current.targets[server], entry.votes),)
+    return (ImageProved(current.number, server, DomainId(entry.domain), current.new_images(server)[0], entry.votes),)
 
 
 def apply_halt(cell: CellState, sequence: int, entry: HaltRollOut) -> tuple[Effect, ...]:
@@ -170,7 +190,7 @@ def _reason_to_halt(cell: CellState, current: RollOut, effect: Effect) -> str:
             return DOMAIN_CHANGED_ROLE.format(domain=domain, role=role.value, reason=reason)
         case RoleChanged(domain=domain, role=Role.RETIRED, reason=reason) if reason.startswith(PROVEN_FAULTY_PREFIX):
             record = cell.domains[domain]
-            is_on_new_image = record.image == current.targets.get(record.server)
+            is_on_new_image = record.image in current.new_images(record.server)
             return DOMAIN_PROVEN_FAULTY.format(domain=domain, reason=reason) if is_on_new_image else ""
         case _:
             return ""
@@ -207,7 +227,7 @@ def note_step_ended(cell: CellState, sequence: int, ended: Recovery) -> tuple[Ef
     server, reason = ended.given_up[0]
     if not current.halted:
         return _halt(cell, sequence, reason)
-    if server in current.servers and ended.image == current.former[server]:
+    if server in current.servers and ended.image in images_in(current.former[server]):
         current.failures[server] = current.failures.get(server, 0) + 1
         if current.failures[server] >= ATTEMPTS_BACK_MAX:
             current.leave_out(server, reason)
