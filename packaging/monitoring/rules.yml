@@ -109,9 +109,9 @@ groups:
         expr: |
           count by (cell, alarm) (
             spare_last_alarm_age_seconds{
-              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned|replicas_split"
+              alarm=~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned|replicas_split"
             } < 900 or increase(spare_alarms_total{
-              alarm=~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned|replicas_split"
+              alarm=~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error|effect_abandoned|replicas_split"
             }[15m]) > 0
           )
         labels: {severity: critical}
@@ -124,11 +124,11 @@ groups:
         expr: |
           count by (cell, alarm) (
             spare_last_alarm_age_seconds{
-              alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
+              alarm!~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
               alarm!~"update_not_applied|effect_abandoned|replicas_split"
             } < 900 or increase(spare_alarms_total{
-              alarm!~"vote_exceeded|state_vote_exceeded|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
+              alarm!~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
               alarm!~"update_not_applied|effect_abandoned|replicas_split"
             }[15m]) > 0

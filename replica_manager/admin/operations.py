@@ -15,6 +15,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
+from replica_manager.protocol.image_sets import image_set
 from replica_manager.records.processes import Reporter
 
 Result = Mapping[str, Any]
@@ -135,7 +136,7 @@ def roll_and_wait(
 
 
 def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mapping[int, str]:
-    """Return the target image for each server, according to that server's catalog and approvals.
+    """Return the target image set for each server, according to that server's catalog and approvals.
 
     Args:
         wanted: `NAME-DIGEST`, a digest, or a name, which selects its newest (approved) image. If empty, each server
@@ -147,7 +148,11 @@ def images_to_roll(config: Config, wanted: str, servers: Sequence[int]) -> Mappi
         ControlError: the same, on another host; or such a server cannot be asked.
     """
     chosen = [one for one in config.server if not servers or one.id in servers]
-    return {one.id: _image_for(config, MemberId.server(one.id), wanted or one.image) for one in chosen}
+    names = {one.id: (wanted,) if wanted else one.images or ("",) for one in chosen}
+    return {
+        server: image_set(_image_for(config, MemberId.server(server), name) for name in own)
+        for server, own in names.items()
+    }
 
 
 def _image_for(config: Config, server: MemberId, wanted: str) -> str:

@@ -16,6 +16,7 @@ from replica_manager.admin.disputes import list_disputes
 from replica_manager.admin.event_reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
+from replica_manager.protocol.image_sets import images_in, next_image_set
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.records.events.wording import renewal_text
 from replica_manager.records.processes import Reporter
@@ -209,7 +210,20 @@ def recovery_text(recovery: Mapping[str, Any] | None) -> str:
 def roll(
     config: Config, images: Mapping[int, str], report: Reporter, limit_s: float, *, is_fixed: bool
 ) -> Mapping[str, Any]:
-    """Order a roll-out, and report its progress until it has finished."""
+    """Order a roll-out, and report its progress until it has finished. Two new images on a server take two."""
+    if any(len(images_in(wanted)) > 1 for wanted in images.values()):
+        running = look_at_servers(config).newest.get("images", {})
+        halfway = {server: next_image_set(running.get(str(server), ""), wanted) for server, wanted in images.items()}
+        if halfway != images:
+            ended = _roll_once(config, halfway, report, limit_s, is_fixed=is_fixed)
+            if ended["outcome"] != "complete":
+                return ended
+    return _roll_once(config, images, report, limit_s, is_fixed=is_fixed)
+
+
+def _roll_once(
+    config: Config, images: Mapping[int, str], report: Reporter, limit_s: float, *, is_fixed: bool
+) -> Mapping[str, Any]:
     number = int(order(config, "roll", images={str(server): image for server, image in images.items()})["number"])
     report(f"roll-out {number} has started")
     return wait_for_end(config, number, report, limit_s, is_fixed=is_fixed)

@@ -523,7 +523,8 @@ def diversity_of(config: "Config") -> "Diversity":
     from replica_manager.admin.checks.preflight import disk_of
 
     software = {server.id: _software(config, server.image) for server in config.server}
-    return assess(config, software, lambda directory: disk_of(Path(directory)))
+    second = {server.id: _software(config, server.second_image) for server in config.server if server.second_image}
+    return assess(config, software, lambda directory: disk_of(Path(directory)), second)
 
 
 def diversity_document(diversity: "Diversity") -> dict[str, Any]:
@@ -540,6 +541,8 @@ def print_diversity(diversity: "Diversity") -> None:
     if names and diversity.parts[0].score:
         more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
         click.echo(f"the same on every server: {', '.join(names[:NAMES_SHOWN_MAX])}{more}")
+    for defect in diversity.defects:
+        click.echo(f"a defect in {defect.image}: {defect.effect} ({defect.detail})")
 
 
 def _software(config: "Config", image: str) -> "Software | None":

@@ -10,10 +10,11 @@ import click
 
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image_approval import approve, history, keygen, revoke
-from replica_manager.cli.image_roll import add, roll
+from replica_manager.cli.image_roll import add, reject, roll
 from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import bytes_text, console, print_json, table
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.protocol.image_sets import images_in
 from replica_manager.system.directories import LOCAL, data_directory
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def image() -> None:
     """Build, approve and roll out domain images."""
 
 
-for _command in (keygen, approve, revoke, history, roll, add):
+for _command in (keygen, approve, revoke, history, roll, reject, add):
     image.add_command(_command)
 
 
@@ -306,8 +307,9 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
 
     needed = _images_on_hosts(config)
     for server in config.server:
-        with contextlib.suppress(ImageError):
-            needed.add(boot_image(config, server.id, server.image).image_id)
+        for name in server.images:
+            with contextlib.suppress(ImageError):
+                needed.add(boot_image(config, server.id, name).image_id)
         for directory in filter(Path.exists, map(Path, server.storage)):
             needed.update(map(_image_of, directory.iterdir()))
     return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]
@@ -338,11 +340,12 @@ def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
             f"server {min(view.silent)} does not answer, so it is unknown which programs the cell needs",
             "run this command while all servers are running",
         )
-    needed = {image for answer in view.answers.values() for image in answer.get("images", {}).values()}
+    needed = {image for answer in view.answers.values() for image in images_in(*answer.get("images", {}).values())}
     needed.update(row.get("image", "") for row in view.domains())
     for server in config.server:
-        with contextlib.suppress(ImageError):
-            needed.add(resolve_program(catalog, server.image).image_id)
+        for name in server.images:
+            with contextlib.suppress(ImageError):
+                needed.add(resolve_program(catalog, name).image_id)
     return [one for one in older if one.image_id not in needed]
 
 
@@ -353,7 +356,7 @@ def _images_on_hosts(config: "Config") -> set[str]:
     if config.cell.kind != "hosts":
         return set()
     view = look_at_servers(config)
-    return {*view.newest.get("images", {}).values(), *(row.get("image", "") for row in view.domains())}
+    return {*images_in(*view.newest.get("images", {}).values()), *(row.get("image", "") for row in view.domains())}
 
 
 def _image_of(disk: Path) -> str:

@@ -238,12 +238,15 @@ def _newest(ledger: "Ledger", config: "Config", server: int) -> "list[Statement]
     """
     from images.manifest import stored_image_name
 
-    wanted = stored_image_name(next(one.image for one in config.server if one.id == server))
-    is_name = any(one.image_name == wanted for one in ledger.statements)
-    approved = ledger.approved(server, wanted if is_name else "")
-    if not is_name:
-        approved = [one for one in approved if wanted in (one.image_id, one.manifest_digest[: len(wanted)])]
-    return list(approved[:1])
+    newest = []
+    for wanted in map(stored_image_name, next(one.images or ("",) for one in config.server if one.id == server)):
+        is_name = any(one.image_name == wanted for one in ledger.statements)
+        approved = ledger.approved(server, wanted if is_name else "")
+        if not is_name:
+            approved = [one for one in approved if wanted in (one.image_id, one.manifest_digest[: len(wanted)])]
+        if approved:
+            newest.append(approved[0])
+    return newest
 
 
 def _is_approved_again(ledger: "Ledger", statement: "Statement", servers: list[int]) -> bool:

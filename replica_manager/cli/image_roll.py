@@ -1,4 +1,4 @@
-"""`spare image roll`, and `spare image add` for cells of child processes."""
+"""`spare image roll` and `reject`, and `spare image add` for cells of child processes."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -70,6 +70,12 @@ def roll(
         )
     if config.hypervisor.driver == "subprocess" and not any(one.image for one in config.server):
         raise click.UsageError("the domains of this cell have no image: set one in [service]; see spare image add")
+    for one in config.server:
+        if wanted and len(one.images) > 1 and (not servers or one.id in servers):
+            raise click.UsageError(
+                f"--image would replace both images of server {one.id}: change `image` or `second_image` in the cell "
+                "file, and run this command without --image"
+            )
     images = images_to_roll(config, wanted, servers)
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
@@ -81,6 +87,36 @@ def roll(
         command = "spare cell up" if config.cell.kind == "one-machine" else "spare deploy"
         click.echo(f"If the rules for mail, calls or workers have changed, run `{command}` for the gateway.", err=True)
     return exit_code
+
+
+@click.command()
+@click.argument("image")
+@config_option
+@output_option
+@plan_options
+@click.pass_obj
+def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool) -> int:
+    """Decide a tie between images against IMAGE.
+
+    Use it after the alarm images_differ, once you know which image is wrong. IMAGE is NAME or NAME-DIGEST. Its domains
+    are retired, and the results and the data of the other domains take effect. That cannot be undone. The replacements
+    boot IMAGE again, so roll out a corrected image afterwards.
+    """
+    from replica_manager.admin.commands import order
+    from replica_manager.admin.fault_model import fault_model
+
+    config = settings.load()
+    if fault_model(config.cell).has_membership:
+        raise click.UsageError(f'mode = "{config.cell.mode}" has no ties between images; use `spare image roll`')
+    domains = order(config, "reject_image", image=image, dry_run=True)["domains"]
+    plan = [f"discard the votes of {image}", *(f"retire {domain}, and discard its data" for domain in domains)]
+    if confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=True):
+        answer = order(config, "reject_image", image=image)
+        if output == "json":
+            print_json(answer)
+        else:
+            click.echo(f"{image} is rejected; its domains are being replaced")
+    return ExitCode.OK
 
 
 def _has_rules(cell_file: Path) -> bool:

@@ -270,7 +270,7 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
 
 
 def _manifests(config: Config) -> list["Manifest"]:
-    names = {server.image for server in config.server if server.image}
+    names = {image for server in config.server for image in server.images}
     if not names or (config.hypervisor.driver == "subprocess" and config.service.command):
         return []
     from images.catalog import Catalog  # imported late: many cells use no images

@@ -375,6 +375,13 @@ class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omi
     that is 100 higher; one-machine cells have none by default."""
     ssh: str = ""
     """`[user@]host` at which `spare deploy` logs in; by default `host`."""
+    second_image: str = ""
+    """The image of one of the server's two domains; the other boots `image`. Only with `mode = "spare"`."""
+
+    @property
+    def images(self) -> tuple[str, ...]:
+        """The distinct images of the server's domains; empty if they have none."""
+        return tuple(dict.fromkeys(filter(None, (self.image, self.second_image))))
 
 
 class WitnessSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):

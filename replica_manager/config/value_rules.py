@@ -16,6 +16,7 @@ from replica_manager.config.backup_rules import check_backup
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE
 from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.version import FIRST_VERSION_OF_SETTLEMENT, FRAGMENTS_SINCE
@@ -61,6 +62,7 @@ def check_values(config: Config, report: Report) -> None:
     _check_mode(config, report)
     _check_determinism(config, report)
     _check_driver(config, report)
+    _check_second_images(config, report)
     _check_network(config, report)
     _check_fencing(config, report)
     _check_fault_injection(config, report)
@@ -105,6 +107,25 @@ def _check_determinism(config: Config, report: Report) -> None:
     elif config.cell.speak_at_most < FIRST_VERSION_OF_SETTLEMENT:
         message = f'determinism = "best-effort" needs protocol version {FIRST_VERSION_OF_SETTLEMENT}'
         report.error(("cell", report.spelling("cell", "speak_at_most")), message, "remove this key", uses=(path,))
+
+
+def _check_second_images(config: Config, report: Report) -> None:
+    command = config.service.command if config.hypervisor.driver == "subprocess" else []
+    for index, server in enumerate(config.server):
+        if not server.second_image:
+            continue
+        path: KeyPath = ("server", index, "second_image")
+        if config.cell.mode != "spare":
+            message = f'with mode = "{config.cell.mode}", a server has only one domain'
+            report.error(path, message, "remove the key, and give each server its own `image`", uses=(MODE,))
+        elif config.cell.speak_at_most < DIVERSITY_SINCE:
+            message = f"two images on one server need protocol version {DIVERSITY_SINCE}"
+            report.error(path, message, "remove `max_protocol_version` from [cell]")
+        elif not server.image and not report.is_partial:
+            report.error(path, "the server has no first image", "set `image` here or in [service]")
+        elif command and not any("{program}" in word for word in command):
+            message = "the command does not contain {program}, so both domains would run the same program"
+            report.error(path, message, "use {program} in [service] command", uses=(("service", "command"),))
 
 
 def _check_driver(config: Config, report: Report) -> None:

@@ -36,6 +36,7 @@ from replica_manager.core.transfer.export import Export
 from replica_manager.core.transfer.results import ResultTransfer
 from replica_manager.core.voting.catch_up import CatchUp
 from replica_manager.core.voting.settling_voter import SettlingVoter
+from replica_manager.core.voting.ties import Ties
 from replica_manager.core.voting.value_exchange import ValueExchange
 from replica_manager.core.voting.voter import Contradiction, Verdict, Voter
 from replica_manager.protocol.identifiers import DomainId
@@ -93,6 +94,7 @@ class Components:
         self.settling = SettlingVoter(server, settings.disputes, now_ms, *voting) if mode.is_best_effort else None
         """The voter, if the cell uses best-effort determinism; otherwise None."""
         self.voter = self.settling or Voter(*voting)
+        self.ties = Ties(server, cell, requests, self.voter)
         resend_timeout_ms = settings.stall_start_ms // 2
         self.catch_up = CatchUp(resend_timeout_ms, is_helping=mode.is_voting)
         self.transfer = ResultTransfer(settings.fragments, requests, run_id, hooks.new_buffer)
@@ -153,7 +155,15 @@ class Components:
         self.recovery = ProactiveRecovery(server, settings.recovery, cell, feeds, now_ms)
         dissenters = () if self.settling is None else self.settling.disputes.dissents
         self.roll_out = RollOutDriver(
-            server, settings.recovery.proving_votes, cell, feeds, requests, buffer, self.booting.images, dissenters
+            server,
+            settings.recovery.proving_votes,
+            cell,
+            feeds,
+            requests,
+            buffer,
+            self.booting.images,
+            dissenters,
+            has_second_image=settings.has_second_image,
         )
         self.scrub: Scrub = Scrub(
             server,

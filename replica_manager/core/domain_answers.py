@@ -246,7 +246,7 @@ class DomainAnswers:
         if vote is None or vote.point.point != part.point:
             return
         is_counted = self._cell.is_counted
-        vote.judge(self._cell.threshold, self._cell.f_prime, is_counted, is_counted)
+        vote.judge(self._cell.threshold, self._cell.f_prime, is_counted, is_counted, self._cell)
         if vote.is_whole and part.index >= len(vote.agreed):
             raise StateOrderError(SNAPSHOT_TOO_LONG.format(number=part.index, point=part.point))
 

@@ -23,6 +23,7 @@ from replica_manager.core.cell.entries import (
     is_known_to,
 )
 from replica_manager.core.cell.state import CellState, is_reviving
+from replica_manager.core.cell.transitions.images import awaits_images
 from replica_manager.core.components import Components
 from replica_manager.core.execution.evidence import Kept
 from replica_manager.core.execution.feed import Feed
@@ -41,7 +42,7 @@ from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position
 from replica_manager.protocol.reasons import BOOT_FAILED
-from replica_manager.protocol.requests import ReplySink, Submission
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 REST_MS = 250
@@ -149,7 +150,9 @@ class ManagerCore:
     def submit(self, sink: ReplySink, submission: Submission, now_us: int, random: bytes) -> None:
         """Propose a client request, or try it as a read. `now_us` is the wall clock; `random` is 16 random bytes."""
         parts = self.parts
-        if not (parts.reads.prefixes and parts.reads.maybe_open(sink, submission, now_us, random)):
+        if self.settings.has_several_images and awaits_images(self.cell):
+            parts.admission.refuse(parts.output, sink, submission, Outcome.UNAVAILABLE)
+        elif not (parts.reads.prefixes and parts.reads.maybe_open(sink, submission, now_us, random)):
             parts.gate.submit(sink, submission, now_us, random, parts.output)
 
     # -- agreement ---------------------------------------------------------------------------------------------
@@ -367,6 +370,9 @@ class ManagerCore:
         parts.values.on_timer(now_ms, parts.voter, parts.output)
         if parts.membership.member_state is MemberState.SERVING:
             parts.faults.on_timer(now_ms, parts.output)
+            if parts.voter.ties or parts.voter.unblamed:
+                for record in parts.ties.on_timer(now_ms, parts.output):
+                    parts.admission.on_decided(parts.output, record.client, record.number, Outcome.UNDECIDED)
             if self.settings.resolves_held:
                 parts.auto_resolver.on_timer(now_ms, parts.reboot.failed_count, parts.output)
             parts.recovery.on_timer(now_ms, parts.output)

@@ -149,6 +149,8 @@ class Supplies:
     """Whether keys must be created or revoked first."""
     is_description_newer: bool = False
     """Whether `service.toml` was edited after its image was built."""
+    second_images: Mapping[int, str] = field(default_factory=dict)
+    """Like `chosen_images`, for `second_image`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Supplies, Survey
 from replica_manager.hosts.safety import check, is_live_move, listens_everywhere, needs_bootstrap, unreachable_error
 from replica_manager.hosts.settings import is_fencing
+from replica_manager.protocol.image_sets import images_in
 
 
 class Work(msgspec.Struct):
@@ -208,8 +209,17 @@ def _plan_server_files(survey: Survey, supplies: Supplies, plan: Plan, server: M
     host, work = survey.hosts[name], plan.hosts[name]
     files = [copy for copy in supplies.files if host.digests.get(copy.target) != copy.digest]
     work.files = files + [copy for copy in supplies.approvals if PurePath(copy.target).name not in host.approvals]
-    wanted = next(one.image for one in survey.config.server if one.id == server.number)
-    chosen, used = supplies.chosen_images.get(server.number), _images_in_use(survey, server)
+    section = next(one for one in survey.config.server if one.id == server.number)
+    _plan_image(survey, supplies, plan, server, section.image, supplies.chosen_images.get(server.number))
+    if len(section.images) > 1:
+        _plan_image(survey, supplies, plan, server, section.second_image, supplies.second_images.get(server.number))
+
+
+def _plan_image(
+    survey: Survey, supplies: Supplies, plan: Plan, server: MemberId, wanted: str, chosen: str | None
+) -> None:
+    name, used = survey.host_of(server), _images_in_use(survey, server)
+    host, work = survey.hosts[name], plan.hosts[name]
     has_one = any(wanted in (image, image.rpartition("-")[0]) for image in host.images)
     will_boot = plan.bootstrap or survey.request.prepares_upgrade
     if wanted and not chosen and (will_boot or not (has_one or used)) and wanted not in plan.build:
@@ -232,7 +242,7 @@ def _images_in_use(survey: Survey, server: MemberId) -> Sequence[str]:
     if survey.request.discard_state:
         return []
     sources = [source for status in survey.serving.values() for source in (status, status.get("roll_out") or {})]
-    return list(dict.fromkeys(filter(None, (one.get("images", {}).get(str(server.number)) for one in sources))))
+    return images_in(*(one.get("images", {}).get(str(server.number)) or "" for one in sources))
 
 
 def _plan_member(survey: Survey, plan: Plan, member: MemberId) -> bool:

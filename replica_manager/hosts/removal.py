@@ -143,5 +143,5 @@ def _layout(config: Config, host: str) -> dict[str, Any]:
 
 def _image_patterns(config: Config) -> Iterator[str]:
     """Yield patterns for every version of the images that the cell file names."""
-    for image in sorted({stored_image_name(server.image) for server in config.server if server.image}):
+    for image in sorted({stored_image_name(name) for server in config.server for name in server.images}):
         yield rf"{re.escape(re.sub('-[0-9a-f]{12,}$', '', image))}-[0-9a-f]{{12}}(\.lock)?"

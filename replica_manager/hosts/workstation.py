@@ -91,10 +91,13 @@ def gather(survey: Survey, catalog: Path) -> Supplies:
     entries = sorted(catalog.glob("[a-z]*-*")) if catalog.is_dir() else []
     approvals = sorted((catalog / APPROVALS).glob(f"[!.]*{SUFFIX}")) if config.approval.public_key else []
     chosen = {server.id: _choose_image(survey, catalog, server.id, server.image) for server in config.server}
+    two = [server for server in config.server if server.second_image]
+    second = {server.id: _choose_image(survey, catalog, server.id, server.second_image) for server in two}
     return Supplies(
         package=find_package(survey.request),
         images={path.name: Copy(str(path), str(there / path.name), _mode(path)) for path in entries},
         chosen_images={server: image for server, image in chosen.items() if image},
+        second_images={server: image for server, image in second.items() if image},
         approvals=[Copy(str(path), str(there / APPROVALS / path.name), "0644") for path in approvals],
         files=list(_files(survey)),
         is_description_newer=any(_is_outdated(survey, catalog / image) for image in chosen.values() if image),

@@ -63,6 +63,7 @@ RULES: Final = {
     **dict.fromkeys(("pause", "keep_pause", "drain_pause", "end_pause"), Rule(ADMIN, ("id",))),
     "prune": Rule(ADMIN, ("paths", "force")),
     "recover": Rule(ADMIN, ("kind", "image")),
+    "reject_image": Rule(ADMIN, ("image", "dry_run")),
     "reload": Rule(ADMIN, ("dry_run",)),
     "resolve": Rule(ADMIN, ("sequence", "action")),
     "retire": Rule(ADMIN, ("domain", "reason")),

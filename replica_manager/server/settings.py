@@ -1,5 +1,7 @@
 """Derives the settings of the core from the cell's configuration. Pure."""
 
+from itertools import chain
+
 import msgspec
 
 from replica_manager.config.schema import Config
@@ -38,6 +40,7 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
     """Return the core's settings of one server."""
     limits, updates, timeouts = config.limits, config.updates, config.timeouts
     mode = mode_of(config.cell.mode, config.cell.f, config.service.determinism)
+    images = {server.id: server.images for server in config.server}
     holds = {"configuration": not config.service.unordered_reads, "recording": bool(config.service.record)}
     return CoreSettings(
         server=server_id,
@@ -79,6 +82,8 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         recovery=_recovery_settings(config),
         disputes=DisputeSettings(timeouts.stall_max_ms, 1000 * config.recovery.dissent_interval_s),
         asks_for_reads=True,
+        has_several_images=mode.has_passive_replicas and all(images.values()) and len({*chain(*images.values())}) > 1,
+        has_second_image=len(images.get(server_id, ())) > 1,
         read_holds=tuple(name for name, applies in holds.items() if applies),
     )
 

@@ -28,10 +28,13 @@ from enum import StrEnum
 from typing import Final
 
 from replica_manager.config.schema import Config, ServerSection, WitnessSection
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE
+from replica_manager.protocol.modes import BASELINES, mode_of
 
 OTHER_VERSION_SHARE: Final = 0.5
 """The weight of a shared package whose versions differ. It is not 0, because defects often span versions."""
 
+_DIGEST: Final = re.compile(r"-[0-9a-f]{12,}$")
 _EPOCH: Final = re.compile(r"^[0-9]+:")
 _REPACKED: Final = re.compile(r"[+~](dfsg|ds|deb[0-9]+u).*$")
 _NUMBERS: Final = re.compile(r"[0-9]+(\.[0-9]+)*")
@@ -81,6 +84,16 @@ class Part:
 
 
 @dataclass(frozen=True, slots=True)
+class Defect:
+    """What happens if all domains on one image give the same wrong result."""
+
+    image: str
+    effect: str
+    """`masked`, `detected` or `unprotected`."""
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
 class Diversity:
     """The diversity assessment of a whole cell."""
 
@@ -93,26 +106,64 @@ class Diversity:
     """Packages that every server has in the same version."""
     other_versions: tuple[CommonPackage, ...]
     """Packages that every server has, in different versions."""
+    defects: tuple[Defect, ...] = ()
+    """What a defect in each image would do; empty if the cell file names only one image."""
 
 
-def assess(config: Config, software: Mapping[int, Software | None], disk_of: Callable[[str], Hashable]) -> Diversity:
+def assess(
+    config: Config,
+    software: Mapping[int, Software | None],
+    disk_of: Callable[[str], Hashable],
+    second_software: Mapping[int, Software | None] | None = None,
+) -> Diversity:
     """Assess the diversity of a cell.
 
     Args:
         config: the complete configuration, without errors.
         software: what each server's domains run; `None` where it is unknown on this machine.
         disk_of: returns the disk of this machine that holds a directory.
+        second_software: like `software`, for the servers that have a `second_image`.
     """
-    same, other_versions = _common_packages([each for each in software.values() if each is not None])
+    everything = [*software.items(), *(second_software or {}).items()]
+    same, other_versions = _common_packages([each for _, each in everything if each is not None])
     parts = (
-        _judge_software(config, software, same, other_versions),
+        _judge_software(config, everything, same, other_versions),
         _judge_places(config, "hosts", "host"),
         _judge_places(config, "racks", "rack"),
         _judge_storage(config, disk_of),
     )
     score = round(sum(part.score for part in parts) / len(parts))
     images = {server: each.image if each is not None else None for server, each in software.items()}
-    return Diversity(score, parts, images, same, other_versions)
+    return Diversity(score, parts, images, same, other_versions, judge_defects(config))
+
+
+def judge_defects(config: Config) -> tuple[Defect, ...]:
+    """Return what a defect in each image does to a cell that has no other fault (docs/protocol.md, S11)."""
+    images = [server.image for server in config.server]
+    if config.cell.mode == "spare":
+        images += [server.second_image or server.image for server in config.server]
+    names = [_DIGEST.sub("", image) for image in images]
+    counts = Counter(names if len(set(names)) > 1 else images)
+    if len(counts) < 2 or "" in counts:
+        return ()
+    return tuple(Defect(image, *_judge_defect(config, counts, image)) for image in sorted(counts))
+
+
+def _judge_defect(config: Config, counts: Counter[str], image: str) -> tuple[str, str]:
+    mode, f = config.cell.mode, config.cell.f
+    own, others = counts[image], counts.total() - counts[image]
+    if mode != "spare":
+        if mode in BASELINES and not mode_of(mode, f).is_voting:
+            return "unprotected", f'mode = "{mode}" does not vote'
+        detail = f"{own} of {counts.total()} servers run it, and {mode} tolerates {f} faulty"
+        return "masked" if own <= f else "unprotected", detail
+    if config.cell.speak_at_most < DIVERSITY_SINCE:
+        return "unprotected", f"votes are compared by image only from protocol version {DIVERSITY_SINCE}"
+    if others <= f:
+        return "unprotected", f"it runs on {own} of {counts.total()} domains, and the rest cannot continue without it"
+    if len(counts) == 2:
+        return "detected", "the client gets an error and you get an alarm; a third image would mask it"
+    return "masked", f"{others} domains on other images outvote it"
 
 
 # -- software ------------------------------------------------------------------------------------------------------
@@ -120,15 +171,15 @@ def assess(config: Config, software: Mapping[int, Software | None], disk_of: Cal
 
 def _judge_software(
     config: Config,
-    software: Mapping[int, Software | None],
+    software: Sequence[tuple[int, Software | None]],
     same: Sequence[CommonPackage],
     other_versions: Sequence[CommonPackage],
 ) -> Part:
     name = "software"
     if config.hypervisor.driver == "subprocess":
         return Part(name, Verdict.SHARED, 0, "every server runs the same command on the software of its host")
-    known = [each for each in software.values() if each is not None]
-    missing = [f"server {server}" for server, each in software.items() if each is None]
+    known = [each for _, each in software if each is not None]
+    missing = dict.fromkeys(f"server {server}" for server, each in software if each is None)
     if missing:
         return Part(name, Verdict.UNKNOWN, 0, f"this machine does not have the image of {', '.join(missing)}")
     if len({each.image for each in known}) == 1:

@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.findings import Finding, Report
 from replica_manager.config.hints import command_hint
@@ -51,6 +53,10 @@ def _check_images(config: Config, report: Report, image_problem: ImageProblem) -
             own: KeyPath = ("server", index, "image")
             path = own if report.is_given(own) else ("service", "image")
             report.error(path, *problem, uses=(("hypervisor", "driver"),))
+        problem = image_problem(config, replace(server, image=server.second_image)) if server.second_image else None
+        if problem is not None and problem not in reported:
+            reported.add(problem)
+            report.error(("server", index, "second_image"), *problem, uses=(("hypervisor", "driver"),))
 
 
 def _check_program(config: Config, report: Report) -> None:

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from replica_manager.core.cell.entries import Settle, Void
+from replica_manager.core.cell.entries.images import ReplyDisputed
 from replica_manager.core.cell.state_points import StatePoint
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome
@@ -312,6 +313,7 @@ class RequestDecided(NamedTuple):
 
 Effect = (
     RequestDecided
+    | ReplyDisputed
     | ClientIssued
     | RequestAccepted
     | RequestRepeated

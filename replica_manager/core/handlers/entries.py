@@ -41,6 +41,7 @@ from replica_manager.core.cell.effects import (
     VersionRaisedTo,
 )
 from replica_manager.core.cell.entries import FRAGMENT_TAG, TAG_BYTE, RecoveryAborted, command_name, is_offer
+from replica_manager.core.cell.entries.images import ReplyDisputed
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.apply import apply
@@ -115,6 +116,9 @@ class EntryHandler:
             case RequestDecided(decision=decision):
                 assert core.settling is not None, "only a cell with best-effort determinism orders decisions"
                 core.settling.on_decided(decision)
+            case ReplyDisputed():
+                if not core.membership.is_coming_back:
+                    core.ties.on_disputed(effect, output)
             case ClientIssued(client=client, token=token):
                 assert isinstance(agreed, Entry)
                 if agreed.server == core.settings.server:

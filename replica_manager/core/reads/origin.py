@@ -13,6 +13,7 @@ from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.output import ClientReply, CoreOutput, NamedEvent
 from replica_manager.core.reads.execution import OnOwnVote, ReadExecution
+from replica_manager.core.voting.image_rule import lacks_second_image
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
 from replica_manager.protocol.reasons import READ_DIFFERS
@@ -206,7 +207,11 @@ class ReadOrigin:
         elif vote != CONFIRMED and vote != (read.vote or vote):
             self._dispute(self._close(batch, index))
         elif read.voters == self._everyone:
-            self.agreed.append(self._close(batch, index))
+            if self._cell.table.records.is_mixed and lacks_second_image(self._cell, batch.domains):
+                self._pause(PAUSE_MS)  # an ordered request activates a domain on another image (S11)
+                self._order(self._close(batch, index))
+            else:
+                self.agreed.append(self._close(batch, index))
         elif vote != CONFIRMED:
             read.vote = vote
 

@@ -147,7 +147,8 @@ class Booting:
         """Boot a domain under a new name: from a clean image, or from the disk of the domain `former`."""
         need = self._need
         generation = self._tried_generation = self._new_generation()
-        fresh = need.fresh = FreshDomain(domain_id(self._server, generation), need.image, need.renewal is not None)
+        image = self._cell.domains[DomainId(former)].image if former else need.image
+        fresh = need.fresh = FreshDomain(domain_id(self._server, generation), image, need.renewal is not None)
         settings = self._settings.feed
         feed_class = TentativeFeed if self._cell.mode.is_best_effort else Feed
         feed = self._feeds[fresh.name] = feed_class(fresh.name, Role.STARTING, settings, settings.refresh_updates_max)
@@ -493,7 +494,7 @@ class Repair:
         cell = self._cell
         if vote.is_exceeded:
             return  # this vote has already been abandoned
-        outcome = vote.judge(cell.threshold, cell.f_prime, cell.is_counted, cell.is_present)
+        outcome = vote.judge(cell.threshold, cell.f_prime, cell.is_counted, cell.is_present, cell)
         if is_exceeded(vote, cell, output):
             self._retries.retry(fresh, EXCEEDED, output)
             return

@@ -17,6 +17,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.output import CoreOutput, NamedEvent, PartWanted
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.transfer.state_vote import StateVote
+from replica_manager.core.voting.image_rule import ImageVote
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchPart, Part
 
@@ -25,18 +26,48 @@ EXCEEDED = "more snapshots differ than the cell tolerates"
 
 
 def is_exceeded(vote: StateVote, cell: CellState, output: CoreOutput) -> bool:
-    """Return whether more than `f'` snapshots differ, and report that once.
+    """Return whether more than `f'` snapshots differ, or one image stands against another. Report that once.
 
     Donors on a server that has left are ignored, because its departure has already lowered `f'`.
     """
+    if not vote.is_exceeded and (tie := vote.tie or _late_tie(vote, cell)):
+        vote.is_exceeded = True
+        data: dict[str, object] = {"sequence": vote.point.point, "subject": "snapshot", "votes": tie}
+        output.events.append(NamedEvent("images_differ", data))
     if not vote.is_exceeded:
         against = vote.against(lambda domain: _is_on_live_server(domain, cell))
-        if len(against) > cell.f_prime:
+        others = [domain for domain in vote.givers if domain not in against]
+        if len(against) > cell.f_prime and _fault_count(vote, cell, against, others) > cell.f_prime:
             vote.is_exceeded = True
-            others = [domain for domain in vote.givers if domain not in against]
             data = {"point": vote.point.point, "domains": against, "others": others}
             output.events.append(NamedEvent("state_vote_exceeded", data))
     return vote.is_exceeded
+
+
+def _fault_count(vote: StateVote, cell: CellState, against: list[DomainId], others: list[DomainId]) -> int:
+    """Return the fewest faults that explain the snapshots. Until a part is agreed, the larger side may be one image."""
+    images = ImageVote(cell, {})
+    votes = vote.votes_at(len(vote.agreed))
+    if vote.dissenters() or len(set(votes.values())) != 2:
+        return images.fault_count(against, [domain for domain in others if domain in votes] or others)
+    leading = [domain for domain in others if domain in votes]
+    return min(images.fault_count(against, leading), images.fault_count(leading, against))
+
+
+def _images_at_difference(vote: StateVote, cell: CellState, dissenter: DomainId) -> tuple[ImageVote, bytes]:
+    """Return the votes on the first part in which a donor differs, and the vote that has won."""
+    index = vote.first_difference(dissenter)
+    assert index is not None
+    return ImageVote(cell, vote.votes_at(index), is_snapshot=True), vote.agreed_at(index)
+
+
+def _late_tie(vote: StateVote, cell: CellState) -> str:
+    """Describe the votes if a donor that was not awaited differs from what one other image has agreed on."""
+    for domain in filter(cell.is_counted, vote.dissenters()):
+        images, agreed = _images_at_difference(vote, cell, domain)
+        if not images.may_blame(domain, agreed):
+            return images.sides()
+    return ""
 
 
 def _is_on_live_server(domain: DomainId, cell: CellState) -> bool:

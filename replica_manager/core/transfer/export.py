@@ -158,7 +158,7 @@ class Export:
 
     def _judge(self, vote: StateVote, output: CoreOutput) -> None:
         cell = self._cell
-        outcome = vote.judge(cell.threshold, cell.f_prime, cell.is_counted, self._cell.is_present)
+        outcome = vote.judge(cell.threshold, cell.f_prime, cell.is_counted, cell.is_present, cell)
         if is_exceeded(vote, cell, output):
             self._try_again(EXCEEDED, output)
             return

@@ -27,6 +27,7 @@ from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.fragmentation import propose
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.disputes import Disputes, DisputeSettings
+from replica_manager.core.voting.image_rule import ImageVote
 from replica_manager.core.voting.split_votes import (
     DISPUTED_REPLY,
     VOID,
@@ -254,6 +255,33 @@ class SettlingVoter(Voter):
         """See `Voter`."""
         if record.stable_digest is not None:
             return Stable(record.stable_digest, ())
+        outcome = self._count_domains(record)
+        if isinstance(outcome, Stable) and outcome.digest != VOID and self._may_involve_images(record):
+            return self._count_images(record) if ImageVote(self._cell, record.votes).is_mixed else outcome
+        return outcome
+
+    def _count_images(self, record: RequestRecord) -> VoteOutcome:
+        """Accept a whole result, or else an update, only if it is not the word of one image against another (S11)."""
+        counted = self.counted_votes(record)
+        may_write = bool(self._writers(record)) and not self._is_closed(record)
+        usable = [domain for domain, vote in counted.items() if may_write or not is_write(vote)]
+        updates = {domain: DISPUTED_REPLY + update_of(vote) for domain, vote in record.votes.items()}
+        for votes in (record.votes, updates):
+            images = ImageVote(self._cell, votes)
+            waits: list[VoteOutcome] = []
+            for digest in sorted({votes[domain] for domain in usable}):
+                supporters = [domain for domain in usable if votes[domain] == digest]
+                if len(supporters) >= self._cell.threshold:
+                    objection = images.objection(supporters, self._coming(counted))
+                    if objection is None:
+                        return Stable(digest, ())
+                    if not isinstance(objection, Exceeded):
+                        waits.append(objection)
+            if waits and not self._is_late(record):
+                return waits[0]
+        return Stable(VOID, ())
+
+    def _count_domains(self, record: RequestRecord) -> VoteOutcome:
         counted, cell = self.counted_votes(record), self._cell
         silent = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
         may_write = bool(self._writers(record)) and not self._is_closed(record)
@@ -268,6 +296,8 @@ class SettlingVoter(Voter):
         outcome = self.outcome_of(record)
         if isinstance(outcome, Stable):
             result, cause = outcome.digest, "timeout" if self._is_late(record) else "disagreement"
+            if cause == "disagreement" and self._may_involve_images(record) and outcome != self._count_domains(record):
+                cause = "images" if result == VOID or is_disputed(outcome.digest) else cause
         elif record.is_held:
             result, cause = VOID, "crashes"
         else:

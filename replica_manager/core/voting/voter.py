@@ -1,10 +1,12 @@
 """Collects votes, marks requests as stable, and extends the stable prefix.
 
-A reply becomes stable in `Voter._make_stable`, which is reached in three ways:
+A reply becomes stable in `Voter._make_stable`, which is reached in four ways:
 
 1. The votes satisfy the stability rule: `T` equal votes and at most `f'` against. `vote_count` has the argument.
+   `image_rule` adds a condition for a cell with several images.
 2. A peer sends a `StableNotice`. Replica managers are trusted, so the peer has applied the same rule.
 3. The cell has agreed to skip the request, which then has an empty reply and no update.
+4. Two images agree on the update, but not on the reply (`ties`).
 
 The reply is released (`on_complete`) once the value with the stable digest is also on this server. Replies may be
 released out of order, but updates enter the update buffer strictly in order. The stable prefix is the sequence number
@@ -18,15 +20,21 @@ from typing import NamedTuple
 
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.state import CellState, is_reviving
+from replica_manager.core.cell.transitions.images import has_image_rule
 from replica_manager.core.execution.evidence import Evidence
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
+from replica_manager.core.voting.image_rule import ImageVote
+from replica_manager.core.voting.split_votes import DISPUTED_REPLY
 from replica_manager.core.voting.vote_count import Diverged, Exceeded, Stable, VoteOutcome, count_votes, vote_digest
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 
 EARLY_VOTES_MAX = 100_000
 """Limit on stored votes for entries that are not delivered here yet. Further ones are dropped; peers resend them."""
+UNBLAMED_MAX = 16
+"""Limit on the late votes of other images that are reported per tick."""
 
 
 class Contradiction(NamedTuple):
@@ -88,6 +96,10 @@ class Voter:
         self.early_votes_dropped = 0
         self._set_aside: set[DomainId] = set()
         self.evidence = Evidence()
+        self.ties: set[int] = set()
+        """The open requests on which one image stands against another."""
+        self.unblamed: list[RequestRecord] = []
+        """Requests that one image has decided alone, and on which another has differed since. `Ties` takes them."""
 
     @property
     def early_vote_count(self) -> int:
@@ -169,7 +181,10 @@ class Voter:
         ):
             self._count(record)
         elif len(votes) >= self._cell.threshold:
-            self._make_stable(record, digest, ())
+            if self._cell.table.records.is_mixed:
+                self._count(record)
+            else:
+                self._make_stable(record, digest, ())
 
     def _note_lag(self, domain: DomainId, record: RequestRecord) -> None:
         # A domain that was activated for this request is late because of the stall. Counting its delay would double the
@@ -180,10 +195,24 @@ class Voter:
 
     def _maybe_contradict(self, record: RequestRecord, domain: DomainId, digest: bytes) -> None:
         # A vote on a request that was skipped afterwards is no evidence of a fault.
-        if record.stable_digest != digest and not record.is_skipped:
-            record.is_contested = True
-            self.evidence.keep(record)
+        stable = record.stable_digest
+        if stable is None or record.is_skipped or record.failure is not None:
+            return
+        if stable != digest:
+            self._blame(record, domain, stable)
+        elif record.is_contested and self._cell.table.records.is_mixed and has_image_rule(self._cell):
+            for other, vote in record.votes.items():  # this vote may be the first from a second image
+                if vote != stable:
+                    self._blame(record, other, stable)
+
+    def _blame(self, record: RequestRecord, domain: DomainId, stable: bytes) -> None:
+        """Report a domain that has voted against the stable digest, unless only one other image speaks against it."""
+        record.is_contested = True
+        self.evidence.keep(record)
+        if ImageVote(self._cell, record.votes).may_blame(domain, stable):
             self._on_finding(Contradiction(domain, record.sequence, "differs"))
+        elif [*record.votes.values()].count(stable) >= self._cell.threshold and len(self.unblamed) < UNBLAMED_MAX:
+            self.unblamed.append(record)
 
     def _agree(self, votes: dict[DomainId, bytes], digest: bytes) -> bool:
         """Whether all votes count and are for `digest`. This common case needs no full count: no vote is against."""
@@ -210,7 +239,21 @@ class Voter:
         """Apply the stability rule to the current votes on a request, without changing anything."""
         counted = self.counted_votes(record)
         active, passive = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
+        if self._may_involve_images(record):
+            return ImageVote(self._cell, record.votes).count(self._coming(counted), passive)
         return count_votes(counted, self._cell.threshold, self._cell.f_prime, active, passive)
+
+    def _may_involve_images(self, record: RequestRecord) -> bool:
+        """A vote that differs may be from a retired domain, which ran another image than all present ones."""
+        return self._cell.table.records.is_mixed or len(set(record.votes.values())) > 1
+
+    def _coming(self, votes: dict[DomainId, bytes]) -> list[DomainId]:
+        return [one.domain for one in self._cell.domains_in(Role.ACTIVE) if one.domain not in votes]
+
+    def is_open(self, record: RequestRecord) -> bool:
+        """Whether a request is undecided, and may be decided now."""
+        is_frozen = record.is_frozen or record.sequence > self._requests.frozen_from
+        return record.stable_digest is None and not record.is_settled and not is_frozen
 
     def _count(self, record: RequestRecord) -> None:
         if len(set(record.votes.values())) > 1:  # includes the votes of domains that no longer count
@@ -221,13 +264,20 @@ class Voter:
         record.is_contested = len(set(self.counted_votes(record).values())) > 1
         match outcome:
             case Stable(digest=digest, dissenters=dissenters):
-                agreeing = [*self.counted_votes(record).values()].count(digest)
-                assert agreeing >= self._cell.threshold, "L10: a stable result has T counted votes"
-                assert len(dissenters) <= self._cell.f_prime, "L10: at most f' votes contradict a stable result"
+                agreeing = [domain for domain, vote in self.counted_votes(record).items() if vote == digest]
+                assert len(agreeing) >= self._cell.threshold, "L10: a stable result has T counted votes"
+                if dissenters:
+                    images = ImageVote(self._cell, record.votes)
+                    faults = images.fault_count(dissenters, agreeing)
+                    assert faults <= self._cell.f_prime, "L10: at most f' votes contradict a stable result"
+                    assert images.objection(agreeing) is None, "S11: one image alone decides no dispute"
                 self._make_stable(record, digest, dissenters)
             case Diverged():
                 # After a server has left, the votes may be equal but too few. More voters are needed in either case.
                 self._on_finding(Verdict(record.sequence, "diverged" if record.is_contested else "short"))
+            case Exceeded(is_tie=True):
+                record.is_contested = True
+                self.ties.add(record.sequence)
             case Exceeded() if not record.is_contested and self._has_server_without_domains():
                 # That server will repair, or leave and so lower `T`. The fault bound is not exceeded.
                 self._on_finding(Verdict(record.sequence, "short"))
@@ -251,9 +301,7 @@ class Voter:
         assert record.is_skipped or record.sequence <= self._requests.frozen_from, "L13: nor does it decide a later one"
         record.stable_digest = digest
         for domain in dissenters:
-            record.is_contested = True
-            self.evidence.keep(record)
-            self._on_finding(Contradiction(domain, record.sequence, "differs"))
+            self._blame(record, domain, digest)
         if digest in record.values:
             self._complete(record)
         else:
@@ -267,9 +315,17 @@ class Voter:
         record.values = {digest: (b"", b"")}
         self._make_stable(record, digest, ())
 
+    def record_disputed(self, record: RequestRecord, update: bytes) -> None:
+        """Make a request stable with this update and no reply."""
+        record.failure, record.is_contested = Outcome.DISPUTED, True
+        record.values[DISPUTED_REPLY] = (b"", update)
+        self._make_stable(record, DISPUTED_REPLY, ())
+
     def record_notice(self, sequence: int, digest: bytes) -> None:
         """Accept a digest that is stable on a peer. No votes are needed, because replica managers are trusted."""
         record = self._requests.get(sequence)
+        if digest == DISPUTED_REPLY or (record is not None and record.failure is not None):
+            return  # the agreed log ends a tie, although a peer may have received a deciding vote first
         if record is None:
             if sequence > self._requests.last and len(self._early_notices) < EARLY_VOTES_MAX:
                 self._early_notices[sequence] = digest

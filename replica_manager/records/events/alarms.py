@@ -45,6 +45,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("vote_exceeded", "vote_exceeded"),
     AlarmRule("state_vote_exceeded", "state_vote_exceeded"),
     AlarmRule("replicas_split", "replicas_split"),
+    AlarmRule("images_differ", "images_differ"),
     AlarmRule("request_held", "request_held"),
     AlarmRule("request_disputed", "request_disputed"),
     AlarmRule("request_disputed", "results_contradicted"),

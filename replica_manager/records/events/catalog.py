@@ -128,6 +128,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
             "point",
         ),
         Entry("state_given state_cancelled", "A donor sent its snapshot, or stopped to handle a fault."),
+        Entry("images_differ", "One image stands against another, so no domain is blamed.", "sequence subject votes"),
         Entry("repair_state_agreed state_vote_exceeded", "Enough snapshots are equal, or too many differ."),
         Entry("filling_began state_handed_over", "A fresh domain received its first or last snapshot part."),
         Entry("updates_spooled", "Updates that wait for a snapshot transfer begin to go to disk.", "updates"),

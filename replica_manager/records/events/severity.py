@@ -30,6 +30,7 @@ _WARNINGS = frozenset(
 )
 _ERROR_ALARMS = frozenset(
     """
+    images_differ
     vote_exceeded state_vote_exceeded request_held cell_reboots below_threshold not_serving recovery_needed
     domain_convicted memory_lost repair_failing fencing_failed storage_failed audit_failed internal_error
     program_too_old member_keeps_ending member_start_failed member_replaced server_equivocated update_not_applied

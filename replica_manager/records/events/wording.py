@@ -137,6 +137,7 @@ SENTENCES: Mapping[str, str] = {
     "state_given": "{domain} sent its snapshot at position {point}",
     "state_cancelled": "{domain} stopped sending its snapshot, to handle a fault",
     "repair_state_agreed": "enough snapshots at position {point} are equal, so {domain} can load one",
+    "images_differ": "the images differ at position {sequence} ({subject}): {votes}",
     "state_vote_exceeded": "too many snapshots at position {point} differ[: those of {domains}]",
     "filling_began": "{domain} began to load the snapshot at position {point}",
     "state_handed_over": "{domain} received the last part of the snapshot at position {point}",

@@ -9,7 +9,10 @@ from msgspec import Meta
 
 from replica_manager.core.cell.copies import copies, has_enough_without
 from replica_manager.core.cell.entries import ClockAccepted
+from replica_manager.core.cell.entries.images import RejectImage
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT
+from replica_manager.core.cell.transitions.images import domains_to_reject, rejection_objection
+from replica_manager.core.cell.transitions.rollout import image_set_objection
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
@@ -45,6 +48,7 @@ class OperatorCommands:
             "recover": self.recover,
             "roll": self.roll,
             "halt_roll": self.halt_roll,
+            "reject_image": self.reject_image,
             "leave": self.leave,
         }
 
@@ -110,6 +114,9 @@ class OperatorCommands:
         except msgspec.ValidationError as error:
             raise RequestRefused("bad_request", f"roll needs an image for each server: {error}") from error
         self._require_serving()
+        # An older release would take two images for the name of one, so such an entry must not reach the log.
+        if objection := image_set_objection(self._server.core.cell, images):
+            raise RequestRefused("no_effect", f"no roll-out was started: {objection}")
         asked, token = self._server.core.roll_out_answers, self._server.order_roll_out(images)
         await _takes_effect(lambda: asked[token] is not None)
         answer = asked.pop(token)
@@ -134,6 +141,24 @@ class OperatorCommands:
         if await _takes_effect(lambda: current.halted or current.ended_at or roll_outs.current is not current):
             return {"number": current.number}
         raise RequestRefused("no_effect", "the cell did not agree on the halt in time", "see spare events")
+
+    async def reject_image(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Retire all domains on `image`, and stop counting their votes. With `dry_run`, only name them."""
+        image, cell = parameters.get("image"), self._server.core.cell
+        if not isinstance(image, str) or not image:
+            raise RequestRefused("bad_request", "reject_image needs the name of an image")
+        self._require_serving()
+        if objection := rejection_objection(cell, image):
+            raise RequestRefused("no_effect", f"{image} cannot be rejected: {objection}", "see spare status")
+        domains = {record.domain for record in domains_to_reject(cell, image)}
+        present = sorted(filter(cell.is_present, domains))
+        if not parameters.get("dry_run"):
+            self._server.order(RejectImage(image))
+            if not await _takes_effect(
+                lambda: domains.isdisjoint(one.domain for one in domains_to_reject(cell, image))
+            ):
+                raise RequestRefused("no_effect", "the cell did not agree on the command in time", "see spare status")
+        return {"image": image, "domains": present}
 
     def leave(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         """Make this server leave the cell and exit. The response is sent before it has left."""

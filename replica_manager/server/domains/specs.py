@@ -32,8 +32,8 @@ class DomainSpecs:
     def make(self, domain: DomainId, storage_index: int, image: str = "", *, reuse_disk: bool = False) -> DomainSpec:
         """Return the specification of `domain`, with its disk in the server's storage directory `storage_index`.
 
-        The domain boots `image`, or by default the configured one. With `reuse_disk`, it boots from its existing disk
-        and from the image on which that disk is based.
+        The domain boots `image`, or by default the configured one, which is `second_image` in the second directory.
+        With `reuse_disk`, it boots from its existing disk and from the image on which that disk is based.
 
         This reads the whole image to verify its digests, which takes seconds. Do not call it in the event loop.
 
@@ -41,6 +41,7 @@ class DomainSpecs:
             ImageError: the image is missing, damaged or not approved, or it injects faults and the cell forbids that.
         """
         server = int(server_of(domain))
+        image = image or (self._server.second_image if storage_index else "")
         runtime = self._paths.runtime("server", server)
         storage = Path(self._server.storage[storage_index])
         channel = runtime / f"{domain}.sock"

@@ -1,6 +1,7 @@
 """The rules of the order and of what clients see, each checked apart from the code that is to keep it."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agreement.changes import Entry
@@ -14,10 +15,12 @@ from replica_manager.core.cell.effects import (
     RequestRepeated,
     RequestResolved,
 )
+from replica_manager.core.cell.entries.images import ReplyDisputed
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
 from replica_manager.core.components import LAG_FACTOR
 from replica_manager.core.membership.lag_monitor import LagSettings
+from replica_manager.core.voting.split_votes import DISPUTED_REPLY
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.protocol.modes import Mode
 from replica_manager.protocol.requests import Outcome
@@ -90,6 +93,7 @@ class Model:
             if isinstance(effect, RequestResolved) and effect.action == "skip" and not effect.objection
         }
         self.request_sequences = [sequence for sequence, effect in ordered if isinstance(effect, RequestAccepted)]
+        self._disputed = {one.sequence: one.update for _, one in ordered if isinstance(one, ReplyDisputed)}
         self._prepare(history, ordered)
         for sequence, effect in ordered:
             if isinstance(effect, RequestAccepted):
@@ -100,6 +104,9 @@ class Model:
 
     def is_right(self, sequence: int, digest: bytes) -> bool:
         """Whether a server may have this result for a request."""
+        if digest == DISPUTED_REPLY and sequence in self._disputed:
+            update = next((key + b" " + value for at, key, value in self.writes if at == sequence), b"")
+            return self._disputed[sequence] == update
         return digest == self.digests.get(sequence)
 
     def as_deterministic(self, operations: Iterable[Operation]) -> Iterable[Operation]:
@@ -162,13 +169,23 @@ def check_linearizable(history: History, model: Model) -> None:
         require(sequence > newest, "linearizable", f"{sequence} began after {newest} had ended")
 
 
+def _with_withheld_reply(operation: Operation, history: History, model: Model) -> Operation:
+    """A disputed request has taken effect before its error. Dozens without an end would exhaust the search."""
+    sequence, reply = model.replies.get((operation.client, operation.number), (0, b""))
+    if operation.disputed_us < 0 or not sequence or sequence in history.nondeterministic:
+        return operation
+    return replace(operation, replied_us=operation.disputed_us, reply=reply)
+
+
 def check_client_history(history: History, model: Model | None = None) -> None:
     """What clients asked and were told can have been one execution, one request at a time.
 
     Beside `check_linearizable` because it is told nothing of the agreed order: what was ordered may differ from what
     was asked, and the order may hold what nobody asked for.
     """
-    operations = history.operations if model is None else model.as_deterministic(history.operations)
+    operations: Iterable[Operation] = history.operations
+    if model is not None:
+        operations = model.as_deterministic(_with_withheld_reply(one, history, model) for one in history.operations)
     verdict = check(as_operations(operations), RegisterModel())
     require(verdict.is_proven, "client history", verdict.explain())
 

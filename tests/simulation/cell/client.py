@@ -83,7 +83,7 @@ class SimulatedClient:
         """Send two reads if no request is under way. The first may be ordered, if the client has changed its server."""
         if self.is_done:
             self._extra_reads = 1
-            self._begin(b"get k0")
+            self.send(b"get k0")
 
     # -- requests ----------------------------------------------------------------------------------------------
 
@@ -106,9 +106,10 @@ class SimulatedClient:
             self._history.is_bound_exceeded = True
         if reads is not None:
             self._extra_reads = draw.randint(0, reads.extra_max)
-        self._begin(payload)
+        self.send(payload)
 
-    def _begin(self, payload: bytes) -> None:
+    def send(self, payload: bytes) -> None:
+        """Send this request. No other may be under way."""
         assert self._client is not None
         self._number += 1
         self._operation = Operation(self._client, self._number, payload, self._world.now_us)
@@ -150,8 +151,15 @@ class SimulatedClient:
             operation.is_lost = True
             self._finish()
             return
+        if outcome is Outcome.DISPUTED:
+            operation.disputed_us = self._world.now_us
         if self._servers[0].options.is_best_effort and outcome in (Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED):
             operation.failure = outcome
+            self._finish()
+            return
+        if outcome in (Outcome.DISPUTED, Outcome.UNDECIDED) and self._servers[0].options.has_images:
+            operation.failure = Outcome.DISPUTED  # a tie; the request takes effect when that ends
+            operation.disputed_us = self._world.now_us
             self._finish()
             return
         assert outcome is Outcome.ANSWERED, f"client {self._name}: request {number} ended as {outcome.name}"
@@ -174,6 +182,6 @@ class SimulatedClient:
         self._operation = None
         if self._reads is not None and self._extra_reads:
             self._extra_reads -= 1
-            self._begin(b"get k%d" % self._world.random.randrange(self._reads.keys))
+            self.send(b"get k%d" % self._world.random.randrange(self._reads.keys))
         else:
             self._world.after(self._world.random.randrange(0, self._think_us), self._next)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from replica_manager.core.cell.entries.images import IMAGE_REJECTED
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.tentative_feed import TentativeFeed
@@ -110,7 +111,7 @@ def check_kept_without_proof(history: History) -> None:
             reason = str(data["reason"])
             is_replaced = reason.startswith(("replaced by", "server ", "it was handed", UNPROVEN))
             is_known_gone = reason.endswith("its disk is not there") and data["domain"] in history.given_up
-            is_ordered = data["domain"] in history.retired_by_operator
+            is_ordered = data["domain"] in history.retired_by_operator or reason == IMAGE_REJECTED
             is_allowed = is_replaced or is_known_gone or is_ordered or data["domain"] in fresh
             require(is_allowed, "suspicion alone gives nobody up", f"server {server}: {data}")
 

@@ -57,6 +57,8 @@ class Operation:
     """What a cell with best-effort determinism said instead of a reply."""
     unordered: Unordered | None = None
     """Set if it ended without a log entry."""
+    disputed_us: int = -1
+    """When its client was told that the domains differ on it."""
 
 
 @dataclass(slots=True)

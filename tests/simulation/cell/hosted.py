@@ -11,7 +11,14 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import WRAPPER_FAILED
 from tests.simulation.cell.copy_checkers import check_copies_remain
 from tests.simulation.cell.history import KILLED_BY_READ, KILLED_BY_REQUEST, ExecutedRead
-from tests.simulation.cell.images import check_alone, is_bad, newest_format
+from tests.simulation.cell.images import (
+    DEFECTIVE_IMAGE,
+    ImageDefect,
+    check_alone,
+    configured_image,
+    is_bad,
+    newest_format,
+)
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
@@ -117,6 +124,8 @@ class HostedDomains:
     def boot_fresh(self, domain: DomainId, image: str) -> None:
         """Boot from a clean image."""
         server = self._server
+        image = image or configured_image(server)
+        server.core.note_image(domain, image)
         if is_bad(self.images.get(domain, "")) and not is_bad(image):
             # Nobody was told of the one that had this name before.
             self.misbehaviours.pop(domain, None)
@@ -185,6 +194,8 @@ class HostedDomains:
         if server.options.is_best_effort:
             replica = RewindingDomain(domain, ROWS_PER_PART, disk, server.world.random)
         self.running[domain] = replica
+        if server.options.image_defect and self.images.get(domain) == DEFECTIVE_IMAGE:
+            self.misbehaviours[domain] = ImageDefect(server, domain)
         replica.is_blocking = server.options.is_blocking
         replica.newest_format = newest_format(self.images.get(domain, ""))
         reads = server.options.reads

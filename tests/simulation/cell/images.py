@@ -7,10 +7,17 @@ out, since no more than one domain may run it.
 Source: docs/protocol.md, M5.
 """
 
+import re
 from collections.abc import Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
-from replica_manager.protocol.identifiers import DomainId
+from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, Read, ReadDone, StatePart, ToWrapper
+from replica_manager.core.cell.copies import copies
+from replica_manager.core.cell.entries.images import RejectImage
+from replica_manager.core.cell.transitions.images import is_heard
+from replica_manager.protocol.identifiers import DomainId, server_of
+from replica_manager.protocol.image_sets import image_set, images_in
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.misbehaviour import (
     DiesOf,
@@ -41,6 +48,78 @@ BAD_KINDS: tuple[type[Misbehaviour], ...] = (
 )
 CHANGE_OF_MIND = 0.15
 """How often the operator halts a good one."""
+DEFECTIVE_IMAGE = "x-1"
+DEFECTS = ("reply", "update", "snapshot")
+DEFECT_UNTIL = 150
+"""The position from which nothing triggers the defect any more, so that the cell can come to rest."""
+ARBITER_US = 700_000
+
+
+class ImageDefect(Misbehaviour):
+    """Is wrong about one key, exactly like every other domain on its image."""
+
+    def __init__(self, server: "SimulatedServer", domain: DomainId) -> None:
+        """The domain counts as correct until the defect shows."""
+        super().__init__(server.world.random)
+        self._server, self._domain = server, domain
+
+    def say(self, frame: ToWrapper, right: FromWrapper) -> list[FromWrapper]:
+        """Change the reply, the update or the snapshot."""
+        defect, said = self._server.options.image_defect, right
+        if isinstance(frame, Execute | Read) and b" k1" in frame.payload and frame.sequence < DEFECT_UNTIL:
+            if defect == "reply" and isinstance(right, Executed | ReadDone):
+                said = right._replace(reply=b"wrong")
+            elif defect == "update" and isinstance(right, Executed) and right.update:
+                said = right._replace(update=right.update + b"~")
+        elif defect == "snapshot" and isinstance(right, StatePart) and right.point < DEFECT_UNTIL:
+            said = right._replace(data=right.data + b"\nkx y")
+        if said is not right:
+            self._server.history.faulty[self._domain] = type(self).__name__
+        return [said]
+
+
+class Arbiter:
+    """The operator who ends a tie between images, by finding out which one is wrong."""
+
+    def __init__(self, world: World, history: "History", servers: "Sequence[SimulatedServer]") -> None:
+        """Watch the alarms."""
+        self._world, self._history, self._servers = world, history, servers
+        self._read_count = 0
+        self._wrong: set[DomainId] = set()
+        world.after(ARBITER_US, self._look)
+
+    def _look(self) -> None:
+        history = self._history
+        for _, kind, data in history.core_events[self._read_count :]:
+            if kind == "images_differ" and data["subject"] in ("update", "snapshot"):
+                sides = [set(re.findall(r"s\d+\.g\d+", side)) for side in data["votes"].split(" against ")]
+                self._wrong.update(*(side for side in sides if side <= history.faulty.keys()))
+        self._read_count = len(history.core_events)
+        for server in [one for one in self._servers if one.is_serving][:1]:
+            records = filter(None, map(server.core.cell.domains.get, sorted(self._wrong)))
+            for image in [record.image for record in records if is_heard(record)][:1]:
+                history.event(server.number, "image rejected")
+                server.core.propose(RejectImage(image))
+                server.touch()
+        self._world.after(ARBITER_US, self._look)
+
+
+def has_tie(history: "History") -> bool:
+    """Whether the operator was told that images differ."""
+    return any(kind == "images_differ" or data.get("cause") == "images" for _, kind, data in history.core_events)
+
+
+def check_ties(history: "History", options: Options) -> None:
+    """A tie needs a fault. Three images mask a defect, and a layout of images masks a single faulty domain."""
+    failed = [operation for operation in history.operations if operation.failure is not None]
+    require(not failed or options.is_best_effort or has_tie(history), "an error comes with an alarm", failed[:1])
+    if has_tie(history) and not options.nondeterministic_shares:
+        require(bool(history.faulty or history.lied_until), "a tie needs a fault", options.layout)
+        if options.image_defect:
+            require(len({*chain(*options.layout)}) < 3, "three images mask a defect", options.layout)
+        elif options.f == 1 and not options.roll_outs + options.bad_roll_outs and not history.is_bound_exceeded:
+            has_left = any(kind == "membership_changed" for _, kind, _ in history.core_events)
+            require(has_left, "several images mask a faulty domain", options.layout)
 
 
 def is_bad(image: str) -> bool:
@@ -81,7 +160,11 @@ class ImageOperator:
         server = draw.choice(able)
         chosen = draw.sample(self._servers, draw.choice((1, len(self._servers), len(self._servers))))
         server.core.parts.roll_out.asked[token] = None
-        server.core.order_roll_out({one.number: image for one in chosen}, token)
+        targets = {one.number: image for one in chosen}
+        if server.options.layout and draw.random() < 0.8:  # each keeps one of its images
+            settled = server.core.cell.roll_outs.settled
+            targets = {one: image_set((image, draw.choice(images_in(settled.get(one, image))))) for one in targets}
+        server.core.order_roll_out(targets, token)
         server.touch()
         if is_bad(image):
             self._budget.note_bad_image(token, image, server)
@@ -118,14 +201,19 @@ def check_images(servers: "Sequence[SimulatedServer]", history: "History") -> No
     """In the end every domain is on the image of its server, and none on a bad one."""
     for server in servers:
         cell = server.core.cell
-        require(not any(map(is_bad, cell.roll_outs.settled.values())), "images", cell.roll_outs.settled)
+        require(not any(map(is_bad, images_in(*cell.roll_outs.settled.values()))), "images", cell.roll_outs.settled)
         for record in (*cell.domains_in(Role.ACTIVE), *cell.domains_in(Role.PASSIVE)):
             wanted = cell.roll_outs.settled.get(record.server, "")
             is_undecided = cell.roll_outs.current is not None  # it waits for a server that is away
             is_allowed = (
-                record.image == wanted or is_undecided or has_missed_a_roll_out(server.core, history, record.domain)
+                record.image in (images_in(wanted) or [""])
+                or is_undecided
+                or has_missed_a_roll_out(server.core, history, record.domain)
             )
             require(is_allowed, "images", f"{record}, settled is {wanted}")
+        own = {record.image for record in copies(cell) if record.server == server.number}
+        pair = images_in(cell.roll_outs.settled.get(server.number, ""))
+        require(len(pair) < 2 or cell.roll_outs.current is not None or own == set(pair), "diversity is kept", own)
 
 
 def runs_bad_image(servers: "Sequence[SimulatedServer]", image: str) -> bool:
@@ -139,4 +227,12 @@ def runs_bad_image(servers: "Sequence[SimulatedServer]", image: str) -> bool:
 
 def first_images(domains: Sequence[DomainId], options: Options) -> dict[DomainId, str]:
     """Return what the first domains of a server boot; nothing in runs without images."""
+    if options.layout:
+        return dict(zip(domains, options.layout[server_of(domains[0])], strict=True))
     return dict.fromkeys(domains, FIRST_IMAGE) if options.has_images else {}
+
+
+def configured_image(server: "SimulatedServer") -> str:
+    """Return what a fresh domain boots while the cell has recorded no image: that of the free storage directory."""
+    running = [server.hosted.images[domain] for domain in server.hosted.running]
+    return min(server.options.layout[server.number], key=running.count) if server.options.layout else ""

@@ -181,6 +181,10 @@ class Options:
     fetch_bytes_max: int = 4_000
     older_disk_share: float = 0.0
     """Share of the disks that are an older copy when their server resumes. That is no fault."""
+    layout: tuple[tuple[str, ...], ...] = ()
+    """For each server, the images of its first domains; empty if all boot the same."""
+    image_defect: str = ""
+    """What all domains on the defective image get wrong; one of `images.DEFECTS`."""
 
     @property
     def mode(self) -> Mode:
@@ -224,6 +228,8 @@ class Options:
             disputes=DISPUTES,
             resolves_held=self.resolves_held,
             asks_for_reads=self.reads is not None,
+            has_several_images=bool(self.layout),
+            has_second_image=bool(self.layout) and len(set(self.layout[server])) > 1,
             recovery=RecoverySettings(
                 updates=self.recovery_updates,
                 resilient_every=3,

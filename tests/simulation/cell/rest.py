@@ -10,6 +10,7 @@ from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.faults.role_plan import plan_roles
 from replica_manager.core.manager import ManagerCore
+from replica_manager.core.recovery.fresh_domain import lacks_image
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.options import Options
@@ -107,6 +108,8 @@ def missing_redundancy(core: ManagerCore) -> str | None:
     for server in cell.live_servers:
         if not any(record.is_clean_passive for record in cell.domains_of(server)):
             return f"server {server} has no clean sleeper"
+    if lacking_image := [server for server in cell.live_servers if lacks_image(cell, server)]:
+        return f"servers {lacking_image} lack one of their images"
     step = plan_roles(active, cell.domains_in(Role.PASSIVE), cell.threshold, extra, None)
     return None if step is None else f"{step} is still to be done"
 

@@ -15,7 +15,7 @@ from tests.simulation.cell.clocks import Clocks, check_timestamps
 from tests.simulation.cell.copy_checkers import check_acknowledged
 from tests.simulation.cell.faults import Faults
 from tests.simulation.cell.history import History
-from tests.simulation.cell.images import check_images
+from tests.simulation.cell.images import Arbiter, check_images, check_ties
 from tests.simulation.cell.member import SimulatedWitness
 from tests.simulation.cell.network import Network, NetworkFaults
 from tests.simulation.cell.options import CLIENT_TABLE_ENTRIES_MAX, Options, ReadOptions, draw_options
@@ -85,6 +85,8 @@ class Run:
         self.faults = Faults(
             self.world, self.network, self.servers, self.witnesses, self.clients, options, self.history
         )
+        if options.has_images:
+            Arbiter(self.world, self.history, self.servers)
         jump_us = options.clock_jump_us
         self.clocks = Clocks(self.world, self.network, self.servers, jump_us) if jump_us else None
 
@@ -241,6 +243,7 @@ class Run:
         domain_checkers.check_only_updates(self.live, self.history)
         domain_checkers.check_points(self.live, self.history)
         domain_checkers.check_no_accusation(self.history)
+        check_ties(self.history, self.options)
         domain_checkers.check_kept_without_proof(self.history)
         if not self.options.common_cause:  # it counts the victims of a single request
             domain_checkers.check_few_are_fed_what_kills(self.history, self.options.f)
@@ -252,7 +255,11 @@ def run_seed(seed: int, plant: Plant | None = None, mode_name: ModeName = "spare
     Raises:
         RuleBroken: with the seed and the options in its notes.
     """
-    options = draw_options(seed, mode_name)
+    return run_options(seed, draw_options(seed, mode_name), plant)
+
+
+def run_options(seed: int, options: Options, plant: Plant | None = None) -> dict[str, Any]:
+    """Like `run_seed`, with these options."""
     run = Run(seed, options, plant)
     try:
         run.go()

@@ -139,6 +139,6 @@ def _check_replacements(history: History, options: Options) -> None:
     for earlier_us, later_us in pairwise(times_us):
         is_apart = later_us - earlier_us >= 1000 * (DISPUTES.replace_interval_ms - 100)
         require(is_apart, "one replacement per interval", times_us)
-    if not options.is_faulty:
+    if not options.is_faulty and not options.image_defect:
         reasons = {data["reason"] for _, kind, data in history.core_events if kind == "domain_suspected"}
         require(reasons <= {DISSENT}, "one replacement per interval", reasons)

@@ -41,7 +41,7 @@ class Absence(Run):
 
     def send(self, payload: bytes) -> None:
         self.wait(self._is_finished)
-        self.clients[0]._begin(payload)
+        self.clients[0].send(payload)
 
     def cut_power(self, number: int = 1) -> "Absence":
         self.servers[number].lose_power()

@@ -19,6 +19,7 @@ from replica_manager.core.cell.entries.faults import (
     Stopped,
     Suspected,
 )
+from replica_manager.core.cell.entries.images import RejectImage, ReplyDisputed
 from replica_manager.core.cell.entries.lifecycle import Paused, RebootWanted, RestartBegun, Restarted, VersionRaised
 from replica_manager.core.cell.entries.recovery import (
     DomainReady,
@@ -74,6 +75,8 @@ CellEntry = (
     | RollOutBegun
     | ProveImage
     | HaltRollOut
+    | ReplyDisputed
+    | RejectImage
     | VersionRaised
     | SkipConsent
     | Settle

@@ -68,6 +68,7 @@ from replica_manager.core.cell.entries import (
     Void,
     decode_entry,
 )
+from replica_manager.core.cell.entries.images import RejectImage, ReplyDisputed
 from replica_manager.core.cell.restarting import FIRST_VERSION_OF_REVIVAL
 from replica_manager.core.cell.state import CellState, MemberRecord, is_reviving, release_point
 from replica_manager.core.cell.transitions.absence import apply_resuming, begin_absence, revoke_for_accusation
@@ -83,6 +84,7 @@ from replica_manager.core.cell.transitions.faults import (
     apply_suspected,
     maybe_open_round,
 )
+from replica_manager.core.cell.transitions.images import apply_reject
 from replica_manager.core.cell.transitions.recovery import (
     apply_aborted,
     apply_begun,
@@ -171,6 +173,10 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
             effects = apply_resolve(cell, sequence, agreed.server, entry)
             if not any(isinstance(effect, RoleChanged) for effect in effects):
                 return effects
+        case ReplyDisputed():
+            return () if cell.is_overtaken(entry.seen) else (entry,)
+        case RejectImage():
+            effects = apply_reject(cell, sequence, entry)
         case Dissented():
             effects = _apply_dissented(cell, sequence, entry)
         case Stopped():
@@ -225,7 +231,7 @@ def _apply_entry(cell: CellState, sequence: int, agreed: Entry, entry: CellEntry
 def _follow_up(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
     """Add the consequences of an entry at the same position, so that no other entry sees the intermediate state."""
     if effects:
-        effects = (*effects, *cell.table.retire_surplus(sequence))
+        effects = (*effects, *cell.table.retire_surplus(sequence, cell.roll_outs.in_use))
         effects = (*effects, *maybe_open_round(cell, sequence))
     effects = (*effects, *follow(cell, sequence, effects))
     if effects:

@@ -20,6 +20,7 @@ from replica_manager.core.cell.state_points import (
     StatePoint,
     choose_donors,
 )
+from replica_manager.core.cell.transitions.images import with_second_image
 from replica_manager.core.cell.transitions.recovery import apply_recovery_point, note_filled
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.reasons import REPAIRED, TO_BE_FILLED
@@ -83,7 +84,7 @@ def _apply_export(cell: CellState, sequence: int, server: int, entry: RecoveryPo
         return (StateRefused(entry.token, former.point),)
     effects = () if former is None else (StateEnded(former.point),)
     active, passive = cell.domains_in(Role.ACTIVE), cell.domains_in(Role.PASSIVE)
-    donors = choose_donors(active, passive, cell.threshold, server, entry.attempt)
+    donors = with_second_image(cell, choose_donors(active, passive, cell.threshold, server, entry.attempt))
     state_format = cell.roll_outs.state_format
     cell.state_point = StatePoint(sequence, EXPORT, donors, entry.token, (), server, entry.attempt, state_format)
     return (*effects, StateWanted(cell.state_point))
@@ -142,7 +143,7 @@ def apply_repair(cell: CellState, sequence: int, entry: RepairPoint) -> tuple[Ef
         effects.append(StateRefused(former.token, sequence))
     effects += cell.table.begin(entry.domains, TO_BE_FILLED, sequence, entry.image, entry.state_format)
     active, passive = cell.domains_in(Role.ACTIVE), cell.domains_in(Role.PASSIVE)
-    donors = choose_donors(active, passive, cell.threshold, host, entry.attempt)
+    donors = with_second_image(cell, choose_donors(active, passive, cell.threshold, host, entry.attempt))
     names = tuple(map(DomainId, entry.domains))
     state_format = cell.roll_outs.state_format
     cell.state_point = StatePoint(sequence, REPAIR, donors, 0, names, host, entry.attempt, state_format)

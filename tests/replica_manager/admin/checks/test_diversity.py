@@ -5,8 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.admin.checks.diversity import CommonPackage, Diversity, Part, Software, Verdict, assess, family_of
+from replica_manager.admin.checks.diversity import (
+    CommonPackage,
+    Diversity,
+    Part,
+    Software,
+    Verdict,
+    assess,
+    family_of,
+    judge_defects,
+)
 from replica_manager.admin.checks.diversity import upstream_version as upstream
+from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 
@@ -199,3 +209,31 @@ def test_a_library_is_the_same_program_in_every_release(name: str, family: str) 
 )
 def test_debian_epochs_revisions_and_repack_marks_are_ignored(version: str, made: str) -> None:
     assert upstream(version) == made
+
+
+def _with_images(directory: Path, mode: str, layout: str) -> Config:
+    text = f'[cell]\nname = "shop"\nmode = "{mode}"\n[service]\nimage = "a"\n'
+    for number, word in enumerate(layout.split()):
+        text += f'[[server]]\nid = {number}\nimage = "{word[0]}"\nsecond_image = "{word[1:]}"\n'
+    (directory / "cell.toml").write_text(text)
+    return load(directory / "cell.toml")
+
+
+@pytest.mark.parametrize(
+    ("mode", "layout", "effects"),
+    [
+        ("spare", "a a", ""),
+        ("spare", "a b", "detected detected"),
+        ("spare", "a ab", "unprotected detected"),
+        ("spare", "ab ca", "masked masked masked"),
+        ("pbft", "a a b c", "unprotected masked masked"),
+        ("rebft", "a b c d", "masked masked masked masked"),
+    ],
+)
+def test_the_check_says_what_a_defect_in_each_image_does(tmp_path: Path, mode: str, layout: str, effects: str) -> None:
+    assert [defect.effect for defect in judge_defects(_with_images(tmp_path, mode, layout))] == effects.split()
+
+
+def test_a_server_with_one_domain_has_no_second_image(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="only one domain"):
+        _with_images(tmp_path, "pbft", "ab a a a")
