@@ -1,0 +1,117 @@
+"""A session that exists twice: in a cell, and in PostgreSQL alone."""
+
+import select
+from collections.abc import Callable, Container
+from contextlib import suppress
+from typing import NamedTuple
+
+import psycopg
+from psycopg import pq
+
+from tests.postgres.plain import Environment
+
+PATIENCE_S = 90
+_OPTIONS = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGDATABASE": "dbname", "PGPASSWORD": "password"}
+
+
+class Difference(AssertionError):
+    """The cell has given an answer that is neither PostgreSQL's nor a permitted error."""
+
+
+class Answer(NamedTuple):
+    status: str
+    """That of the transaction. It is UNKNOWN if the session has ended."""
+    error: str
+    results: list[object]
+
+
+class Client:
+    """One connection, which does not block while its statement waits."""
+
+    def __init__(self, environment: Environment, **options: str) -> None:
+        given = {option: environment[name] for name, option in _OPTIONS.items() if name in environment}
+        self.connection = psycopg.connect(**given | options, autocommit=True)
+        self._pq, self._error = self.connection.pgconn, ""
+        self.connection.add_notice_handler(self._note)
+
+    def _note(self, notice: psycopg.errors.Diagnostic) -> None:
+        if notice.severity_nonlocalized == "FATAL":
+            self._error = notice.sqlstate
+
+    @property
+    def status(self) -> str:
+        return pq.TransactionStatus(self._pq.transaction_status).name
+
+    def send(self, text: str, protocol: str = "simple") -> None:
+        with suppress(psycopg.OperationalError):  # `receive` reports that the session has ended.
+            if protocol == "simple":
+                self._pq.send_query(text.encode())
+            else:
+                self._pq.send_query_params(text.encode(), [], result_format=int(protocol == "binary"))
+            while self._pq.flush():
+                select.select([], [self._pq.socket], [])
+
+    def is_readable(self, seconds: float) -> bool:
+        return bool(select.select([self._pq.socket], [], [], seconds)[0])
+
+    def receive(self) -> Answer:
+        results: list[object] = []
+        with suppress(psycopg.OperationalError):
+            while True:
+                while self._pq.is_busy():
+                    if not self.is_readable(PATIENCE_S):
+                        self.connection.cancel_safe()
+                        return Answer("WAITING", "", [])
+                    self._pq.consume_input()
+                if (result := self._pq.get_result()) is None:
+                    break
+                self._error = self._error or (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode()
+                rows = [[result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples)]
+                results.append(rows or result.command_status)
+        error, self._error = self._error, ""
+        return Answer(self.status, error, [] if error else results)
+
+    def ask(self, text: str, protocol: str = "simple") -> Answer:
+        self.send(text, protocol)
+        return self.receive()
+
+    def cancel(self) -> Answer:
+        """A cancellation that arrives before its statement has no effect."""
+        for _ in range(5 * PATIENCE_S):
+            if self.is_readable(0.2):
+                break
+            self.connection.cancel_safe()
+        return self.receive()
+
+
+class Twin:
+    """The two connections of a session, and what its open transaction has done."""
+
+    def __init__(self, name: str, cell: Client, alone: Client, log: Callable[[str], None]) -> None:
+        self.name, self.cell, self.alone, self._log = name, cell, alone, log
+        self.marks: set[str] = set()
+
+    def close(self) -> None:
+        self.cell.connection.close()
+        self.alone.connection.close()
+
+    def compare(self, text: str, given: Answer, expected: Answer) -> Answer:
+        self._log(f"{self.name}: {text[:300]} -> {given.error or str(given.results)[:200]}")
+        if given != expected or given.status == "WAITING":
+            raise Difference(f"{self.name}: {text[:300]}\n  the cell:   {given}\n  PostgreSQL: {expected}")
+        return given
+
+    def run(self, text: str, protocol: str = "simple", permitted: Container[str] = ()) -> Answer:
+        """After a permitted error, both transactions are rolled back."""
+        given = self.cell.ask(text, protocol)
+        if given.error not in permitted:
+            return self.compare(text, given, self.alone.ask(text, protocol))
+        self._log(f"{self.name}: {text[:300]} -> {given.error}, as permitted")
+        self.cell.ask("ROLLBACK")
+        self.alone.ask("ROLLBACK")
+        return given
+
+    def must(self, text: str) -> Answer:
+        answer = self.run(text)
+        assert not answer.error, f"the history itself is wrong: {text} gives {answer.error}"
+        return answer
