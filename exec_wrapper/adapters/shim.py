@@ -35,9 +35,10 @@ class _Sleep(ctypes.Structure):
 
 
 class SqlFields(ctypes.Structure):
-    """The part of a page that preload/sql.c uses."""
+    """The part of a page that preload/sql.c and preload/sessions.c use."""
 
     CHANGED_SESSION, COMMITTED, READ_CONTEXT, MARKED_TEMPORARY = 1, 2, 4, 8
+    DREW_VALUE, SET_VALUE, MET_NOWAIT = 16, 32, 64
     """The bits of `effects`."""
 
     _fields_ = (
@@ -46,8 +47,12 @@ class SqlFields(ctypes.Structure):
         ("forbids_commit", c_uint8),
         ("effects", c_uint8),
         ("isolation", c_uint8),
-        ("statement_timeout_ms", c_int32),
         ("temporary_schema", c_uint32),
+        ("timeouts_ms", c_int32 * 5),
+        ("statement_deadline_ns", c_int64),
+        ("first_lock", c_uint32),
+        ("cursor_count", c_uint32),
+        ("is_probe", c_uint8),
     )
 
 

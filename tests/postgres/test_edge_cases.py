@@ -188,11 +188,12 @@ def test_the_settings_of_extensions_stay_in_their_session(replicas, db):
 
 
 @long
-def test_replicas_that_differ_by_their_connections_agree_at_the_second_attempt(replicas, db):
-    db.execute("SELECT set_config('a.' || 'b', '1', true)")
+def test_a_setting_with_a_computed_name_stays_in_its_session(replicas, db):
+    db.execute("SELECT set_config('a.' || 'b', '1', false)")
+    with replicas.connect() as other:
+        assert value(other, "SELECT current_setting('a.b', true)") is None
     replicas.do(replicas.rotate)
-    assert value(db, "SELECT current_setting('a.b', true)") is None
-    replicas.differences.pop()
+    assert value(db, "SELECT current_setting('a.b', true)") == "1"
 
 
 @long

@@ -8,6 +8,7 @@
 #define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
+#define TIMEOUT_COUNT 5
 #define REDIS_PORT 6379
 
 /* The original function that this library overrides. */
@@ -63,11 +64,17 @@ struct shared_page {
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
 
     /* See sql.c. Only the page of lane 0 has the first two. */
-    uint32_t next_oid;
+    _Alignas(int64_t) uint32_t next_oid;
     uint8_t has_changed_catalog;
     uint8_t forbids_commit, effects, isolation;
-    int32_t statement_timeout_ms;
     uint32_t temporary_schema; /* a new connection takes this one, and then reports its own */
+
+    /* See sessions.c. */
+    int32_t timeouts_ms[TIMEOUT_COUNT];
+    int64_t statement_deadline_ns; /* on the real monotonic clock, or 0 */
+    uint32_t first_lock;           /* the subtransaction that has taken the oldest explicit lock, or 0 */
+    uint32_t cursor_count;         /* 0 unless a transaction that only reads has an open cursor */
+    uint8_t is_probe;              /* refuses any use of a table */
 };
 
 static struct shared_page *process_page;

@@ -9,7 +9,9 @@
 #define FIRST_AGREED_OID 1000000000
 enum { LOGSTMT_DDL = 1, ROLE_REPLICA = 1, OAT_FUNCTION_EXECUTE = 4, XACT_EVENT_PRE_COMMIT = 5 };
 enum { PG_CLASS_OID = 1259, SET_CONFIG_OID = 2078, READ_FILE_OID = 3293 };
-enum effect { CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4, MARKED_TEMPORARY = 8 };
+enum effect {
+    CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4, MARKED_TEMPORARY = 8, DREW_VALUE = 16, SET_VALUE = 32, MET_NOWAIT = 64
+};
 enum { ERROR_LEVEL = 21, FEATURE_NOT_SUPPORTED = ('A' - '0') << 6 };
 
 #define SERVER(type, name) ({ \
@@ -25,6 +27,8 @@ static uint32_t temporary_schema(void);
 static void use_temporary_schema(uint32_t schema);
 static void define_objects(EIGHT_WORDS);
 static void mark_temporary(void);
+static void observe_client(void);
+static void protect_store(void);
 static long on_executor_start(EIGHT_WORDS);
 
 static void refuse_write(const char *what) {
@@ -136,9 +140,9 @@ static void observe_sql_session(void) {
         *(void **)EXPORTED("get_relation_info_hook") = on_planned_relation;
         *(void **)EXPORTED("object_access_hook") = on_object_access;
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
-        if (self.lane_page) use_temporary_schema(page->temporary_schema);
+        if (self.lane_page) use_temporary_schema(page->temporary_schema), observe_client();
+        protect_store();
     }
     page->temporary_schema = temporary_schema();
     page->isolation = *SERVER(int *, "XactIsoLevel");
-    page->statement_timeout_ms = *SERVER(int *, "StatementTimeout");
 }

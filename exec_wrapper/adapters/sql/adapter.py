@@ -15,6 +15,7 @@ from exec_wrapper.adapters.sql.authentication import PUBLIC_KEY, request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
 from exec_wrapper.adapters.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.adapters.sql.results import Repeat
+from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.adapters.sql.wire import CONFLICT, SqlError
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
@@ -41,7 +42,8 @@ class SqlAdapter(GenericAdapter):
         self.lanes = min(self.lanes, LANES_MAX - 2)
         self._store = cast("SqlStore", self._state.stores["postgresql"])
         self._decode, self._schema_version = request_decoder(self._store.secret(PUBLIC_KEY)), self._store.schema_version
-        self._engine = Engine(description, self._store)
+        self._roles = Roles(self._store)
+        self._engine = Engine(description, self._store, self._roles)
 
     def close(self) -> None:
         """See `GenericAdapter`."""
@@ -91,24 +93,30 @@ class SqlAdapter(GenericAdapter):
         store, action = self._store, request.action
         if action == requests.CANCEL:
             self._engine.cancel(request.attempt)
-        elif action == requests.STAGE:
+            return Reply()
+        self._roles.refresh()
+        if action == requests.VERIFIER:
+            return self._roles.look_up(request.tail, context.timestamp_us)
+        if action == requests.STAGE:
             store.stage(request.key, request.staged_bytes, request.tail, context.timestamp_us)
         elif action == requests.UNSTAGE:
             return Reply(facts={"has_more": store.unstage(request.key, context.timestamp_us)})
         elif store.hold and not store.hold.startswith(request.attempt.hex().encode()):
-            return Reply(requests.BUSY)
+            return Reply(requests.BUSY, facts={"progress": self._progress()})
         else:
             if store.ahead is not None and not self._engine.has_result(request):
                 self._settle()
-            if action == requests.VERIFIER:
-                verifier = store.verifier(request.tail, context.timestamp_us)
-                return Reply(output=verifier, facts={"schemas": store.temporary_schemas})
             result = self._engine.run(request, is_alone)
             if action == requests.COMMIT and (result.output.size > PAGE_BYTES or request.part or request.page):
                 store.postpone()  # After the commit, a replica could not produce the further pages.
             reply = result.reply(request.page)
             return self._commit_in_parts(request, reply, context) if store.ahead or request.part else reply
         return Reply()
+
+    def _progress(self) -> str:
+        with self._store.own_session() as session:
+            count = session.query("SELECT count(*) FROM spare_capture.staged WHERE key = %s", [HOLD.hex()])[0][0]
+        return "%s %d" % (self._store.hold.decode(), count)
 
     def _commit_in_parts(self, request: Request, reply: Reply, context: RequestContext) -> Reply:
         """Take the hold, stage one part of the update, or apply it."""
@@ -194,7 +202,7 @@ class SqlAdapter(GenericAdapter):
 
 def _failure(error: Exception) -> bytes:
     if isinstance(error, Repeat):
-        return Reply(error.args[0]).encode()
+        return Reply(error.args[0], facts=dict(*error.args[1:])).encode()
     return Reply(
         requests.FAILED, (error if isinstance(error, SqlError) else SqlError("0A000", str(error))).encode()
     ).encode()

@@ -42,6 +42,8 @@ class Backend:
         self.lane = lane
         self.session = b""
         self.process_id = self.temporary_schema = 0
+        self.custom_settings: Set[str] = set()
+        """Their names, which the shim sends in messages of its own."""
         self.on_wait: Callable[[], None] = lambda: None
         self._directory = socket_directory
         self._socket = socket.socket(socket.AF_UNIX)
@@ -61,9 +63,11 @@ class Backend:
         self._may_have_redefined = False
         """The open transaction may have changed what names refer to, so `_unchanged` does not apply."""
 
-    def connect(self, session: bytes, database: str, temporary_schemas: Container[int]) -> None:
-        """Log in, and restore a session. Raises `SqlError` if the server refuses that."""
+    def connect(self, session: bytes, database: str, temporary_schemas: Container[int], user: str = "") -> None:
+        """Log in, as `user` if that is given, and restore a session. Raises `SqlError` if the server refuses that."""
         parameters, setup, self.temporary_schema = json.loads(session)
+        parameters.pop(requests.OPTIONS, None)
+        parameters["user"] = user or parameters["user"]
         if parameters["database"] != database:
             raise SqlError("3D000", 'database "%s" does not exist; use "%s"' % (parameters["database"], database))
         if self.temporary_schema and self.temporary_schema not in temporary_schemas:
@@ -79,6 +83,8 @@ class Backend:
         self._context_file = os.open(self._context_path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         if setup:
             self.call("restore_session", setup)
+        else:
+            self.query(b"")  # The shim then reports the custom settings of the login, as it has on older connections.
         self.session = session
 
     def reset(self, setup: List[Any]) -> None:
@@ -87,6 +93,11 @@ class Backend:
         self.call("restore_session", setup)
         self.session = json.dumps([json.loads(self.session)[0], setup, self.temporary_schema]).encode()
         self._unchanged = set()
+
+    @property
+    def timeouts(self) -> requests.Timeouts:
+        """The settings of the running statement, or of the next."""
+        return requests.Timeouts(*self.lane.sql.timeouts_ms)
 
     @property
     def is_reusable(self) -> bool:
@@ -144,6 +155,9 @@ class Backend:
             else:
                 self._forward(kind, body)
         self._exchange()
+        self._may_have_redefined |= result.status != requests.IDLE and bool(
+            self.lane.sql.effects & SqlFields.CHANGED_SESSION
+        )
         return result
 
     @property
@@ -244,7 +258,7 @@ class Backend:
             whole, start = bytes(unread[start : start + 1 + length]), start + 1 + length
             if kind in b"Dd":
                 self._result.add_row(whole)
-            elif kind in b"ENSKA":
+            elif kind in b"ENSKA=":
                 self._on_unrequested(kind, whole)
             else:
                 self._on_reply(kind, whole)
@@ -257,6 +271,8 @@ class Backend:
         if kind == b"S":
             self._parameters[body.partition(b"\0")[0]] = whole
             self._result.output.write(whole)
+        elif kind == b"=":
+            self.custom_settings.add(body.decode())
         elif kind == b"K":
             self.process_id = int.from_bytes(body[:4], "big")
         elif kind == b"E" and wire.report_fields(body).get(b"V") != b"ERROR":

@@ -1,28 +1,26 @@
 """Executes transcripts on a pool of connections, and keeps the latest transaction open for its next step."""
 
 import json
-import re
 import threading
 import time
 from collections import deque
-from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Callable, Deque, Iterator, List, Optional, Set, Tuple
+from typing import TYPE_CHECKING, Callable, Deque, Dict, Iterator, List, Optional, Tuple
 
 from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.shim import LANES_MAX, READ_ONLY, READ_WRITE, LanePage, Shim, SqlFields
-from exec_wrapper.adapters.sql import requests, wire
+from exec_wrapper.adapters.sql import requests, sequences, wire
 from exec_wrapper.adapters.sql.backend import WAIT_S, Backend, Lane
-from exec_wrapper.adapters.sql.requests import COMMIT, IDLE, TRY, Request
+from exec_wrapper.adapters.sql.requests import COMMIT, IDLE, PROBE, TRY, Request, options_of
 from exec_wrapper.adapters.sql.results import Repeat, Result
+from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.adapters.sql.statements import name_of, split
-from exec_wrapper.adapters.sql.wire import CANCELED, CONFLICT, SqlError
+from exec_wrapper.adapters.sql.wire import CANCELED, CONFLICT, STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-_CUSTOM_SETTING = re.compile(rb"(?<![\w.])\w{1,63}+(?:\.\w{1,63}+)++")
 _READ_COMMITTED = 1
 
 
@@ -37,14 +35,15 @@ class _Transaction:
         self.backend, self.attempt, self.writes = backend, request.attempt, request.action in (TRY, COMMIT)
         self.offset = 0
         self.result: Optional[Result] = None
-        self.dotted_names: Set[bytes] = set()
-        """The server cannot list custom settings, so every name that may be one is tried."""
+        self.timed_since_s = 0.0
+        """When the engine has first seen a `transaction_timeout`."""
 
 
 class Engine:
     """Several threads may call `run` at once, if none passes `is_alone`. `cancel` may be called at any time."""
 
-    def __init__(self, description: Description, store: "SqlStore") -> None:
+    def __init__(self, description: Description, store: "SqlStore", roles: Roles) -> None:
+        self._roles = roles
         self._store, self._timeout_s = store, description.request_timeout_ms / 1000
         directory = Path(description.run_directory)
         self._lanes = [
@@ -88,6 +87,7 @@ class Engine:
             SqlError, Repeat, NotInLane, OSError: the caller must discard whatever a `COMMIT` has committed.
         """
         if not request.has_turn:
+            assert request.action not in (TRY, COMMIT), "T2: only the transaction with the turn writes"
             return self._read(request, is_alone)
         if not self._turn_lock.acquire(blocking=False):
             raise NotInLane
@@ -102,21 +102,30 @@ class Engine:
             self._turn_lock.release()
 
     def _read(self, request: Request, is_alone: bool) -> Result:
-        if self._open is not None and self._store.may_read_sequence(request.tail):
+        if (
+            self._open is not None
+            and (is_alone or request.action != PROBE)
+            and self._store.may_read_sequence(request.tail)
+        ):
             self._make_way(is_alone)  # The open transaction may have advanced it.
-        transaction = _Transaction(self._take(request, is_alone), request)
+        transaction = _Transaction(backend := self._take(request, is_alone), request)
         try:
             result = self._replay(transaction, request, is_alone)
             is_batch = request.action == requests.BATCH
-            if result.status != IDLE or (is_batch and (result.facts or transaction.backend.lane.sql.effects)):
+            if request.action == PROBE:
+                needs_turn = result.status == requests.UNSYNCED or result.output.size > requests.PAGE_BYTES
+            else:
+                needs_turn = result.status != IDLE or (is_batch and bool(result.facts or backend.lane.sql.effects))
+            if needs_turn:
                 raise Repeat(requests.NEEDS_TURN)
             if is_batch:
                 result.facts["ends"] = result.ends
-            self._save_session(transaction, result)
+            if result.status == IDLE:
+                self._save_session(transaction, result)
         except BaseException:
-            self._close(transaction.backend)
+            self._close(backend)
             raise
-        self._release(transaction.backend)
+        (self._release if result.status == IDLE else self._close)(backend)
         return result
 
     def _continue(self, request: Request, is_alone: bool) -> Result:
@@ -132,24 +141,37 @@ class Engine:
         if result.status != IDLE:
             if backend.lane.sql.effects & SqlFields.COMMITTED:
                 raise SqlError("0A000", "the end of this transaction was not recognized; send COMMIT by itself")
-            if not known.writes:
-                result.facts["is_strict"] = backend.lane.sql.isolation > _READ_COMMITTED
             return result
         self._save_session(known, result)
         if request.action == TRY:
             self.roll_back()
             return result
         if request.action == COMMIT:
-            backend.lane.sql.effects |= SqlFields.COMMITTED
-            take = partial(backend.call, "take_sequence_values")
-            used = self._store.return_cached_values(take)
-            if result.may_depend_on_order and result.output.size <= requests.PAGE_BYTES:
-                self._store.include_result(result.output.hash.digest())
-            if (moved := self._store.prepare()) or used:
-                result.facts["sequences"] = used or take(moved)
+            self._prepare_commit(backend, options_of(request.session), result)
         self._open = None
         self._release(backend)
         return result
+
+    def _prepare_commit(self, backend: Backend, options: requests.Options, result: Result) -> None:
+        store, effects = self._store, backend.lane.sql.effects
+        backend.lane.sql.effects |= SqlFields.COMMITTED
+        # In these cases, the connection can have a `currval` of a sequence that is where it was.
+        is_hidden = effects & SqlFields.SET_VALUE or options.reservations or store.has_changed_catalog
+
+        def take(moved: List[int]) -> Dict[str, int]:
+            oids = sorted(sequences.of_clients(store)) if is_hidden or not moved else moved
+            return dict(backend.call("take_sequence_values", oids))
+
+        used = store.return_cached_values(take)
+        if options.reserves:
+            result.facts["drawn"] = sequences.reserve(store, bool(effects & SqlFields.SET_VALUE))
+        if result.may_depend_on_order and result.output.size <= requests.PAGE_BYTES:
+            store.include_result(result.output.hash.digest())
+        moved = store.prepare()
+        if not used and (moved or is_hidden or effects & SqlFields.DREW_VALUE):
+            used = take(moved)
+        if moved or used:
+            result.facts["sequences"] = used
 
     def _replay(self, transaction: _Transaction, request: Request, is_alone: bool) -> Result:
         """Execute the steps that the connection has not seen, and return the result of the last."""
@@ -157,7 +179,12 @@ class Engine:
         lane, end = backend.lane, request.staged_bytes + len(request.tail)
         staged = store.read_staged(request.key, start, request.staged_bytes) if start < request.staged_bytes else ()
         messages = wire.read_messages(chain(staged, [request.tail[max(start - request.staged_bytes, 0) :]]))
-        deadline_s, digests = time.monotonic() + self._timeout_s, [b""]
+        watch, digests = self._watch(backend, request, is_alone), [b""]
+
+        def check() -> None:
+            watch()
+            if transaction.offset == end:  # The earlier steps have been in time once.
+                _check_timeouts(transaction)
 
         def step() -> Iterator[Tuple[bytes, bytes]]:
             for kind, body in messages:
@@ -165,12 +192,11 @@ class Engine:
                 if kind == requests.DIGEST:
                     digests[0] = body
                     return
-                if b"." in body and kind in b"QPpB" and len(transaction.dotted_names) < 10_000:
-                    transaction.dotted_names.update(_CUSTOM_SETTING.findall(body[:65536].replace(b'"', b"")))
                 yield kind, body
 
         lane.shim.set_access(READ_WRITE if transaction.writes else READ_ONLY)
-        lane.sql.forbids_commit = request.action != COMMIT
+        lane.sql.forbids_commit = request.action != COMMIT or options_of(request.session).reserves
+        backend.on_wait = check
         if start:
             next(step(), None)  # Reads the digest of the step that the connection has executed last.
         while transaction.offset < end:
@@ -178,24 +204,47 @@ class Engine:
                 last.status == IDLE or digests[0] not in (b"", last.output.hash.digest())
             ):
                 raise CONFLICT()
-            backend.on_wait, offset = self._watch(backend, request, deadline_s, is_alone), transaction.offset
-            earlier_effects, lane.sql.effects = lane.sql.effects, lane.sql.effects & SqlFields.COMMITTED
-            transaction.result = backend.run(step(), Result(store.ordered_views, store.local_columns, request.has_turn))
-            if lane.sql.effects & SqlFields.CHANGED_SESSION:
-                transaction.result.facts["is_stateful"] = True
-            lane.sql.effects |= earlier_effects
-            if lane.shim.take_refusal():
-                raise Repeat(requests.WRITES)
+            offset = transaction.offset
+            transaction.result = self._run_step(transaction, request, step())
             if transaction.offset == offset:
                 break
         if transaction.result is None or transaction.offset != end:
             raise SqlError("08P01", "the transcript of the transaction is incomplete")
+        backend.on_wait, lane.sql.is_probe, lane.sql.forbids_commit = watch, False, request.action != COMMIT
         return transaction.result
 
-    def _watch(self, backend: Backend, request: Request, deadline_s: float, is_alone: bool) -> Callable[[], None]:
-        """Return the check for a running step. The server's own timeouts never expire, as its clock stands still."""
-        checked_s, timeout_ms = time.monotonic(), backend.lane.sql.statement_timeout_ms
-        deadline_s = min(deadline_s, checked_s + timeout_ms / 1000) if timeout_ms else deadline_s
+    def _run_step(self, transaction: _Transaction, request: Request, step: Iterator[Tuple[bytes, bytes]]) -> Result:
+        backend, store, options = transaction.backend, self._store, options_of(request.session)
+        fields, is_probe = backend.lane.sql, request.action == PROBE
+        assert transaction.writes or not options.reservations, "T5: only a transaction that writes has drawn values"
+        sequences.prepare_step(store, options.reservations, transaction.offset)
+        earlier_effects, fields.effects = fields.effects, fields.effects & SqlFields.COMMITTED
+        had_cursors, limit_ms = fields.cursor_count, fields.timeouts_ms[0]
+        fields.statement_deadline_ns = limit_ms and time.monotonic_ns() + limit_ms * 1_000_000
+        fields.is_probe = is_probe and transaction.offset >= _start_of_last_step(request)
+        try:
+            result = backend.run(step, Result(store.ordered_views, store.local_columns, request.has_turn or is_probe))
+            if backend.lane.shim.take_refusal():
+                raise Repeat(requests.WRITES)
+        except Repeat as repeat:
+            wait = {"timeouts": backend.timeouts, "is_nowait": bool(fields.effects & SqlFields.MET_NOWAIT)}
+            raise Repeat(repeat.args[0], wait if options.role else {}) from None
+        if fields.effects & SqlFields.CHANGED_SESSION:
+            result.facts["is_stateful"] = True
+        fields.effects |= earlier_effects
+        if result.status != IDLE and not transaction.writes:
+            assert not fields.first_lock, "T2: a transaction that only reads has no explicit lock"
+            result.facts["is_strict"] = fields.isolation > _READ_COMMITTED
+        if options.role and result.status != IDLE:
+            result.facts.update(has_locks=bool(fields.first_lock), has_cursors=bool(had_cursors or fields.cursor_count))
+        if options.role and (is_probe or result.status != IDLE or fields.effects & SqlFields.CHANGED_SESSION):
+            result.facts["timeouts"] = backend.timeouts
+        return result
+
+    def _watch(self, backend: Backend, request: Request, is_alone: bool) -> Callable[[], None]:
+        """Return the check for a running request."""
+        checked_s = time.monotonic()
+        deadline_s = checked_s + self._timeout_s
 
         def check() -> None:
             nonlocal checked_s
@@ -205,8 +254,10 @@ class Engine:
             if request.attempt in self._canceled:
                 raise CANCELED()
             if checked_s > deadline_s:
-                raise SqlError("57014", "canceling statement due to statement timeout")
+                raise STATEMENT_TIMEOUT()
             if not request.has_turn and self._open is not None and self._store.is_blocked(backend.process_id):
+                if backend.lane.sql.is_probe and not is_alone:  # Without the lock, it would stop at this table too.
+                    raise Repeat(requests.WRITES)
                 self._make_way(is_alone)
 
         return check
@@ -222,8 +273,7 @@ class Engine:
         may_have_defined = transaction.writes and self._store.has_changed_catalog
         if not backend.lane.sql.effects & SqlFields.CHANGED_SESSION and not may_have_defined:
             return
-        names = transaction.dotted_names.union(_CUSTOM_SETTING.findall(backend.session))
-        found = backend.call("describe_session", sorted(name.decode() for name in names))
+        found = backend.call("describe_session", sorted(backend.custom_settings))
         for name, text in found["cursors"]:
             result.facts.setdefault("cursors", []).append([name, result.output.size])
             backend.fetch_all(name, _statement_about(b"declare", name, text), result)
@@ -249,10 +299,10 @@ class Engine:
             backend = Backend(self._lanes.pop(), self._store.socket_directory)
         try:
             backend.lane.shim.set_access(READ_ONLY)
-            backend.lane.sql.statement_timeout_ms = 0
             # Restoring a PREPARE may wait for a lock of the open transaction.
-            backend.on_wait = self._watch(backend, request, time.monotonic() + self._timeout_s, is_alone)
-            backend.connect(request.session, self._store.database, self._store.temporary_schemas)
+            backend.on_wait = self._watch(backend, request, is_alone)
+            user = self._roles.name_of(role) if (role := options_of(request.session).role) else ""
+            backend.connect(request.session, self._store.database, self._store.temporary_schemas, user)
         except BaseException:
             self._close(backend)
             raise
@@ -270,6 +320,26 @@ class Engine:
     def _close(self, backend: Backend) -> None:
         backend.close()
         self._lanes.insert(0, backend.lane)
+
+
+def _check_timeouts(transaction: _Transaction) -> None:
+    """The server's own timers are off; see docs/postgresql-rules.md, T7."""
+    backend, now_s = transaction.backend, time.monotonic()
+    limit_ms = backend.timeouts.transaction_ms
+    transaction.timed_since_s = (transaction.timed_since_s or now_s) if limit_ms else 0
+    if limit_ms and now_s > transaction.timed_since_s + limit_ms / 1000:
+        raise TRANSACTION_TIMEOUT()
+    if 0 < backend.lane.sql.statement_deadline_ns / 1e9 < now_s - WAIT_S / 2:
+        raise STATEMENT_TIMEOUT()
+
+
+def _start_of_last_step(request: Request) -> int:
+    """The front probes only a step that is wholly in the tail."""
+    start = offset = request.staged_bytes
+    for kind, body in wire.read_messages([request.tail]):
+        offset += wire.HEAD.size + len(body)
+        start = offset if kind == requests.DIGEST else start
+    return start
 
 
 def _statement_about(command: bytes, name: str, query: str) -> bytes:

@@ -9,7 +9,8 @@ import hmac
 import json
 import struct
 import zlib
-from typing import Any, Dict, NamedTuple, Optional
+from functools import lru_cache
+from typing import Any, Dict, List, NamedTuple, Optional, Sequence, Tuple
 
 READ_PREFIX, WRITE_PREFIX = b"POST /sql/read ", b"POST /sql/write "
 PAGE_BYTES = 960 * 1024
@@ -42,6 +43,8 @@ READ, TRY, COMMIT = b"r", b"t", b"c"
 """Execute the last step: read-only; with writes but without committing; without restriction."""
 BATCH = b"b"
 """Like `READ`, for one step with the queries of several sessions. It has no effect unless all of them succeed."""
+PROBE = b"p"
+"""Like `READ`, for a step that waits for the turn. It ends with `WRITES` where it first uses a table."""
 STAGE, UNSTAGE, CANCEL, VERIFIER = b"s", b"u", b"x", b"v"
 
 # The status of a reply is that of ReadyForQuery, or one of the others.
@@ -57,6 +60,39 @@ DIGEST_BYTES = 16
 _REQUEST = struct.Struct(">c8s8sQ??III")
 _REPLY = struct.Struct(">c16sI")
 _VERSION = b"\1"
+
+OPTIONS = "spare.options"
+"""The startup parameter that has the `Options`. An image of release 0.3.0 takes it for a custom setting."""
+Drawn = Tuple[int, str, str]
+"""The OID of a sequence, and the arguments of `setval` for its states before and after some steps."""
+Reservation = Tuple[int, int, List[Drawn]]
+"""Where those steps start and end in their transcript, and what they have drawn."""
+
+
+class Options(NamedTuple):
+    """The front's additions to a session. Without them, replies have only the facts that release 0.3.0 knows."""
+
+    role: int = 0
+    """The OID of the role that has logged in."""
+    reservations: Sequence[Reservation] = ()
+    reserves: bool = False
+    """The last step is the front's own rollback, and the transaction may be replayed later."""
+
+
+@lru_cache(16)
+def options_of(session: bytes) -> Options:
+    """Return the options in a `Request.session`."""
+    return Options(*json.loads(json.loads(session)[0].get(OPTIONS, "[]")))
+
+
+class Timeouts(NamedTuple):
+    """PostgreSQL's settings with these names. 0 is no limit."""
+
+    statement_ms: int = 0
+    lock_ms: int = 0
+    idle_in_transaction_session_ms: int = 0
+    idle_session_ms: int = 0
+    transaction_ms: int = 0
 
 
 class Request(NamedTuple):
@@ -120,6 +156,13 @@ class Reply(NamedTuple):
     locks       the calls of advisory lock functions
     is_strict   the transaction's isolation level is above READ COMMITTED
     is_stateful the step has changed its session
+    has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
+    has_cursors a cursor was open before or after the step, in a transaction that only reads
+    timeouts    the `Timeouts` after the step, or where it would wait
+    is_nowait   for `PROBE`: the statement that would wait has NOWAIT
+    drawn       with `Options.reserves`: a `Drawn` for each sequence that has moved
+    role        for `VERIFIER`: the role's OID
+    progress    with `BUSY`: a text that changes while the large update is being staged
     setup       the statements that restore the session from now on
     schema      with `setup`: the OID of the session's temporary schema, or 0
     schemas     for `VERIFIER`: the OIDs of all temporary schemas

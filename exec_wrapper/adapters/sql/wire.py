@@ -34,6 +34,8 @@ SESSION_TOO_LARGE = partial(
 )
 SESSION_LOST = partial(SqlError, "57P01", "the temporary objects of this session are gone; is a second proxy in use?")
 CANCELED = partial(SqlError, "57014", "canceling statement due to user request")
+STATEMENT_TIMEOUT = partial(SqlError, "57014", "canceling statement due to statement timeout")
+TRANSACTION_TIMEOUT = partial(SqlError, "25P04", "terminating connection due to transaction timeout")
 
 
 class Column(NamedTuple):

@@ -5,6 +5,7 @@ import itertools
 import os
 from collections.abc import Iterable
 from contextlib import closing
+from contextvars import ContextVar
 
 from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.requests import Request
@@ -18,6 +19,8 @@ from replica_manager.client.postgres.waiting import AdvisoryLocks, Turn
 from replica_manager.intake.port import IntakePort
 
 _BUFFER_BYTES = 1 << 16
+_role = ContextVar("role", default=0)
+"""The OID of the role whose password the task of a connection has checked. The name may pass to another role."""
 
 
 class Database:
@@ -46,6 +49,7 @@ class Database:
         """Return the role's password as in `pg_authid`, or None if it cannot log in."""
         reply, _ = await self._cell.execute(Request(requests.VERIFIER, tail=role.encode()))
         self._schemas.update(reply.facts["schemas"])
+        _role.set(reply.facts.get("role", 0))
         return reply.output.decode() or None
 
     def cancel(self, key: bytes) -> None:
@@ -59,7 +63,7 @@ class Database:
         """Serve a client until it leaves."""
         process_id = 1 + next(self._numbers) % (2**31 - 1)
         key = process_id.to_bytes(4) + os.urandom(4)
-        session = Session(self._shared, process_id, parameters)
+        session = Session(self._shared, process_id, parameters, _role.get())
         self._sessions[key] = session
         try:
             greeting = await session.greet()
@@ -93,10 +97,20 @@ class _Connection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session) -> None:
         self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
         self._unread = bytearray()
+        self._is_writing = False
 
     async def serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
+        try:
+            async with self._session.until_ended():
+                await self._serve(greeting, stopping)
+        finally:
+            if self._is_writing:  # The client could take an error for the rest of a row.
+                self._writer.transport.abort()
+
+    async def _serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
         await self._write([greeting], is_ready=True)
         while (received := await self._read())[0] != b"X":
+            self._session.timers.end_idle()
             for step in self._steps.feed(*received):
                 if stopping.is_set() and step.executed and self._session.status == requests.IDLE:
                     raise STOPPING()
@@ -132,7 +146,7 @@ class _Connection:
         return received
 
     async def _write(self, output: Iterable[bytes], *, is_ready: bool) -> None:
-        pending = bytearray()
+        pending, self._is_writing = bytearray(), True
         for data in itertools.chain(output, [message(b"Z", self._session.status) if is_ready else b"", None]):
             pending += data or b""
             if len(pending) > (0 if data is None else _BUFFER_BYTES):
@@ -141,3 +155,6 @@ class _Connection:
                 self._writer.write(pending)
                 pending = bytearray()
                 await self._writer.drain()
+        self._is_writing = False
+        if is_ready:
+            self._session.begin_idle()

@@ -9,13 +9,17 @@ from exec_wrapper.adapters.sql.wire import SqlError
 _QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
 _HARMLESS = frozenset(
     b"begin start commit end rollback abort savepoint release set reset prepare execute deallocate discard declare"
-    b" fetch move close explain lock unlisten copy".split()
+    b" fetch move close explain unlisten copy".split()
 )
 _SIGNS_OF_WRITING = frozenset(
     [b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only", b"'transaction_read_only'"]
 )
-_LOCKING = (b"alter", b"drop", b"truncate", b"lock", b"cluster", b"refresh")
-_KEYWORDS = frozenset(b"exists only public in on to set not null with".split())
+_TABLE = rb"(?:only )?(?:\S+ \. )*\S+ (?:\* )?"
+_EXCLUDES_READERS = re.compile(
+    rb"(?:(?:alter|drop|refresh) (?:table|(?:materialized )?view)|(?:truncate|lock)(?: table)?|cluster) (?:if exists )?"
+    rb"(?P<tables>%s(?:, %s)*)(?P<weaker_mode>in (?!access exclusive ))?" % (_TABLE, _TABLE)
+)
+_LOCKS = re.compile(rb"^lock | for (?:no key |key )?(?:update|share) ")
 _DIFFERS = "is not supported, because its result differs between replicas"
 _COMMANDS = {
     rb"listen ": "LISTEN is not supported; poll a table instead",
@@ -55,6 +59,8 @@ class Traits(NamedTuple):
     form: int = 0
     """For a query: a hash of all but its constants."""
     refusal: SqlError | None = None
+    may_lock: bool = False
+    """Only for an image of release 0.3.0, which does not report locks."""
 
 
 NO_STATEMENT = Traits([b""], is_query=True)
@@ -79,5 +85,12 @@ def traits_of(tokens: list[bytes]) -> Traits:
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
         awaits_data=first == b"copy" and b" from std" in outline,
-        locked=frozenset(WORD.findall(b" ".join(tokens[:9]).lower())) - _KEYWORDS if first in _LOCKING else frozenset(),
+        locked=frozenset() if is_query else _excluded_tables(tokens),
+        may_lock=_LOCKS.search(outline) is not None,
     )
+
+
+def _excluded_tables(tokens: list[bytes]) -> frozenset[bytes]:
+    found = _EXCLUDES_READERS.match(b" ".join([*tokens[:200], b""]))
+    names = found["tables"].lower().split(b" , ") if found and not found["weaker_mode"] else ()
+    return frozenset(word for name in names for word in WORD.findall(name)[-1:])

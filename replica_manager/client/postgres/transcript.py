@@ -1,16 +1,20 @@
 """The transcript of an open transaction; see `exec_wrapper.adapters.sql`."""
 
+import asyncio
 import os
 import time
 
 from exec_wrapper.adapters.sql import requests
-from exec_wrapper.adapters.sql.requests import PART_BYTES, Request
+from exec_wrapper.adapters.sql.requests import PART_BYTES, Request, Reservation
 from exec_wrapper.adapters.sql.wire import message
 from replica_manager.client.postgres.cell import Cell
 
 TAIL_BYTES = 6 * 1024
 """Earlier steps are staged once they exceed this, so that a request stays small enough for an unordered read."""
 _ESSENTIAL_BYTES_MAX = 256 * 1024
+_ROLLBACK = message(b"Q", b"ROLLBACK\0")
+_ROLLBACK_IN_ANY_STATE = message(b"f", b"\0") + _ROLLBACK + message(b"S") + _ROLLBACK
+"""The server may be reading the data of COPY, or skipping messages. A Sync alone could commit."""
 
 
 def new_step() -> bytes:
@@ -32,6 +36,10 @@ class Transcript:
         self._cell, self._tail = cell, bytearray(steps)
         self._staged_bytes = self._step_start = 0
         self._context = b""
+        self.reservations: list[Reservation] = []
+        self._reserved_bytes = 0
+        self._answered: tuple[int, bytes] | None = None
+        """The size of the staged part, and the tail, when the cell has last executed a step."""
 
     def begin_step(self, context: bytes, data: bytes | bytearray) -> None:
         """Append a step."""
@@ -51,6 +59,8 @@ class Transcript:
     def end_step(self, digest: bytes = b"", *, is_essential: bool = True) -> None:
         """Record the result that the client has seen."""
         self._tail += message(requests.DIGEST, digest)
+        if digest:
+            self._answered = self._staged_bytes, bytes(self._tail)
         if self.writes or self._step_start < 0 or len(self.essential or b"") > _ESSENTIAL_BYTES_MAX:
             self.essential = None
         if self.essential is not None and is_essential:
@@ -74,10 +84,30 @@ class Transcript:
             action, self._key, self.attempt, self._staged_bytes, has_turn, reorders, 0, 0, session, bytes(self._tail)
         )
 
-    def close(self) -> None:
+    def take_rollback(self) -> tuple[Request, int, int] | None:
+        """Return a request, without its session, that rolls back the steps whose results the client has seen.
+
+        Also return the start and the end of the steps since the last rollback. Without such steps, return None.
+        """
+        if self._answered is None:
+            return None
+        (staged_bytes, tail), self._answered = self._answered, None
+        start, self._reserved_bytes = self._reserved_bytes, staged_bytes + len(tail)
+        is_latest = self._reserved_bytes == self._staged_bytes + len(self._tail)
+        attempt, self.attempt = self.attempt if is_latest else os.urandom(8), os.urandom(8)
+        action, tail = requests.COMMIT if self.writes else requests.READ, tail + new_step() + _ROLLBACK_IN_ANY_STATE
+        return Request(action, self._key, attempt, staged_bytes, has_turn=True, tail=tail), start, self._reserved_bytes
+
+    def close(self, after: asyncio.Event | None = None) -> None:
         """Have the cell forget what is staged."""
+
+        async def unstage() -> None:
+            if after is not None:
+                await after.wait()
+            await self._cell.unstage(self._key)
+
         if self._staged_bytes:
-            self._cell.in_background(self._cell.unstage(self._key))
+            self._cell.in_background(unstage())
 
     async def _stage(self, size: int) -> None:
         # If this is interrupted, the part may be staged or not, so the transcript can only be closed.

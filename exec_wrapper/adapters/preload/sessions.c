@@ -1,0 +1,165 @@
+/* What the statements of an SQL client do to its session: locks, cursors, settings and timeouts. The server reports
+ * them, because a statement's text does not show what its functions and views do. See docs/postgresql-rules.md, T1.
+ *
+ * The structures are the first fields of the server's own, which are the same in PostgreSQL 15 to 17.
+ */
+
+enum { XACT_EVENT_COMMIT = 0, XACT_EVENT_ABORT = 2, SUBXACT_EVENT_ABORT = 2 };
+enum { NEXTVAL_OID = 1574, SETVAL_OID = 1576, SETVAL3_OID = 1765 };
+enum { STATEMENT_TIMEOUT };
+struct row_mark { void *relation; uint32_t ids[4]; int type, strength; };
+struct executor { int tag, direction; void *lists[3]; unsigned table_count; void *tables; struct row_mark **marks; };
+struct running_query { int operation; void *planned, *inputs[8]; struct executor *executor; };
+struct lock_statement { int tag; void *relations; int mode; bool is_nowait; };
+struct portal { const char *name, *statement; void *memory; };
+struct memory_callback { void (*call)(void *); void *argument, *next; };
+struct setting { const char *name; int context, group; const char *description; };
+struct builtin { uint32_t oid, traits; const char *name; long (*call)(void *); };
+struct output_methods { void *others[4]; int (*put)(char, const char *, size_t); void *put_without_blocking; };
+
+static long (*inner_utility)(EIGHT_WORDS), (*inner_executor_start)(EIGHT_WORDS);
+static int (*put_message)(char, const char *, size_t);
+static int64_t real_ns(clockid_t clock);
+
+/* ---- Timeouts ---- */
+
+/* The server's timers would read a clock that stands still, and would end a connection that other sessions share. The
+ * engine and the front keep the time instead. */
+int setitimer(__itimer_which_t which, const struct itimerval *value, struct itimerval *former) {
+    return put_message ? 0 : REAL(setitimer)(which, value, former);
+}
+
+/* A statement keeps the `statement_timeout` that it began with. After a refusal, the values of that moment stay. */
+static void report_timeouts(bool is_between_statements) {
+    static const char *const names[TIMEOUT_COUNT] = {
+        "StatementTimeout", "LockTimeout", "IdleInTransactionSessionTimeout", "IdleSessionTimeout", "TransactionTimeout"};
+    static const int *values[TIMEOUT_COUNT], unknown;
+    if (page->was_refused) return;
+    for (int at = !is_between_statements; at < TIMEOUT_COUNT; at++) {
+        if (!values[at]) values[at] = EXPORTED(names[at]) ?: &unknown;
+        page->timeouts_ms[at] = *values[at];
+    }
+    int64_t limit_ns = page->timeouts_ms[STATEMENT_TIMEOUT] * 1000000LL;
+    if (is_between_statements) page->statement_deadline_ns = limit_ns ? real_ns(CLOCK_MONOTONIC) + limit_ns : 0;
+}
+
+/* ---- Locks and cursors ---- */
+
+static void require_turn(bool is_nowait) {
+    report_timeouts(false);
+    if (is_nowait && !page->was_refused) page->effects |= MET_NOWAIT;
+    note_refusal();
+    refuse_write("a statement that needs the turn");
+}
+
+static void note_lock(void) {
+    if (!page->first_lock) page->first_lock = SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")();
+}
+
+static void release_all_locks(int event) {
+    if (event == XACT_EVENT_COMMIT || event == XACT_EVENT_ABORT) page->first_lock = 0;
+}
+
+static void release_later_locks(int event, uint32_t subtransaction) {
+    if (event == SUBXACT_EVENT_ABORT && page->first_lock >= subtransaction) page->first_lock = 0;
+}
+
+static void forget_cursor(void *unused) { page->cursor_count--; }
+
+static void note_cursor(const struct portal *portal) {
+    struct memory_callback *callback = SERVER(void *(*)(void *, size_t), "MemoryContextAlloc")(portal->memory, sizeof *callback);
+    callback->call = forget_cursor;
+    SERVER(void (*)(void *, void *), "MemoryContextRegisterResetCallback")(portal->memory, callback);
+    page->cursor_count++;
+}
+
+/* LOCK counts as a write, so only the transaction with the turn can execute it. */
+static long on_client_utility(EIGHT_WORDS) {
+    static const char without_tables[] = "|BEGIN|START TRANSACTION|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET|RESET|SHOW|DO|CALL"
+                                         "|EXECUTE|DEALLOCATE|DEALLOCATE ALL|DECLARE CURSOR|";
+    const char *tag = tag_of(a);
+    bool locks = !strcmp(tag, "LOCK TABLE");
+    if (page->is_probe ? !is_listed(tag, without_tables) : locks && is_restricted())
+        require_turn(locks && ((struct lock_statement *)utility_of(a)->statement)->is_nowait);
+    inner_utility(a, b, c, d, e, f, g, h);
+    if (locks) note_lock();
+    return 0;
+}
+
+static void stop_at_tables(void *planned) {
+    char *plan = SERVER(char *(*)(void *), "nodeToString")(planned);
+    for (const char *kind = plan; (kind = strstr(kind, " :relkind ")); kind++)
+        if (strchr("rpmSf", kind[strlen(" :relkind ")])) require_turn(strstr(plan, " :waitPolicy 2"));
+    SERVER(void (*)(void *), "pfree")(plan);
+}
+
+static long on_client_query(EIGHT_WORDS) {
+    const struct running_query *query = (void *)a;
+    const struct portal *portal = *SERVER(struct portal **, "ActivePortal");
+    if (page->is_probe) stop_at_tables(query->planned);
+    inner_executor_start(a, b, c, d, e, f, g, h);
+    if (portal && *portal->name && is_restricted()) note_cursor(portal);
+    bool checks_foreign_key = SERVER(bool (*)(void), "InNoForceRLSOperation")();
+    struct row_mark **marks = checks_foreign_key ? NULL : query->executor->marks;
+    for (unsigned at = 0; marks && at < query->executor->table_count; at++)
+        if (marks[at] && marks[at]->strength) note_lock();
+    return 0;
+}
+
+/* ---- Settings and sequences ---- */
+
+/* The server's hook for functions runs when an expression is prepared, and PL/pgSQL evaluates that many times. */
+#define REPORTING(name, effect) \
+    static long reporting_##name(void *call) { return page->effects |= effect, SERVER(long (*)(void *), #name)(call); }
+REPORTING(set_config_by_name, CHANGED_SESSION)
+REPORTING(nextval_oid, DREW_VALUE) REPORTING(setval_oid, SET_VALUE) REPORTING(setval3_oid, SET_VALUE)
+
+static void replace_builtin(uint32_t oid, long (*call)(void *)) {
+    struct builtin *entry = SERVER(struct builtin *, "fmgr_builtins") + SERVER(uint16_t *, "fmgr_builtin_oid_index")[oid];
+    void *start = (void *)((uintptr_t)&entry->call & -(uintptr_t)getpagesize());
+    if (entry->oid != oid || mprotect(start, 1, PROT_READ | PROT_WRITE)) abort();
+    entry->call = call;
+    mprotect(start, 1, PROT_READ);
+}
+
+/* No query can list the custom settings, and none can remove one. See `Backend.custom_settings`. */
+static void report_custom_settings(void) {
+    static int known_count, known_custom_count;
+    int count = -1, custom_count = 0;
+    struct setting **all = SERVER(struct setting **(*)(int *), "get_guc_variables")(&count);
+    bool is_copy = count >= 0; /* from PostgreSQL 16 on */
+    if (!is_copy) count = SERVER(int (*)(void), "GetNumConfigOptions")();
+    for (int at = 0; count != known_count && at < count; at++)
+        if (!strcmp(all[at]->description ?: "", "GUC placeholder variable"))
+            custom_count++, put_message('=', all[at]->name, strlen(all[at]->name));
+    if (custom_count > known_custom_count) page->effects |= CHANGED_SESSION, known_custom_count = custom_count;
+    known_count = count;
+    if (is_copy) SERVER(void (*)(void *), "pfree")(all);
+}
+
+/* ---- Installation ---- */
+
+static int on_message(char kind, const char *body, size_t size) {
+    if (kind == 'Z') report_custom_settings();
+    if (kind != 'D' && kind != 'd') report_timeouts(strchr("CsIZ", kind));
+    return put_message(kind, body, size);
+}
+
+/* For a connection of the engine, before its first statement. */
+static void observe_client(void) {
+    static struct output_methods methods;
+    struct output_methods **installed = EXPORTED("PqCommMethods");
+    methods = **installed, *installed = &methods;
+    put_message = methods.put, methods.put = on_message;
+    REAL(setitimer)(ITIMER_REAL, &(struct itimerval){0}, NULL);
+    inner_utility = chain_hook(EXPORTED("ProcessUtility_hook"), on_client_utility, NULL);
+    inner_executor_start = chain_hook(EXPORTED("ExecutorStart_hook"), on_client_query, NULL);
+    SERVER(void (*)(void *, void *), "RegisterXactCallback")(release_all_locks, NULL);
+    SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(release_later_locks, NULL);
+    replace_builtin(SET_CONFIG_OID, reporting_set_config_by_name);
+    replace_builtin(NEXTVAL_OID, reporting_nextval_oid);
+    replace_builtin(SETVAL_OID, reporting_setval_oid);
+    replace_builtin(SETVAL3_OID, reporting_setval3_oid);
+    page->first_lock = page->cursor_count = page->is_probe = page->was_refused = 0;
+    report_timeouts(true);
+}

@@ -1,0 +1,47 @@
+"""The roles of the replicated state. A replica knows them even while its database is ahead of that state."""
+
+from typing import TYPE_CHECKING, Dict, List, Tuple
+
+from exec_wrapper.adapters.sql.requests import Reply
+from exec_wrapper.adapters.sql.wire import SqlError
+
+if TYPE_CHECKING:
+    from exec_wrapper.adapters.sql.postgresql_store import SqlStore
+
+_ROLES = """
+    SELECT oid, rolname, CASE WHEN rolcanlogin AND NOT rolsuper AND rolpassword ^@ 'SCRAM' THEN rolpassword END,
+        date_part('epoch', coalesce(rolvaliduntil, 'infinity')) FROM pg_authid
+"""
+
+
+class Roles:
+    """See docs/postgresql-rules.md, T6 and T9."""
+
+    def __init__(self, store: "SqlStore") -> None:
+        self._store, self._version = store, -1
+        self._names: Dict[int, str] = {}
+        self._logins: Dict[bytes, Tuple[int, str, float]] = {}
+        self._schemas: List[int] = []
+
+    def refresh(self) -> None:
+        """Call this before each request. Several lanes may do so at once."""
+        store = self._store
+        if self._version != store.schema_version and store.ahead is None:
+            with store.own_session() as session:
+                rows = session.query(_ROLES)
+            self._names = {oid: name for oid, name, _, _ in rows}
+            self._logins = {name.encode(): (oid, verifier, end_s) for oid, name, verifier, end_s in rows if verifier}
+            self._schemas, self._version = store.temporary_schemas, store.schema_version
+
+    def look_up(self, name: bytes, timestamp_us: int) -> Reply:
+        """Answer a `VERIFIER` request."""
+        oid, verifier, end_s = self._logins.get(name, (0, "", 0))
+        if end_s <= timestamp_us / 1e6:
+            return Reply(facts={"schemas": self._schemas})
+        return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid})
+
+    def name_of(self, oid: int) -> str:
+        """Return the current name of a session's role. Raises `SqlError` if the role is gone."""
+        if oid not in self._names:
+            raise SqlError("28000", "the role of this session has been dropped")
+        return self._names[oid]

@@ -1,0 +1,173 @@
+"""Giving way, locks and timeouts; see docs/postgresql-rules.md."""
+
+import select
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import psycopg
+import pytest
+
+from exec_wrapper.adapters.sql import requests
+from tests.postgres.conftest import rows, sqlstate, value
+from tests.postgres.interleaved.clients import Client
+
+pytestmark = pytest.mark.db
+long = pytest.mark.long
+
+
+@pytest.fixture
+def sessions(replicas, db):
+    """Returns three sessions of a front with the given `idle_s`."""
+    db.execute("""CREATE TABLE t (id serial PRIMARY KEY, n int); INSERT INTO t (n) VALUES (0); CREATE SEQUENCE s;
+        CREATE FUNCTION put(text) RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN set_config('a.b', $1, true); END$$""")
+    with ExitStack() as stack:
+
+        def connect(idle_s):
+            port = replicas.add_front(idle_s)
+            return [stack.enter_context(closing(replicas.connect(port=port, prepare_threshold=None))) for _ in range(3)]
+
+        yield connect
+
+
+def run(connection, *statements):
+    for statement in statements:
+        connection.execute(statement)
+
+
+def test_giving_way_keeps_every_change_of_the_session(sessions):
+    idle, other, _ = sessions(0.05)
+    run(idle, "BEGIN", "SELECT put('former')", "SELECT put('latter')", "TABLE t")
+    other.execute("UPDATE t SET n = 1")
+    assert rows(idle, "SELECT current_setting('a.b'), n FROM t") == [("latter", 1)]
+    run(idle, "COMMIT", "BEGIN ISOLATION LEVEL REPEATABLE READ", "SET a.b = 'last'", "TABLE t")
+    other.execute("UPDATE t SET n = 2")
+    assert sqlstate(idle, "COMMIT") == "40001"
+
+
+@pytest.mark.parametrize("lock", ["LOCK t", pytest.param("UPDATE t SET n = (SELECT n FROM t FOR SHARE)", marks=long)])
+def test_an_explicit_lock_ends_only_with_its_session(sessions, lock):
+    holder, other, _ = sessions(0.05)
+    run(holder, "BEGIN", lock)
+    other.execute("UPDATE t SET n = 1")
+    assert select.select([holder], [], [], 60)[0]
+    assert (sqlstate(holder, "COMMIT"), holder.closed) == ("25P03", True)
+
+
+@long
+def test_a_foreign_key_and_a_lock_that_was_rolled_back_do_not_keep_the_turn(sessions):
+    idle, other, _ = sessions(0.05)
+    idle.execute("CREATE TABLE child (parent int REFERENCES t)")
+    run(idle, "BEGIN", "INSERT INTO child VALUES (1)", "SAVEPOINT a", "LOCK t", "ROLLBACK TO a")
+    other.execute("UPDATE t SET n = 1")
+    assert idle.execute("COMMIT").statusmessage == "COMMIT"
+
+
+@long
+def test_a_cycle_of_an_advisory_lock_and_a_table_lock_is_a_deadlock(sessions):
+    first, second, _ = sessions(1)
+    second.execute("SELECT pg_advisory_lock(1)")
+    first.execute("BEGIN; LOCK t")
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(sqlstate, first, "SELECT pg_advisory_lock(1)")
+        second.execute("UPDATE t SET n = 1")
+    assert waiting.result() == "40P01"
+
+
+def test_a_transaction_that_gives_way_keeps_its_sequence_values(replicas, sessions):
+    idle, other, _ = sessions(0.05)
+    insert = "INSERT INTO t DEFAULT VALUES RETURNING id"
+    idle.execute("BEGIN")
+    assert [value(one, insert) for one in (idle, other, idle, other)] == [2, 3, 4, 5]
+    replicas.do(replicas.rotate)
+    run(idle, "COMMIT", "BEGIN")
+    assert [value(idle, "SELECT lastval()"), value(idle, insert)] == [4, 6]
+    idle.close()
+    assert value(other, insert) == 7
+    assert rows(other, "SELECT id FROM t") == [(1,), (2,), (3,), (4,), (5,), (7,)]
+
+
+@long
+@pytest.mark.parametrize("change", ["ALTER SEQUENCE s CACHE 10; COMMIT; BEGIN", "CREATE TABLE u (a int); TABLE u"])
+def test_values_that_cannot_be_drawn_again_are_a_conflict(sessions, change):
+    idle, other, _ = sessions(0.05)
+    run(idle, f"BEGIN; {change}", "SELECT nextval('s')")
+    other.execute("UPDATE t SET n = 1")
+    assert value(idle, "SELECT nextval('s')") == 2
+    assert value(other, "SELECT nextval('s')") == 3
+    assert sqlstate(idle, "SELECT nextval('s')") == "40001"
+
+
+@long
+def test_a_transaction_gives_way_during_copy_and_after_a_staged_step(sessions):
+    idle, other, _ = sessions(0.05)
+    run(idle, "BEGIN", f"SELECT nextval('s') -- {'x' * 10_000}")
+    with idle.cursor().copy("COPY t (n) FROM STDIN") as copy:
+        copy.write("7\n")
+        assert value(other, "SELECT nextval('s')") == 2
+    idle.execute("COMMIT")
+    assert rows(other, "SELECT sum(n), nextval('s') FROM t") == [(7, 3)]
+
+
+def test_a_step_without_tables_needs_no_turn_and_a_wait_has_the_limits_of_its_statement(sessions):
+    holder, waiter, _ = sessions(600)
+    holder.execute("BEGIN; TABLE t FOR UPDATE")
+    run(waiter, "BEGIN", "SET LOCAL lock_timeout = 50; SAVEPOINT a")
+    assert sqlstate(waiter, "DELETE FROM t") == "55P03"
+    assert sqlstate(waiter, "ROLLBACK TO a; RESET lock_timeout; SET statement_timeout = 200; DELETE FROM t") == "57014"
+    waiter.execute("ROLLBACK")
+    assert sqlstate(waiter, "TABLE t FOR UPDATE NOWAIT") == "55P03"
+
+
+@long
+def test_only_a_query_of_the_locked_table_waits(sessions):
+    holder, waiter, _ = sessions(600)
+    run(waiter, "CREATE TABLE u AS SELECT 1 n", "SET lock_timeout = 50")
+    holder.execute("BEGIN; LOCK TABLE u IN SHARE MODE; ALTER TABLE public.t DROP n")
+    assert (value(waiter, "SELECT n FROM u"), sqlstate(waiter, "TABLE t")) == (1, "55P03")
+
+
+@long
+def test_each_statement_has_its_own_timeout(db):
+    db.execute("SET statement_timeout = 2000")
+    db.execute("SELECT pg_sleep(0.5);" * 5 + "RESET statement_timeout; SELECT pg_sleep(2.5)")
+    assert sqlstate(db, "SET statement_timeout = 100; SELECT pg_sleep(3600)") == "57014"
+
+
+@long
+def test_the_timeouts_of_a_role_end_its_sessions(replicas, db):
+    db.execute("CREATE ROLE r LOGIN PASSWORD 'r'")
+    cases = [("idle_session", "", "57P05"), ("idle_in_transaction_session", "BEGIN", "25P03")]
+    if db.info.server_version >= 170000:
+        cases += [("transaction", text, "25P04") for text in ("BEGIN", "DO 'BEGIN PERFORM pg_sleep(3600); END'")]
+    for name, statement, code in cases:
+        db.execute(f"ALTER ROLE r RESET ALL; ALTER ROLE r SET {name}_timeout = 500")
+        client = Client(replicas.environment, user="r", password="r")
+        with closing(client.connection):
+            assert (client.ask(statement).error or (client.is_readable(60) and client.ask("SELECT").error)) == code
+
+
+@long
+def test_a_session_ends_with_its_role(replicas, db):
+    create = "CREATE ROLE kim LOGIN PASSWORD 'k' IN ROLE team"
+    db.execute(f"CREATE ROLE team; {create}")
+    for change, code in ((f"DROP ROLE kim; {create}", "28000"), ("REVOKE team FROM kim", "42501")):
+        with closing(replicas.connect(user="kim", password="k")) as session:
+            session.execute("SET ROLE team")
+            db.execute(change)
+            assert (sqlstate(session, "SELECT"), session.closed) == (code, True)
+
+
+@long
+def test_a_failed_login_leaves_the_large_commit_of_another_front_alone(replicas, db):
+    db.execute("CREATE TABLE big (a text)")
+    replicas.before_request = lambda request: request.part == 2 and 1 / 0
+    large = (
+        "CREATE ROLE early LOGIN PASSWORD 'e'; INSERT INTO big SELECT repeat('x', 9999) FROM generate_series(1, 300)"
+    )
+    assert sqlstate(db, large) == "57P03"
+    replicas.differences.clear()
+    with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+        replicas.connect(port=replicas.add_front(), user="early", password="e")
+    assert requests.UNSTAGE not in [request.action for request, _ in replicas.log]
+    assert replicas.adapters[0]._store.ahead is not None
+    assert value(db, "SELECT count(*) FROM big") == 0
