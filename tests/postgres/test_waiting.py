@@ -8,6 +8,8 @@ import psycopg
 import pytest
 
 from exec_wrapper.adapters.sql import requests
+from replica_manager.client.postgres import cell
+from replica_manager.client.postgres.listener import VERSION, parse_startup
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.interleaved.clients import Client
 
@@ -60,6 +62,19 @@ def test_a_foreign_key_and_a_lock_that_was_rolled_back_do_not_keep_the_turn(sess
     run(idle, "BEGIN", "INSERT INTO child VALUES (1)", "SAVEPOINT a", "LOCK t", "ROLLBACK TO a")
     other.execute("UPDATE t SET n = 1")
     assert idle.execute("COMMIT").statusmessage == "COMMIT"
+
+
+@long
+def test_a_read_may_explain_a_lock_or_lock_a_temporary_row(db):
+    db.execute("CREATE TEMP TABLE own AS SELECT 1")
+    with db.transaction():
+        db.execute("EXPLAIN (COSTS OFF) TABLE own FOR SHARE")
+        assert value(db, "TABLE own FOR SHARE") == 1
+
+
+def test_no_client_can_send_the_options_of_a_session():
+    packet = b"user\0kim\0%s\0[10]\0\0" % requests.OPTIONS.encode()
+    assert parse_startup(VERSION, packet)[0] == {"user": "kim", "database": "kim"}
 
 
 @long
@@ -158,7 +173,7 @@ def test_a_session_ends_with_its_role(replicas, db):
 
 
 @long
-def test_a_failed_login_leaves_the_large_commit_of_another_front_alone(replicas, db):
+def test_a_failed_login_leaves_the_large_commit_of_another_front_alone(replicas, db, monkeypatch):
     db.execute("CREATE TABLE big (a text)")
     replicas.before_request = lambda request: request.part == 2 and 1 / 0
     large = (
@@ -170,4 +185,8 @@ def test_a_failed_login_leaves_the_large_commit_of_another_front_alone(replicas,
         replicas.connect(port=replicas.add_front(), user="early", password="e")
     assert requests.UNSTAGE not in [request.action for request, _ in replicas.log]
     assert replicas.adapters[0]._store.ahead is not None
-    assert value(db, "SELECT count(*) FROM big") == 0
+    monkeypatch.setattr(cell, "LEASE_S", 1)
+    replicas.log.clear()
+    with replicas.connect(port=replicas.add_front()) as other:
+        assert value(other, "SELECT count(*) FROM big") == 0
+    assert [request.action for request, _ in replicas.log[:3]] == [requests.VERIFIER, requests.PROBE, requests.PROBE]

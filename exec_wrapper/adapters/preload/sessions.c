@@ -6,7 +6,7 @@
 
 enum { XACT_EVENT_COMMIT = 0, XACT_EVENT_ABORT = 2, SUBXACT_EVENT_ABORT = 2 };
 enum { NEXTVAL_OID = 1574, SETVAL_OID = 1576, SETVAL3_OID = 1765 };
-enum { STATEMENT_TIMEOUT };
+enum { STATEMENT_TIMEOUT = 0, EXPLAIN_ONLY = 1 };
 struct row_mark { void *relation; uint32_t ids[4]; int type, strength; };
 struct executor { int tag, direction; void *lists[3]; unsigned table_count; void *tables; struct row_mark **marks; };
 struct running_query { int operation; void *planned, *inputs[8]; struct executor *executor; };
@@ -53,6 +53,7 @@ static void require_turn(bool is_nowait) {
 }
 
 static void note_lock(void) {
+    if (is_restricted()) require_turn(false); /* The server lets a read lock the rows of a temporary table. */
     if (!page->first_lock) page->first_lock = SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")();
 }
 
@@ -100,7 +101,7 @@ static long on_client_query(EIGHT_WORDS) {
     inner_executor_start(a, b, c, d, e, f, g, h);
     if (portal && *portal->name && is_restricted()) note_cursor(portal);
     bool checks_foreign_key = SERVER(bool (*)(void), "InNoForceRLSOperation")();
-    struct row_mark **marks = checks_foreign_key ? NULL : query->executor->marks;
+    struct row_mark **marks = checks_foreign_key || b & EXPLAIN_ONLY ? NULL : query->executor->marks;
     for (unsigned at = 0; marks && at < query->executor->table_count; at++)
         if (marks[at] && marks[at]->strength) note_lock();
     return 0;

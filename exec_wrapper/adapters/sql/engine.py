@@ -36,7 +36,7 @@ class _Transaction:
         self.offset = 0
         self.result: Optional[Result] = None
         self.timed_since_s = 0.0
-        """When the engine has first seen a `transaction_timeout`."""
+        """When the running request has first seen a `transaction_timeout`."""
 
 
 class Engine:
@@ -180,10 +180,11 @@ class Engine:
         staged = store.read_staged(request.key, start, request.staged_bytes) if start < request.staged_bytes else ()
         messages = wire.read_messages(chain(staged, [request.tail[max(start - request.staged_bytes, 0) :]]))
         watch, digests = self._watch(backend, request, is_alone), [b""]
+        reserves, transaction.timed_since_s = options_of(request.session).reserves, 0
 
         def check() -> None:
             watch()
-            if transaction.offset == end:  # The earlier steps have been in time once.
+            if transaction.offset == end and not reserves:  # The earlier steps have been in time once.
                 _check_timeouts(transaction)
 
         def step() -> Iterator[Tuple[bytes, bytes]]:
@@ -195,7 +196,7 @@ class Engine:
                 yield kind, body
 
         lane.shim.set_access(READ_WRITE if transaction.writes else READ_ONLY)
-        lane.sql.forbids_commit = request.action != COMMIT or options_of(request.session).reserves
+        lane.sql.forbids_commit = request.action != COMMIT or reserves
         backend.on_wait = check
         if start:
             next(step(), None)  # Reads the digest of the step that the connection has executed last.
@@ -227,8 +228,10 @@ class Engine:
             if backend.lane.shim.take_refusal():
                 raise Repeat(requests.WRITES)
         except Repeat as repeat:
+            if not options.role or repeat.args[0] == requests.NEEDS_TURN:  # Then the server may be running on.
+                raise
             wait = {"timeouts": backend.timeouts, "is_nowait": bool(fields.effects & SqlFields.MET_NOWAIT)}
-            raise Repeat(repeat.args[0], wait if options.role else {}) from None
+            raise Repeat(repeat.args[0], wait) from None
         if fields.effects & SqlFields.CHANGED_SESSION:
             result.facts["is_stateful"] = True
         fields.effects |= earlier_effects

@@ -61,8 +61,9 @@ _REQUEST = struct.Struct(">c8s8sQ??III")
 _REPLY = struct.Struct(">c16sI")
 _VERSION = b"\1"
 
-OPTIONS = "spare.options"
-"""The startup parameter that has the `Options`. An image of release 0.3.0 takes it for a custom setting."""
+OPTIONS = "_pq_.spare"
+"""The startup parameter that has the `Options`. The server in an image of release 0.3.0 ignores a name with this
+prefix. No client can choose its role with it, because the front of every release removes such names."""
 Drawn = Tuple[int, str, str]
 """The OID of a sequence, and the arguments of `setval` for its states before and after some steps."""
 Reservation = Tuple[int, int, List[Drawn]]

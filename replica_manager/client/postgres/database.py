@@ -155,6 +155,7 @@ class _Connection:
                 self._writer.write(pending)
                 pending = bytearray()
                 await self._writer.drain()
+                self._session.note_progress()
         self._is_writing = False
         if is_ready:
             self._session.begin_idle()

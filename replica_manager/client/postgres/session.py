@@ -208,6 +208,7 @@ class Session:
         """Take messages that follow a CopyInResponse."""
         self._idle_since_s = None
         await self._transcript.extend_step(data)
+        self.note_progress()
         self._idle_since_s = time.monotonic()
 
     async def _run(self, step: Step) -> Answer:
@@ -422,6 +423,11 @@ class Session:
             text = f"terminating connection: it is idle with a lock, and has kept others waiting for {limit_s:g} s"
             self._end(SqlError("25P03", text))
 
+    def note_progress(self) -> None:
+        """The client has sent or read data, so it has not abandoned its locks."""
+        if self._transaction.has_locks:
+            self._transaction.hindered_s = 0
+
     def _give_way(self) -> None:
         """A transaction that has only read at READ COMMITTED no longer depends on its plain queries (T3)."""
         assert not self._transaction.has_locks, "T4: a transaction with explicit locks never gives way"
@@ -505,8 +511,7 @@ class Session:
         else:
             transaction.has_locks |= any(one.may_lock for one in statements)
             transaction.keeps_queries |= is_stateful and any(one.head[0] != b"set" for one in statements)
-        if transaction.has_locks:
-            transaction.hindered_s = 0
+        self.note_progress()
         if facts.get("is_strict") or reply.status not in (IN_BLOCK, ABORTED):
             transcript.essential = None
         is_plain = reply.status == IN_BLOCK and not step.keeps_portals and all(one.is_query for one in statements)

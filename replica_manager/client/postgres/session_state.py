@@ -13,8 +13,9 @@ class SessionState:
 
     def __init__(self, locks: AdvisoryLocks, process_id: int, parameters: dict[str, str], role: int) -> None:
         """`parameters` are those of the startup message. `role` is 0 if the image does not know `Options`."""
+        assert OPTIONS not in parameters, "T6: no client chooses the role of its session"
         self._locks, self._process_id, self.role = locks, process_id, role
-        self._parameters = {name: value for name, value in sorted(parameters.items()) if name != OPTIONS}
+        self._parameters = dict(sorted(parameters.items()))
         self._setup: list[object] = []
         self._sequences: dict[str, object] = {}
         self._context = (-1, b"")

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from exec_wrapper.adapters.sql.requests import Reply, Timeouts
 from exec_wrapper.adapters.sql.statements import name_of
-from exec_wrapper.adapters.sql.wire import STATEMENT_TIMEOUT, SqlError
+from exec_wrapper.adapters.sql.wire import STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
 
 CHECK_S = 0.1
 LONG_TURN_S = 0.3
@@ -64,6 +64,8 @@ class Wait:
         if not self._is_limited:
             return None
         waited_ms, statement_ms, lock_ms = 1000 * (time.monotonic() - self.started_s), *self._timeouts[:2]
+        if 0 < self._timeouts.transaction_ms <= waited_ms:
+            return TRANSACTION_TIMEOUT()
         if self._is_nowait and held_s > LONG_TURN_S:
             return SqlError("55P03", "could not obtain lock: another transaction is open")
         if 0 < lock_ms <= min(waited_ms, 1000 * held_s) and not 0 < statement_ms <= lock_ms:
