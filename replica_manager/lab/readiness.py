@@ -104,10 +104,12 @@ def _late(
 def _is_waiting_useless(config: Config, answers: Collection[Mapping[str, Any]]) -> bool:
     conditions = [one for answer in answers for one in answer.get("conditions", ())]
     kinds = {one["kind"] for one in conditions if one["effect"] != Effect.WARNING}
-    lasting = {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING}
+    lasting = {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING, Kind.REPLICAS_SPLIT}
     is_repairing = config.cell.repair == "immediate" or any(answer.get("repair") for answer in answers)
     if not is_repairing and any(map(_has_vacancy, answers)):
         lasting.add(Kind.REPLICA_MISSING)
+    if not is_repairing and Kind.REPLICA_DAMAGED in kinds:
+        lasting |= {Kind.REPLICA_DAMAGED, Kind.REPLICA_MISSING}
     return bool(kinds) and kinds <= lasting
 
 
