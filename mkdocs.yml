@@ -131,6 +131,7 @@ nav:
       - The protocols:
           - protocol.md
           - byzantine-protocol.md
+          - postgresql-rules.md
 
       - The code:
           - architecture.md

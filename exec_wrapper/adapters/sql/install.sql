@@ -33,16 +33,17 @@ BEGIN
     RAISE USING ERRCODE = code, MESSAGE = reason;
 END $$;
 
-CREATE FUNCTION spare_describe_session(dotted_names text) RETURNS text RETURN spare_encode(jsonb_build_object(
+CREATE FUNCTION spare_describe_session(custom_names text) RETURNS text RETURN spare_encode(jsonb_build_object(
     'settings', ARRAY(
-        SELECT format('SELECT pg_catalog.set_config(%L, %L, false)', name, setting) FROM (
-            SELECT name, setting FROM pg_settings WHERE source = 'session' AND name !~ '^transaction_'
-            UNION SELECT 'role', current_setting('role') WHERE current_setting('role') <> 'none'
-            UNION SELECT lower(name), current_setting(name, true) FROM (
-                SELECT jsonb_array_elements_text(spare_decode(dotted_names)::jsonb)
-                UNION SELECT (regexp_matches(prosrc, '(?:set_config\W+|set\s+(?:session\s+)?"?)(\w+(?:\.\w+)+)', 'gi'))[1]
-                FROM pg_proc WHERE oid >= 1000000000
-            ) candidates (name) WHERE 'NO_SHOW_ALL' = ANY (pg_settings_get_flags(name))
+        SELECT format('SELECT pg_catalog.set_config(%L, %s, false)', name, setting) FROM (
+            SELECT name, quote_literal(setting) setting FROM pg_settings
+            WHERE source = 'session' AND name !~ '^transaction_(?!timeout)'
+            -- The name of a role may pass to another one.
+            UNION SELECT 'role', format('pg_catalog.pg_get_userbyid(%L)', quote_ident(current_user)::regrole::oid)
+            WHERE current_setting('role') <> 'none'
+            UNION SELECT lower(name COLLATE "C"), quote_literal(current_setting(name, true))
+            FROM jsonb_array_elements_text(spare_decode(custom_names)::jsonb) name
+            WHERE 'NO_SHOW_ALL' = ANY (pg_settings_get_flags(name))
         ) settings WHERE setting IS NOT NULL ORDER BY name = 'role', name COLLATE "C"
     ),
     'prepared', ARRAY(
@@ -99,14 +100,20 @@ SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     lock text := key || CASE WHEN function LIKE '%shared' THEN 's' ELSE 'x' END;
     context jsonb := spare_context();
+    -- The context lacks the calls of this step, so each leaves a real lock in one of these classes.
+    taken int := hashtext(concat(context -> 'version', '+', lock));
+    released int := hashtext(concat(context -> 'version', '-', lock));
 BEGIN
     IF function LIKE '%unlock%' THEN
-        IF key <> '' AND (context -> 'own' ? lock) IS NOT TRUE AND NOT EXISTS (
-            SELECT FROM pg_locks WHERE pid = real_pg_backend_pid() AND objsubid = 2 AND objid = hashtext(lock)::oid
+        IF key <> '' AND coalesce((context -> 'own' ->> lock)::int, (context -> 'own' ? lock)::int, 0) <= (
+            SELECT count(*) FILTER (WHERE classid = released::oid) - count(*) FILTER (WHERE classid = taken::oid)
+            FROM pg_locks WHERE pid = real_pg_backend_pid() AND objsubid = 2
         ) THEN
             RAISE WARNING 'you don''t own a lock of type %Lock', CASE WHEN lock ~ 's' THEN 'Share' ELSE 'Exclusive' END;
             RETURN false;
         END IF;
+        -- A front of release 0.3.0 sends neither versions nor counts.
+        PERFORM real_pg_advisory_xact_lock_shared(released, uuid_hash(gen_random_uuid())) WHERE context ? 'version';
     ELSIF context -> 'others' ? (key || 'x') OR lock ~ 'x' AND context -> 'others' ? (key || 's') THEN
         IF function NOT LIKE '%try%' THEN
             RAISE INFO SQLSTATE '55SP1';
@@ -114,7 +121,7 @@ BEGIN
         END IF;
         RETURN false;
     ELSIF function NOT LIKE '%xact%' THEN
-        PERFORM real_pg_advisory_xact_lock_shared(0, hashtext(lock));  -- for an unlock in the same step
+        PERFORM real_pg_advisory_xact_lock_shared(taken, uuid_hash(gen_random_uuid()));
     END IF;
     RAISE INFO '% %', function, lock USING ERRCODE = '01SP1';
     RETURN true;
