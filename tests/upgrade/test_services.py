@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 @pytest.mark.parametrize("version", versions_with("postgresql.tar.xz"))
 def test_the_database_keeps_its_rows_roles_indexes_and_sequences(make_cell, version, source) -> None:
     cell = make_cell()
+    cell.directory.parent.chmod(0o755)  # for the user of the databases
     facts = restore_service(cell, version, "postgresql")
     if source == "disks":
         assert "restarting the cell from its disks" in cell.ok("cell", "up")

@@ -62,9 +62,9 @@ def test_the_backup_gives_every_write_and_the_same_snapshot(
     ):
         state.open()
         state.set_state(point, iter(parts))
+        assert list(state.take_state(PART_BYTES)) == parts  # before the queries, since PFCOUNT writes to its key
         content, count = (
             json.loads((recorded / "content.json").read_text()),
             case.backup_query_count if version == 3 else None,
         )
         assert content_of(subject, case)[:count] == content[:count]
-        assert list(state.take_state(PART_BYTES)) == parts
