@@ -346,7 +346,8 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     if taken.lost:
         click.echo("hint: see `spare status` and `spare events` before you stop the cell", err=True)
     if disks.damaged or not taken.is_equal:
-        click.echo("hint: `spare status` shows whether the cell is replacing a replica, or cannot decide", err=True)
+        if output != "json":
+            click.echo("hint: `spare status` shows whether the cell is replacing a replica, or cannot decide", err=True)
         return ExitCode.ERROR
     return ExitCode.DEGRADED if is_incomplete or disks.unchecked else ExitCode.OK
 

@@ -1,4 +1,4 @@
-"""What the cores of all modes offer to `server.scrubs`, which schedules scrubs and checks the disks."""
+"""What the cores of all modes offer to `server.control.scrubs`, which schedules scrubs and checks the disks."""
 
 import enum
 from collections.abc import Mapping

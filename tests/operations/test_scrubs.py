@@ -9,7 +9,7 @@ import pytest
 
 from replica_manager.admin.cell_view import look
 from replica_manager.admin.scrubs import upkeep_of
-from replica_manager.server.scrubs import FILE, UNSUPPORTED, Timetable
+from replica_manager.server.control.scrubs import FILE, UNSUPPORTED, Timetable
 from tests.operations.live_cell import LiveCell
 from tests.operations.test_byzantine_operations import run
 

@@ -30,10 +30,10 @@ from replica_manager.server.control.event_stream import events_handler, read_log
 from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
+from replica_manager.server.control.scrubs import Scrubs
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.reloading import Reloader
-from replica_manager.server.scrubs import Scrubs
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import monotonic_ms
 

@@ -23,6 +23,7 @@ from replica_manager.server.control.health_http import serve_health
 from replica_manager.server.control.image_requests import image_handlers
 from replica_manager.server.control.management_port import start_management
 from replica_manager.server.control.member_status import member_report, usage_report
+from replica_manager.server.control.scrubs import Scrubs
 from replica_manager.server.control.service_requests import PERIODIC_TICK_S, ServiceRequests
 from replica_manager.server.control.status import cell_report, domain_reports, explanation, has_lost_votes
 from replica_manager.server.domains.set_aside import SetAside
@@ -34,7 +35,6 @@ from replica_manager.server.peers.certificate_watch import certificate_report
 from replica_manager.server.peers.interface import PeerTransport
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.replica import ReplicaServer
-from replica_manager.server.scrubs import Scrubs
 from replica_manager.server.stopping import leave_on_request
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage

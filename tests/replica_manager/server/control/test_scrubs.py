@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.hosts.new_cell import create_cell
-from replica_manager.server.scrubs import Timetable
+from replica_manager.server.control.scrubs import Timetable
 
 
 def test_the_servers_take_turns_and_an_unfinished_scrub_is_repeated_early_but_not_at_once() -> None:
