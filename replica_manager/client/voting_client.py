@@ -26,7 +26,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.membership import OPERATOR, Membership, client_name_of
 from agreement.pbft.messages import RANDOM_BYTES, AnyHandover, Command, Handover, Reconfigure
-from replica_manager.byzantine.client_messages import Ordered, ToClient
+from replica_manager.byzantine.client_messages import Ordered, Reads, ReadsRefused, ToClient
 from replica_manager.byzantine.link_proof import (
     LENGTH,
     UNPROVEN_FRAME_BYTES_MAX,
@@ -125,10 +125,13 @@ class _Link:
     objection: str = ""
     """Why the core wants the link closed."""
 
-    def send(self, frame: bytes) -> None:
+    def send(self, frame: bytes) -> bool:
+        """Return False if the frame is dropped."""
         transport = self.writer.transport
         if not transport.is_closing() and transport.get_write_buffer_size() <= UNSENT_BYTES_MAX:
             transport.write(frame)
+            return True
+        return False
 
 
 def client_ports(config: Config) -> dict[int, Address]:
@@ -312,7 +315,10 @@ class VotingClient:
                         self._on_ordered(payload, sequence)
                     self._deciding.pop(token)(outcome, reply)
                 case Send(server, message) if server in self._links:
-                    self._links[server].send(frame_of(message))
+                    if not self._links[server].send(frame_of(message)) and isinstance(message, Reads):
+                        # Reads are not sent again, and lost ones would pass for slow ones.
+                        self.core.receive(server, ReadsRefused(message.random), monotonic_ms())
+                        self._touch()
                 case Noted("misbehaved", server, detail) if server in self._links:
                     self._links[server].objection = detail
                     self._links[server].writer.transport.abort()

@@ -493,7 +493,7 @@ class ServerAssembly:
             self._list_servers,
             CellProxies(cell, peer_credentials(self._paths.keys, cell, MemberId.server(self._id))),
             lambda client: self.server.core.cell.clients.last_request(client),
-            lambda client: self.server.monitor.is_running(client, self.server.driver.core),
+            lambda client: self.server.monitor.is_running(client, is_cut_off=self.server.driver.core.is_cut_off),
         )
 
     def _list_servers(self) -> dict[int, Address]:

@@ -86,10 +86,10 @@ class HealthMonitor:
                 if peer.is_reporting:
                     post(member, report)
 
-    def is_running(self, client: ClientId, node: AgreementNode) -> bool:
+    def is_running(self, client: ClientId, *, is_cut_off: bool) -> bool:
         """Return whether a client's request only waits for the domains, so that no other server would answer sooner."""
         core = self._core
-        if node.is_cut_off or core.member_state is not MemberState.SERVING:
+        if is_cut_off or core.member_state is not MemberState.SERVING:
             return False
         is_ordered = core.parts.admission.awaited_payload(client, core.cell.clients.last_request(client)[0]) is not None
         is_busy = any(feed.reading or feed.executing for feed in core.feeds.values())

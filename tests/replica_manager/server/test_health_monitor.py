@@ -107,3 +107,28 @@ def test_the_domains_of_a_server_that_still_boots_them_do_not_count() -> None:
     one.monitor.on_links(S1, Links(1, [S0, W0], is_booting=True))
     facts = one.after(0)
     assert (facts.clean_domains, facts.lacking) == ({0: 2}, (1,))
+
+
+def test_only_a_request_that_waits_for_the_domains_is_confirmed_as_running() -> None:
+    one = Watched()
+    ordered, lost = (one.cell.open_client(0, one.sink) for _ in range(2))
+    one.cell.pause(*ACTIVE)
+    one.cell.submit(0, one.sink, ordered, 1, b"append k x")
+    one.cell.is_unread = lambda _server: True
+    one.cell.submit(0, one.sink, lost, 1, b"append k x")
+    assert [one.monitor.is_running(client, is_cut_off=False) for client in (ordered, lost)] == [True, False]
+    assert not one.monitor.is_running(ordered, is_cut_off=True)
+
+
+def test_a_slow_request_is_named_long_before_its_timeout() -> None:
+    one = Watched()
+    one.monitor.unanswered_ms = 1_200_000
+    one.cell.pause(*ACTIVE)
+    one.send()
+    assert one.after(9_000).slow_request is None
+    assert one.after(2_000).slow_request[:2] == ("degraded", "request_slow")
+    one.send()
+    name = f"request {one.cell.cores[0].unanswered()[0].sequence} (10 bytes)"
+    assert one.after(0).slow_request == ("not_serving", "requests_stalled", f"requests are waiting behind {name}")
+    one.cell.proceed(*ACTIVE)
+    assert one.after(0).slow_request is None

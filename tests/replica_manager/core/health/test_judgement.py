@@ -12,7 +12,7 @@ from agreement.identifiers import MemberId
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice, OutboxReport
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
-from replica_manager.protocol.health import Condition, Kind, takes_commands
+from replica_manager.protocol.health import Condition, Effect, Kind, takes_commands
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import ClockReading
@@ -97,6 +97,7 @@ TABLE = {
     "too few domains": (cell(active_count=1), "not_serving", 0, "too_few_domains"),
     "reboot": (cell(is_reboot_pending=True), "not_serving", 0, "reboot_pending"),
     "held": (cell(held_request=7, is_stalled=True), "not_serving", 0, "request_held"),
+    "slow": (cell(slow_request=Condition(Effect.DEGRADED, Kind.REQUEST_SLOW, "slow")), "degraded", 1, "request_slow"),
     "stalled": (cell(is_stalled=True), "not_serving", 0, "requests_stalled"),
     "full": (cell(is_stalled=True, is_intake_full=True), "not_serving", 0, "intake_full"),
     "paused": (cell(is_intake_paused=True), "not_serving", 0, "intake_paused"),
