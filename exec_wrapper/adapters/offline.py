@@ -8,7 +8,7 @@ import hashlib
 import logging
 import shutil
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Iterator, Mapping, Sequence, Tuple
 
@@ -26,6 +26,7 @@ from exec_wrapper.adapters.stores.fields import pack_fields
 from exec_wrapper.adapters.stores.live_copies import LATEST_MARK_FILE
 from exec_wrapper.adapters.stores.service_encoding import state_fields
 from exec_wrapper.adapters.stores.service_state import JOURNAL, ServiceState
+from exec_wrapper.adapters.stores.sql_records import OutdatedDatabase
 from exec_wrapper.adapters.stores.sql_servers import replace_template
 from exec_wrapper.adapters.stores.store import DatabaseStore, ResumableStore
 from exec_wrapper.errors import UsageError
@@ -126,7 +127,8 @@ def _redo_undone(state: ServiceState, directories: Mapping[str, Path]) -> None:
     for name, store in state.stores.items():
         if isinstance(store, ResumableStore) and (file := directories[name] / LATEST_MARK_FILE).exists():
             try:
-                store.resume(file.read_text(), None)
+                with suppress(OutdatedDatabase):
+                    store.resume(file.read_text(), None)
             except Exception:  # noqa: BLE001 - the rest of the data must not be lost to a defect of a store
                 _notes.exception("the dump of %s may lack the last writes before the domain's latest start", name)
 

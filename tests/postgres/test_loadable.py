@@ -37,22 +37,17 @@ def _table(db):
     db.execute("CREATE TABLE t (id int PRIMARY KEY, a text); INSERT INTO t VALUES (1, '1'), (2, '2');" + SETTING)
 
 
-def test_a_new_index_omits_only_the_rows_for_which_it_fails(replicas, db):
+def test_a_new_index_that_fails_for_a_row_is_refused(db):
     key = "((CASE id WHEN 1 THEN setting(id) ELSE a END)::int)"
-    db.execute(f"SET LOCAL my.number = 1; CREATE INDEX ON t ({key})")
-    use_copies(replicas)
-    assert rows(db, "TABLE t") == [(1, "1"), (2, "2")]
-    db.execute("SET enable_seqscan = off")
-    assert value(db, f"SELECT id FROM t WHERE {key} = 2") == 2
+    assert sqlstate(db, f"SET LOCAL my.number = 1; CREATE INDEX ON t ({key})") == "0A000"
 
 
 @long
 def test_an_index_may_fail_even_without_rows(replicas, db):
-    db.execute("SET my.number = 1; CREATE MATERIALIZED VIEW v AS TABLE t WITH NO DATA")
+    db.execute("SET my.number = 1; CREATE MATERIALIZED VIEW v AS TABLE t WITH NO DATA; DELETE FROM t")
     db.execute("CREATE INDEX ON t ((id + setting(0)::int)); CREATE INDEX ON v ((id + setting(0)::int))")
-    db.execute("UPDATE t SET id = 3 WHERE id = 1")
     use_copies(replicas)
-    assert rows(db, "TABLE t") == [(2, "2"), (3, "1")]
+    assert sqlstate(db, "INSERT INTO t VALUES (3)") == "0A000"
 
 
 @long
@@ -119,12 +114,12 @@ def test_changes_to_built_in_roles_are_replicated(replicas, db):
 @long
 def test_checks_that_pass_leave_the_rows_as_they_are(replicas, db):
     db.execute(f"UPDATE t SET a = {noise(19200)}; CREATE INDEX ON t (setting(id))")
-    db.execute(columns(130, "name") + ", ADD p regproc DEFAULT 'now', ADD z timetz[] DEFAULT '{1:00+1}'")
+    db.execute(columns(130, "name") + ", ADD p regproc DEFAULT 'setting', ADD z timetz[] DEFAULT '{1:00+1}'")
     db.execute("CREATE FUNCTION other() RETURNS int RETURN 1")
     query = "SELECT length(a), p::text, z::text FROM t WHERE id = 2"
-    assert rows(db, query) == [(19200, "now", "{01:00:00+01}")]
+    assert rows(db, query) == [(19200, "setting", "{01:00:00+01}")]
     use_copies(replicas)
-    assert rows(db, query) == [(19200, "now", "{01:00:00+01}")]
+    assert rows(db, query) == [(19200, "setting", "{01:00:00+01}")]
 
 
 REFUSED = {
@@ -150,7 +145,6 @@ REFUSED = {
         "CREATE FUNCTION setting() RETURNS int RETURN 1",
     ),
     "dropped role": ("CREATE ROLE r; CREATE TABLE u AS SELECT 'r=r/app'::aclitem a", "DROP ROLE r"),
-    "indexed function": ("CREATE TABLE u AS SELECT 'setting(int)'::regprocedure a", "CREATE INDEX ON t (setting(id))"),
 }
 
 

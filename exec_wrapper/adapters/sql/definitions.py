@@ -9,7 +9,7 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, NamedTuple, Set, Tuple
+from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Set, Tuple
 
 from exec_wrapper.adapters.stores.store import StoreError
 
@@ -54,6 +54,7 @@ _COLUMNS = """
 # The text of a privilege would stay the same if its role were replaced by another with the same name.
 _AS_BYTES = "spare_capture.from_anyarray(%s)::text"
 _PRINTED = {"regproc": "%s::oid::text", "anyarray": _AS_BYTES, "aclitem[]": _AS_BYTES}
+_IS_VALID = "(indisvalid OR indexrelid IN (SELECT index FROM spare_capture.incomplete_indexes))"
 _PARSED = {
     "pg_node_tree": "spare_capture.to_pg_node_tree(%s)",
     "anyarray": "spare_capture.to_anyarray(%s::bytea)",
@@ -67,6 +68,10 @@ _REQUIREMENTS = """
     FROM pg_depend WHERE objid >= {0} AND refobjid BETWEEN 12000 AND {0} - 1
 """.format(FIRST_OID)
 _FILES = "SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= %d AND relfilenode <> 0" % FIRST_OID
+_COMPUTED_INDEXES = """
+    SELECT indexrelid, relfilenode FROM pg_index JOIN pg_class ON oid = indexrelid
+    WHERE num_nonnulls(indexprs, indpred) > 0
+"""
 # The store itself rewrites the rows of generated columns, and of some with a variable length. Changing the type of the
 # latter without a new file does not affect the text of their values.
 _VERSIONS = """
@@ -97,6 +102,8 @@ class Definitions(NamedTuple):
     """The file of each table and sequence. It changes when the content is replaced, which no trigger reports."""
     versions: FrozenSet[Tuple[int, int, str]] = frozenset()
     """Columns and labels after the OID of their table or enum. An entry changes even if its change is reversed."""
+    index_files: Mapping[int, int] = {}
+    """The file of each expression index and partial index. REINDEX replaces it, and may compute other entries."""
 
 
 class Catalogs:
@@ -110,6 +117,7 @@ class Catalogs:
             types, local = dict(listed), LOCAL_COLUMNS.get(name, {})
             shared = [column for column in types if column not in local]
             image = "to_json(ARRAY[%s])::text" % ",".join(_PRINTED.get(types[one], "%s::text") % one for one in shared)
+            image = image.replace("indisvalid", _IS_VALID)
             rows = "FROM %s WHERE %s" % (name, _FILTERS.get(name) or _OF_CLIENTS.format(shared[0]))
             written = [*shared, *local]
             values = (
@@ -128,7 +136,8 @@ class Catalogs:
         """Return the current definitions."""
         files = {oid: file for oid, file, is_index in self._session.query(_FILES) if not is_index}
         rows = Counter(self._session.query("EXECUTE definitions"))
-        return Definitions(rows, files, frozenset(self._session.query(_VERSIONS)))
+        index_files = {row[0]: row[1] for row in self._session.query(_COMPUTED_INDEXES)}
+        return Definitions(rows, files, frozenset(self._session.query(_VERSIONS)), index_files)
 
     def write(self, current: Rows, wanted: Rows, emptied: List[int]) -> Unbuilt:
         """Within a transaction, change the definitions, and give the `emptied` relations new files."""
@@ -165,6 +174,12 @@ def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:
 def reshaped(rows: Iterable[Tuple[str, str]]) -> Set[int]:
     """Return the relations whose columns or indexes these rows describe."""
     return {int(json.loads(row)[name == "pg_index"]) for name, row in rows if name in ("pg_attribute", "pg_index")}
+
+
+def narrowed(old: Rows, new: Rows) -> Set[int]:
+    """Return the relations that have lost a column, whose type is then 0."""
+    columns = (json.loads(row) for name, row in new - old if name == "pg_attribute")
+    return {int(column[0]) for column in columns if column[2] == "0"}
 
 
 def require(found: Rows, wanted: Rows) -> None:

@@ -8,6 +8,17 @@ ALTER TABLE spare_capture.staged ALTER data SET STORAGE EXTERNAL;
 CREATE SEQUENCE spare_capture.next_oid START 1000000001;
 CREATE SEQUENCE spare_capture.result;
 
+-- Copying a row takes about ten times its size in memory. The store checks the rows that no trigger sees.
+CREATE FUNCTION spare_capture.require_small(size bigint) RETURNS void LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp AS $$
+DECLARE mib bigint := coalesce(nullif(current_setting('spare.row_mib_max', true), ''), '64');
+BEGIN
+    IF size > mib << 20 THEN
+        RAISE feature_not_supported USING MESSAGE = format('a row has more than %s MiB as text; split it, or raise'
+            ' memory_mib and the database setting spare.row_mib_max', mib);
+    END IF;
+END $$;
+
 -- The owner's role is the first object with an agreed id.
 UPDATE pg_authid SET oid = 1000000000 WHERE rolname = current_database();
 UPDATE pg_database SET datdba = 1000000000 WHERE oid = 5;
@@ -145,12 +156,16 @@ END $$;
 DO $do$
 DECLARE
     -- Every name is qualified, because the first variant runs with the client's search path.
-    log_row text := $f$ RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
+    log_row text := $f$ RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ DECLARE image pg_catalog.text; BEGIN
         IF TG_OP OPERATOR(pg_catalog.<>) 'INSERT' THEN
-            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, pg_catalog.textin(pg_catalog.record_out(OLD)));
+            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, %s);
         END IF;
         IF TG_OP OPERATOR(pg_catalog.<>) 'DELETE' THEN
-            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, pg_catalog.textin(pg_catalog.record_out(NEW)));
+            image := %s;
+            IF pg_catalog.octet_length(image) OPERATOR(pg_catalog.>) 1048576 THEN
+                PERFORM spare_capture.require_small(pg_catalog.octet_length(image));
+            END IF;
+            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, image);
         END IF;
         RETURN NULL;
     END $$ $f$;
@@ -159,9 +174,11 @@ DECLARE
     name text; n int; kind text;
 BEGIN
     -- The settings make the text of a row independent of the session, and cost more than all the rest.
-    CALL spare_capture.define(7001, 'spare_log_plain_row', '', log_row);
+    CALL spare_capture.define(7001, 'spare_log_plain_row', '', format(
+        log_row, 'pg_catalog.textin(pg_catalog.record_out(OLD))', 'pg_catalog.textin(pg_catalog.record_out(NEW))'));
     CALL spare_capture.define(7002, 'spare_log_row', '',
-        log_row || $f$ {text_settings} SET search_path = pg_catalog, pg_temp $f$);
+        format(log_row, 'spare_capture.print_row(TG_RELID, OLD)', 'spare_capture.print_row(TG_RELID, NEW)')
+        || $f$ {text_settings} $f$);
     -- The built-in generator is seeded once for each connection. This one draws from the stream of the step.
     CALL spare_capture.define(7003, 'random', '', $f$ RETURNS float8
         RETURN ('x' || right(gen_random_uuid()::text, 12))::bit(48)::bigint::float8 / 281474976710656 $f$);
@@ -238,7 +255,10 @@ END $$;
 CREATE FUNCTION spare_capture.normalize() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE unfinished regclass;
 BEGIN
-    FOR unfinished IN SELECT oid FROM pg_index JOIN pg_class ON oid = indexrelid WHERE relkind = 'i' AND NOT indisvalid LOOP
+    PERFORM spare_capture.settle_indexes();
+    FOR unfinished IN SELECT oid FROM pg_index JOIN pg_class ON oid = indexrelid WHERE relkind = 'i' AND NOT indisvalid
+        AND oid NOT IN (SELECT index FROM spare_capture.incomplete_indexes)
+    LOOP
         EXECUTE 'DROP INDEX ' || unfinished;
     END LOOP;
     -- The trigger does not depend on its table, because the server refuses to drop one from a materialized view.
@@ -258,14 +278,14 @@ BEGIN
 END $$;
 
 -- The server would let a table's owner drop the hidden trigger, and the rest of that transaction would not be logged.
+-- Some drops fire no event, so the store also copies every table that has lost its trigger.
 CREATE FUNCTION spare_capture.keep_triggers() RETURNS event_trigger LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     PERFORM spare_fail('0A000', 'replication needs the trigger ' || object_identity)
-    FROM pg_event_trigger_dropped_objects() JOIN pg_class ON oid = objid;
+    FROM pg_event_trigger_dropped_objects() JOIN pg_class ON oid = objid WHERE classid = 'pg_trigger'::regclass;
 END $$;
-CREATE EVENT TRIGGER spare_keep_triggers ON sql_drop WHEN TAG IN ('DROP TRIGGER')
-EXECUTE FUNCTION spare_capture.keep_triggers();
+CREATE EVENT TRIGGER spare_keep_triggers ON sql_drop EXECUTE FUNCTION spare_capture.keep_triggers();
 
 -- From 15.20 on, the server marks a new column with its position in the WAL, as a version that composite values repeat.
 -- This replaces it with an agreed number that is below every such position, and above the table's earlier versions.
@@ -281,6 +301,11 @@ END $$;
 CREATE EVENT TRIGGER spare_capture ON ddl_command_end EXECUTE FUNCTION spare_capture.agree_on_versions();
 UPDATE pg_attribute SET attoptions = '{pg_attver=1}' WHERE attrelid >= 16384 AND attoptions IS NOT NULL;
 
+-- See also preload/privacy.c. Statistics would show values, and a function can be called by its OID.
+UPDATE pg_attribute SET attstattarget = 0 FROM pg_class WHERE oid = attrelid AND relnamespace = 'spare_capture'::regnamespace;
+REVOKE ALL ON ALL ROUTINES IN SCHEMA spare_capture FROM PUBLIC;
+INSERT INTO pg_init_privs SELECT oid, tableoid, 0, 'e', proacl FROM pg_proc WHERE pronamespace = 'spare_capture'::regnamespace;
+
 -- pg_dump omits the members of a built-in extension.
 INSERT INTO pg_depend SELECT own.*, 0, e.tableoid, e.oid, 0, 'e' FROM pg_extension e, (
     SELECT classid, objid FROM pg_depend WHERE refobjid = 'spare_capture'::regnamespace
@@ -293,3 +318,18 @@ UPDATE pg_description SET objoid = 7000 FROM pg_language l WHERE objoid = l.oid 
 UPDATE pg_depend SET objid = 7000 FROM pg_language l WHERE objid = l.oid AND lanname = 'plpgsql';
 DELETE FROM pg_depend WHERE refclassid = 'pg_language'::regclass;
 UPDATE pg_language SET oid = 7000 WHERE lanname = 'plpgsql';
+
+-- The server must first forget that the sequences are new.
+COMMIT;
+-- `setval` needs no name. With the OID of a system catalog, not even pg_write_all_data may change a sequence.
+DO $$
+DECLARE created oid; id int;
+BEGIN
+    FOR created, id IN SELECT seqrelid, 7099 + row_number() OVER (ORDER BY seqrelid) FROM pg_sequence LOOP
+        UPDATE pg_depend SET objid = id WHERE objid = created;
+        DELETE FROM pg_shdepend WHERE objid = created;
+        WITH columns AS (UPDATE pg_attribute SET attrelid = id WHERE attrelid = created),
+            options AS (UPDATE pg_sequence SET seqrelid = id WHERE seqrelid = created)
+        UPDATE pg_class SET oid = id WHERE oid = created;
+    END LOOP;
+END $$;

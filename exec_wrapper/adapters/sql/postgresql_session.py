@@ -5,16 +5,14 @@
 import hashlib
 from collections import Counter
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Collection, Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
 from exec_wrapper.adapters.sql.statements import WORD
-from exec_wrapper.adapters.stores import postgresql_session
-from exec_wrapper.adapters.stores.postgresql_catalog import read_catalog
-from exec_wrapper.adapters.stores.postgresql_session import _TEXT_SETTINGS, Session, _is_operating_error
+from exec_wrapper.adapters.stores.postgresql_catalog import CONTAINING_TYPES, read_catalog
+from exec_wrapper.adapters.stores.postgresql_session import COPY_FUNCTIONS, Session, _is_operating_error, read_scripts
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
@@ -37,16 +35,6 @@ _SUSPENSIONS = """
         SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R')
         UNION SELECT ev_class FROM pg_rewrite WHERE ev_enabled IN ('A', 'R'))
 """
-# The planner evaluates the constant parts of a table's valid indexes and of its statistics objects, which may fail.
-_EXPRESSIONS = """
-    SELECT indrelid, format(statement, false, indexrelid), format(statement, indisvalid, indexrelid)
-    FROM pg_index, concat('UPDATE pg_index SET indisvalid = %L WHERE indexrelid = %s;') statement
-    WHERE num_nonnulls(indexprs, indpred) > 0 AND indrelid IN (SELECT relation FROM spare_capture.index_functions)
-    UNION ALL SELECT stxrelid, format(statement, spare_capture.displaced(stxrelid), oid, stxrelid),
-        format(statement, stxrelid, oid, stxrelid)
-    FROM pg_statistic_ext, concat('UPDATE pg_statistic_ext SET stxrelid = %s WHERE oid = %s;',
-        'UPDATE pg_class SET relname = relname WHERE oid = %s;') statement WHERE stxexprs IS NOT NULL
-"""
 _PLAIN_STORAGE = """
     SELECT format(statement, 'x', attrelid, attnum), format(statement, 'p', attrelid, attnum)
     FROM pg_attribute JOIN pg_type t ON t.oid = atttypid,
@@ -62,15 +50,16 @@ _NULL_PREDICATE = (
     " :constvalue <>}"
 )
 # The text of these types is a name that can become ambiguous or unknown. They may be at any depth of a column's type.
-_NAMING_TABLES = """
-    WITH RECURSIVE parts (whole, part) AS MATERIALIZED (
-        SELECT oid, unnest(ARRAY[typelem, typbasetype]) FROM pg_type WHERE typelem <> 0 OR typbasetype <> 0
-        UNION ALL SELECT reltype, atttypid FROM pg_attribute JOIN pg_class ON oid = attrelid WHERE attnum > 0
-        UNION ALL SELECT unnest(ARRAY[rngtypid, rngmultitypid]), rngsubtype FROM pg_range
-    ), naming (type) AS (
-        SELECT unnest('{regproc, regprocedure, regoper, regcollation, aclitem}'::regtype[])::oid
-        UNION SELECT whole FROM naming JOIN parts ON part = type
-    ) SELECT oid FROM pg_class JOIN naming ON type = reltype WHERE oid = ANY (%s::oid[])
+_NAMING_TABLES = "SELECT oid FROM pg_class WHERE oid = ANY (%%s::oid[]) AND reltype IN (%s)" % CONTAINING_TYPES.format(
+    "SELECT unnest('{regproc, regprocedure, regoper, regcollation, aclitem}'::regtype[])::oid"
+)
+_USERS_OF_TYPES = """
+    SELECT DISTINCT coalesce(indrelid, attrelid) FROM pg_attribute LEFT JOIN pg_index ON indexrelid = attrelid
+    WHERE atttypid IN (%s)
+""" % CONTAINING_TYPES.format("SELECT reltype FROM pg_class WHERE oid = ANY (%s::oid[]) AND reltype <> 0")
+_UNWATCHED_TABLES = """
+    SELECT oid FROM pg_class WHERE oid >= %d AND relkind IN ('r', 'm') AND NOT (relhastriggers AND oid IN (
+        SELECT oid FROM pg_trigger WHERE oid = tgrelid AND tgenabled = 'O' AND tgfoid IN (7001, 7002)))
 """
 # A value that may be moved out of its row takes at most 24 bytes there. A page has 7,936 for the values of any row.
 _WIDE_TABLES = """
@@ -97,9 +86,10 @@ _LOGGED_TABLES = """
     ) FROM pg_class c WHERE c.oid IN (SELECT DISTINCT relation FROM spare_capture.changed_rows)
 """
 _NET_EFFECT = """
-    DECLARE log CURSOR FOR SELECT image COLLATE "C", sum(CASE is_new WHEN %s THEN 1 ELSE -1 END)
-    FROM spare_capture.changed_rows WHERE relation = %s GROUP BY 1
-    HAVING sum(CASE is_new WHEN %s THEN 1 ELSE -1 END) > 0 ORDER BY 1
+    SELECT image FROM (
+        SELECT image COLLATE "C", sum(CASE is_new WHEN %s THEN 1 ELSE -1 END)
+        FROM spare_capture.changed_rows WHERE relation = %d GROUP BY 1 ORDER BY 1
+    ) net, generate_series(1, sum) ORDER BY 1
 """
 _ORDERED_VIEWS = (
     """
@@ -134,21 +124,18 @@ _LOCAL_COLUMNS = """
 class SqlSession(Session):
     """Installs `install.sql` in a new database."""
 
+    _script = "CREATE SCHEMA spare_capture;" + read_scripts("stores/postgresql_suspension") + COPY_FUNCTIONS
+    _script += read_scripts("sql/temporary", "sql/install")
+
     def __init__(self, socket_directory: str, database: str, password: str) -> None:
         """`password` is for the owner of a new database."""
         super().__init__(socket_directory, database)
-        if self.query("SELECT to_regnamespace('spare_capture')")[0][0] is None:
-            suspension = Path(postgresql_session.__file__).with_name("postgresql_suspension.sql")
-            own = (Path(__file__).with_name(name) for name in ("temporary.sql", "install.sql"))
-            script = "".join(file.read_text("utf-8") for file in (suspension, *own))
-            self.query("CREATE SCHEMA spare_capture;" + script.replace("{text_settings}", " ".join(_TEXT_SETTINGS)))
+        if self.install():
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
         self.query("PREPARE take_log AS SELECT")
         self._names: Dict[int, str] = {}
         self.catalogs = Catalogs(self)
         self.has_cached_sequences = False
-        self.guards = ""
-        """The statements that guard all functions of indexes."""
         self._naming: Optional[Set[str]] = None
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
@@ -165,12 +152,7 @@ class SqlSession(Session):
         reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
         self.query(_TAKE_LOG % reads)
         self._names, self._naming = {table.oid: name for name, table in tables.items()}, None
-        for oid, suspend, restore in self.query(_EXPRESSIONS):
-            if name := self._names.get(oid):
-                suspensions = {**tables[name].suspensions, suspend: restore}
-                tables[name] = tables[name]._replace(suspensions=suspensions, calls_functions=True)
-        statements = {one for table in tables.values() for one in table.suspensions}
-        self.guards = "".join(sorted(one for one in statements if one.startswith("SELECT spare_capture.guard(")))
+        self.note_symptoms()
         self.has_cached_sequences = bool(self.query("SELECT 1 FROM pg_sequence WHERE seqcache > 1 LIMIT 1"))
         self._changes[""] += _VACUUM_ROWS_MIN
 
@@ -211,6 +193,10 @@ class SqlSession(Session):
         """See `Session`."""
         return iter(()) if name in self._unpopulated else super().read_rows(name)
 
+    def select_rows(self, name: str, condition: str = "true") -> Iterator[bytes]:
+        """See `Session`."""
+        return iter(()) if name in self._unpopulated else super().select_rows(name, condition)
+
     def read_unindexed(self, name: str, unbuilt: List[int]) -> Iterator[bytes]:
         """Within a transaction, yield the rows of a table that is `suspended` and has indexes without a file."""
         if name not in self._unpopulated:
@@ -237,19 +223,20 @@ class SqlSession(Session):
     def read_log(self, table: int, is_new: bool) -> Iterator[bytes]:
         """Yield one half of `net_effect` for a table, without holding the log in memory."""
         with self.transaction():
-            self.query(_NET_EFFECT, [is_new, table, is_new])
-            while rows := self.query("FETCH 200 log"):
-                yield from (image.encode() for image, count in rows for _ in range(count))
+            yield from self._stream(_NET_EFFECT % (is_new, table))
 
     def insert(self, name: str, rows: List[bytes]) -> None:
         """See `Session`."""
         super().insert(name, rows)
         self.count_changes(name, len(rows))
 
-    def delete(self, name: str, rows: List[bytes]) -> None:
+    def delete(self, name: str, rows: List[bytes], are_readable: bool = True) -> None:
         """See `Session`."""
-        super().delete(name, rows)
+        super().delete(name, rows, are_readable)
         self.count_changes(name, len(rows))
+
+    def _has_rows(self, name: str) -> bool:
+        return name not in self._unpopulated and super()._has_rows(name)
 
     def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
         """See `Session`. A value stays outside its row if its column gets `STORAGE PLAIN` later."""
@@ -264,7 +251,10 @@ class SqlSession(Session):
         """Build indexes of tables that are `suspended`. Return those that fail for stored rows, by their tables."""
         failed: Dict[str, List[int]] = {}
         for table, index, name in unbuilt:
-            if self._attempt("REINDEX INDEX " + name):
+            if table not in self._names:  # a TOAST table
+                self.query("REINDEX INDEX " + name)
+                continue
+            if self.reindex(self._names[table], index):
                 continue
             if table not in emptied:
                 failed.setdefault(self._names[table], []).append(index)
@@ -275,12 +265,6 @@ class SqlSession(Session):
             self.query("REINDEX INDEX " + name)
             self.query(_SET_EXPRESSIONS, [*saved, index])
         return failed
-
-    def rebuild_indexes_of(self, tables: Container[int]) -> None:
-        """Like `rebuild_indexes`, for some tables."""
-        for name, table in self.tables.items():
-            if table.calls_functions and table.oid in tables:
-                self._attempt("REINDEX TABLE " + name)
 
     # ── checks ──
 
@@ -299,16 +283,33 @@ class SqlSession(Session):
         finally:
             self.query("ROLLBACK")
 
-    def reads_back(self, name: str, rows: List[bytes]) -> bool:
-        """See `Session`. While a function is guarded, its name stands for another OID, so no row may contain it."""
-        if not super().reads_back(name, rows):
-            return False
-        if not rows or not self.guards or name not in self.naming_tables():
-            return True
-        with self.trial("table " + name), self._suspending(self.tables[name].domain_suspensions):
-            # The server reads the rows when the cursor is declared, and prints them when they are fetched.
-            self.query("DECLARE named CURSOR FOR SELECT ROW(given.*)::text FROM " + self._given(name, rows))
-            return [row.encode() for (row,) in self.query(self.guards + "FETCH ALL named")] == rows
+    def require_small(self, size: int) -> None:
+        """Raise `UnsupportedChange` if a new row of this size is too large to copy."""
+        try:
+            if size > 1 << 20:
+                self.query("SELECT spare_capture.require_small(%d)" % size)
+        except psycopg2.NotSupportedError as error:
+            raise UnsupportedChange(error.diag.message_primary) from error
+
+    def require_distinct_keys(self, name: str) -> None:
+        """Raise `UnsupportedChange` unless the indexes of a table can be built, with their constraints."""
+        with self.trial("the indexes of table " + name), self.guarded(name):
+            self.query("SET TRANSACTION READ ONLY; REINDEX TABLE " + name)
+
+    def rebuild_all_indexes(self, name: str) -> None:
+        """After `require_distinct_keys`, sort the keys of a table as they now compare."""
+        with self.transaction(), self.suspended([name]):
+            if not self._attempt_rebuild(name, "REINDEX TABLE " + name):
+                raise UnsupportedChange("the indexes of table %s cannot be rebuilt; drop them first" % name)
+
+    def users_of(self, relations: Collection[int]) -> List[str]:
+        """Return the tables whose columns or keys contain the row type of one of the relations."""
+        found = self.query(_USERS_OF_TYPES, [list(relations)]) if relations else []
+        return sorted(self._names[oid] for (oid,) in found if oid in self._names)
+
+    def unwatched_tables(self) -> Set[int]:
+        """Return the tables without a working trigger. No client can restore one, so the others have a whole log."""
+        return {oid for (oid,) in self.query(_UNWATCHED_TABLES % FIRST_OID)}
 
     def naming_tables(self) -> Set[str]:
         """Return the tables whose rows may cease to read back when a function, an operator or a role changes."""
@@ -340,11 +341,19 @@ class SqlSession(Session):
         """Between transactions, vacuum and analyze what is due. Replicas with the same history do so together."""
         for name in [name for name, count in self._changes.items() if count >= self._due.get(name, _VACUUM_ROWS_MIN)]:
             del self._changes[name]
-            with suppress(psycopg2.DatabaseError):  # The table may be gone, or an index's expression may fail.
-                self.query("VACUUM (ANALYZE %s) %s" % (name in self.tables, name))
-                if name in self.tables:
-                    rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
-                    self._due[name] = _VACUUM_ROWS_MIN + _VACUUM_SHARE * rows
+            self.query("SET default_transaction_read_only = on")
+            with suppress(psycopg2.DatabaseError):  # The table may be gone, or the expression of a BRIN index may fail.
+                self.query("VACUUM " + name)
+            self.query("RESET default_transaction_read_only")
+            if name in self.tables:
+                self.analyze(name)
+                rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
+                self._due[name] = _VACUUM_ROWS_MIN + _VACUUM_SHARE * rows
+
+    def analyze(self, name: str) -> None:
+        """Update a table's statistics, unless one of its expressions fails. Its functions must not write."""
+        with self.transaction():
+            self._attempt("SET TRANSACTION READ ONLY; ANALYZE " + name)
 
     def reorder_catalogs(self, names: List[str]) -> None:
         """Rewrite system catalogs in the order of their keys, and analyze them. The server cannot do so for roles."""

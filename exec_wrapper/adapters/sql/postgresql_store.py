@@ -14,12 +14,10 @@ executing replicas are *ahead* meanwhile: their databases have the change, but t
 
 import re
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Callable, Dict, FrozenSet, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
-
-import psycopg2
 
 from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.shim import LanePage, SqlFields
@@ -31,11 +29,11 @@ from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
-from exec_wrapper.adapters.stores.postgresql import PostgreSqlStore, _row_records, _sequence_records
+from exec_wrapper.adapters.stores.postgresql import Effect, PostgreSqlStore, _row_records, _sequence_records
 from exec_wrapper.adapters.stores.postgresql_history import History
 from exec_wrapper.adapters.stores.postgresql_session import pin_settings
-from exec_wrapper.adapters.stores.sql_records import net_effect, spooled
-from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.sql_records import batches, net_effect, spooled
+from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
@@ -150,6 +148,7 @@ class SqlStore(PostgreSqlStore):
                 self._load_next_oid()
                 if STAGED.encode() in update:
                     self.hold = self._staged(HOLD, 0)
+            self._note_own_rebuilds()
             self._session.maintain()
 
     def snapshot_records(self) -> Generator[bytes, None, None]:
@@ -202,27 +201,37 @@ class SqlStore(PostgreSqlStore):
         return self._prepared is not None
 
     def prepare(self) -> List[int]:
-        """Between transactions, read the change for the next `capture`. Return the sequences that have moved."""
+        """Between transactions, read the change for the next `capture`. Return the sequences that have moved.
+
+        Raises:
+            UnsupportedChange: other replicas could not copy the change. Unless it is undone, a rebuild must follow.
+        """
         with self._errors():
             session, old, before = self._session, self._definitions, self._sequences
-            guards = session.guards
+            self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
+            unwatched: Set[int] = set()
             if self.has_changed_catalog:
+                unwatched = session.unwatched_tables()
                 self._save_next_oid()
                 self._read_definitions()
-            self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
-            log, self._sequences = session.take_log(
-                self._history.number, PART_BYTES if old is self._definitions else -1
-            )
+            has_only_rows = old is self._definitions and not unwatched
+            log, self._sequences = session.take_log(self._history.number, PART_BYTES if has_only_rows else -1)
             moved = [name for name, value in self._sequences.items() if before.get(name) != value]
-            if log is not None:
-                forward, backward = self._row_changes((name, *net_effect(*rows)) for name, rows in sorted(log.items()))
-                forward += _sequence_records({name: self._sequences[name] for name in moved})
-                backward += _sequence_records({name: before[name] for name in moved})
-                self._prepared, self.ahead = Change(pack_fields(forward), pack_fields(backward)), None
-            else:
-                self._history.clear()
-                self._require_loadable(old.rows, guards != session.guards)
-                self._prepare_large(self._large_change(old, before))
+            try:
+                if log is not None:
+                    effects = [(name, *net_effect(*rows)) for name, rows in sorted(log.items())]
+                    self._accept(effects, before)
+                    forward, backward = self._row_changes(effects)
+                    forward += _sequence_records({name: self._sequences[name] for name in moved})
+                    backward += _sequence_records({name: before[name] for name in moved})
+                    self._prepared, self.ahead = Change(pack_fields(forward), pack_fields(backward)), None
+                else:
+                    self._prepare_large(old, before, unwatched)
+            except UndoneChange:
+                self.ahead = None
+                self._note_own_rebuilds()
+                self._load_next_oid()
+                raise
             session.maintain()
         return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
 
@@ -279,8 +288,7 @@ class SqlStore(PostgreSqlStore):
                     with spooled(_row_records(b"rows", name, self._session.read_rows(name))) as rows:
                         emptying = _definition_records(Counter(), Counter(), self._session.files(name))
                         self._replace(chain(emptying, rows), self._definitions.rows)
-                    with suppress(psycopg2.DatabaseError):
-                        self._session.query("ANALYZE " + name)
+                    self._session.analyze(name)
             if any(word.startswith((b"pg_", b"information_schema")) for word in words):
                 self._session.reorder_catalogs([*{name for name, _ in self._definitions.rows}])
 
@@ -384,6 +392,11 @@ class SqlStore(PostgreSqlStore):
             self._sequence_words = {word for name in names for word in WORD.findall(name.encode().lower())[-1:]}
             self.schema_version += 1
 
+    def _note_own_rebuilds(self) -> None:
+        """Only this replica has these new files, so they must not count as part of the next change."""
+        if self._session.has_retried_indexes:
+            self._read_definitions()
+
     def _save_next_oid(self) -> None:
         save = "SELECT setval('{0}', greatest(last_value, {1}), false), spare_capture.normalize() FROM {0}"
         self._session.query(save.format(NEXT_OID, self._page.next_oid))
@@ -403,22 +416,72 @@ class SqlStore(PostgreSqlStore):
             if number >= self._page.next_oid and self._session.query(_IS_UNUSED % number)[0][0]:
                 file.unlink()
 
-    def _row_changes(self, effects: Iterable[Tuple[str, List[bytes], List[bytes]]]) -> Tuple[List[bytes], List[bytes]]:
+    def _row_changes(self, effects: Iterable[Effect]) -> Tuple[List[bytes], List[bytes]]:
         listed = list(effects)
         for name, gone, new in listed:
             self._session.count_changes(name, len(gone) + len(new))
         return super()._row_changes(listed)
 
-    def _large_change(self, old: Definitions, sequences: Dict[str, str]) -> Iterator[bytes]:
+    def _prepare_large(self, old: Definitions, sequences: Dict[str, str], unwatched: Set[int]) -> None:
+        session, update = self._session, Spool()
+        self._history.clear()
+        unlogged = self._unlogged_relations(old, unwatched)
+        # The server leaves their indexes as they are, although the keys now compare differently.
+        narrowed = session.users_of(definitions.narrowed(old.rows, self._definitions.rows))
+        reindexed = {
+            index for index, file in old.index_files.items() if self._definitions.index_files.get(index) != file
+        }
+        copied = narrowed + [name for name, one in session.tables.items() if reindexed & {*one.computed_indexes}]
+        try:
+            self._require_loadable(old.rows)
+            self._check_new_indexes(old.index_files)
+            for name in narrowed:
+                session.require_distinct_keys(name)
+            for record in self._large_change(old, sequences, unlogged.union(*map(session.files, copied))):
+                update.write(pack_fields([record]))
+            for kind, subject, *rows in map(unpack_fields, read_fields(update.pages())):
+                if kind in (b"rows", b"delete"):
+                    session.count_changes(subject.decode(), len(rows))
+                    (self._require_copyable if kind == b"rows" else self._require_readable)(subject.decode(), rows)
+        except UnsupportedChange as error:
+            has_kept_content = old.files.items() <= self._definitions.files.items() and unlogged.isdisjoint(old.files)
+            if not has_kept_content or copied != narrowed:
+                raise
+            self._undo_large(old, sequences)
+            raise UndoneChange(str(error)) from error
+        for name in narrowed:
+            session.rebuild_all_indexes(name)
+            self._read_definitions()
+        session.query("TRUNCATE spare_capture.changed_rows")
+        if update.size > PART_BYTES:
+            self.ahead = update
+        else:
+            self._prepared, self.ahead = Change(update.read(0, update.size), None), None
+
+    def _undo_large(self, old: Definitions, sequences: Dict[str, str]) -> None:
+        session, new, logged = self._session, self._definitions, self._session.logged_tables()
+        for name, table in session.tables.items():
+            for is_new in (True, False) if table.oid in logged else ():
+                with spooled(session.read_log(table.oid, is_new)) as rows:
+                    self._take_back((name, [], batch) if is_new else (name, batch, []) for batch in batches(rows))
+        self._replace(chain(_definition_records(new.rows, old.rows, []), _sequence_records(sequences)), new.rows)
+
+    def _unlogged_relations(self, old: Definitions, unwatched: Set[int]) -> Set[int]:
+        """Return the tables and sequences whose change the log does not describe."""
         session, new = self._session, self._definitions
         changed = definitions.difference(old.rows, new.rows)
-        emptied = {oid for oid, file in new.files.items() if old.files.get(oid) != file}
+        found = {oid for oid, file in new.files.items() if old.files.get(oid) != file}
+        found.update(*(session.files(name) for name, table in session.tables.items() if table.oid in unwatched))
         touched = {oid for oid, _, _ in new.versions - old.versions}
-        reshaped, logged = definitions.reshaped(changed) | touched, session.logged_tables()
-        for oid, (toast, depends_on_definitions) in logged.items():
+        reshaped = definitions.reshaped(changed) | touched
+        for oid, (toast, depends_on_definitions) in session.logged_tables().items():
             # The logged rows may have an earlier form.
             if oid in reshaped or ((changed or touched) and depends_on_definitions):
-                emptied.update(filter(None, (oid, toast)))
+                found.update(filter(None, (oid, toast)))
+        return found
+
+    def _large_change(self, old: Definitions, sequences: Dict[str, str], emptied: Set[int]) -> Iterator[bytes]:
+        session, new, logged = self._session, self._definitions, self._session.logged_tables()
         yield from _definition_records(old.rows, new.rows, emptied)
         for name, table in session.tables.items():
             if table.oid in emptied:
@@ -426,11 +489,10 @@ class SqlStore(PostgreSqlStore):
             elif table.oid in logged:
                 yield from _row_records(b"delete", name, session.read_log(table.oid, is_new=False))
                 yield from _row_records(b"rows", name, session.read_log(table.oid, is_new=True))
-        session.query("TRUNCATE spare_capture.changed_rows")
         # Sequences may have exchanged their names.
         yield from _sequence_records({k: v for k, v in self._sequences.items() if old is not new or sequences[k] != v})
 
-    def _require_loadable(self, old: Rows, has_other_guards: bool) -> None:
+    def _require_loadable(self, old: Rows) -> None:
         """Refuse definitions that `_replace` cannot write, or with which it cannot write the rows that are stored."""
         session, new = self._session, self._definitions.rows
         changed = definitions.difference(old, new)
@@ -441,32 +503,18 @@ class SqlStore(PostgreSqlStore):
         altered = definitions.reshaped(row for row in changed if row[0] == "pg_attribute")
         for name, row in sorted(session.missing_values(altered).items()):
             self._require_readable(name, [row])
-        affects_names = has_other_guards or any(name in _NAMED_CATALOGS for name, _ in changed)
+            self._check_rows(name, session.read_inexact_rows(name), self._require_readable)
+        affects_names = any(name in _NAMED_CATALOGS for name, _ in changed)
         for name in sorted(session.naming_tables()) if altered or affects_names else ():
             if affects_names or session.tables[name].oid in altered:
-                with spooled(_row_records(b"rows", name, session.read_rows(name))) as records:
-                    for record in records:
-                        self._require_readable(name, unpack_fields(record)[2:])
+                self._check_rows(name, session.read_rows(name), self._require_readable)
         for name in session.wide_tables(altered):
             with session.trial("the rows of table " + name), session.suspended([name]):
                 self._refill({name: []}, new)
 
-    def _require_readable(self, name: str, rows: List[bytes]) -> None:
-        if not self._session.reads_back(name, rows):
-            raise UnsupportedChange("table %s has a value that PostgreSQL cannot read back" % name)
-
-    def _prepare_large(self, records: Iterable[bytes]) -> None:
-        update = Spool()
-        for record in records:
-            update.write(pack_fields([record]))
-        for kind, name, *rows in map(unpack_fields, read_fields(update.pages())):
-            if kind in (b"rows", b"delete"):
-                self._session.count_changes(name.decode(), len(rows))
-                self._require_readable(name.decode(), rows)
-        if update.size > PART_BYTES:
-            self.ahead = update
-        else:
-            self._prepared, self.ahead = Change(update.read(0, update.size), None), None
+    def _require_copyable(self, name: str, rows: List[bytes]) -> None:
+        self._session.require_small(max(map(len, rows), default=0))
+        super()._require_copyable(name, rows)
 
     def _replace(self, records: Iterable[bytes], base: Optional[Rows]) -> None:
         """Apply records that change the definitions from `base` on, or without a base, a snapshot."""
@@ -491,7 +539,7 @@ class SqlStore(PostgreSqlStore):
                     self._refill(failed, +wanted)
                 for one in fields:
                     self._write([one])
-                session.rebuild_indexes_of(emptied)
+                session.rebuild_indexes(emptied)
         self._start_capture()
 
     def _refill(self, unbuilt: Dict[str, List[int]], rows: Rows) -> None:

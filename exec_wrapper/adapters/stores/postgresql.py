@@ -19,9 +19,10 @@ table is therefore rewritten in key order before the next request, unless it is 
 
 import tempfile
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
-from typing import Any, Callable, Dict, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any, Callable, Container, Dict, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
 
 import psycopg2
 
@@ -32,6 +33,7 @@ from exec_wrapper.adapters.stores.labels import describe_postgresql
 from exec_wrapper.adapters.stores.postgresql_catalog import Table
 from exec_wrapper.adapters.stores.postgresql_check import check_postgresql
 from exec_wrapper.adapters.stores.postgresql_history import History
+from exec_wrapper.adapters.stores.postgresql_indexes import require_indexable
 from exec_wrapper.adapters.stores.postgresql_migration import Migration, guess_plan, is_migration, migrate
 from exec_wrapper.adapters.stores.postgresql_schema import (
     print_dump,
@@ -42,6 +44,7 @@ from exec_wrapper.adapters.stores.postgresql_schema import (
 from exec_wrapper.adapters.stores.postgresql_session import Session, pin_settings
 from exec_wrapper.adapters.stores.sql_records import (
     SCHEMA_CHANGE_BYTES_MAX,
+    OutdatedDatabase,
     Records,
     Spool,
     batches,
@@ -51,7 +54,7 @@ from exec_wrapper.adapters.stores.sql_records import (
     spooled,
 )
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
-from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
 from exec_wrapper.scrub.steps import Check
 
@@ -62,6 +65,8 @@ _SURVIVES_CRASH = """
 """
 _RELOADS_MAX = 4
 """How often a new schema is printed and loaded again until its text stays the same. Usually once is enough."""
+Effect = Tuple[str, List[bytes], List[bytes]]
+"""A table, its rows that are gone, and those that are new."""
 
 
 def make_store(name: str, options: Mapping[str, Any]) -> "PostgreSqlStore":
@@ -127,6 +132,8 @@ class PostgreSqlStore:
                 self.flush()
                 keep(latest)
             self.apply(pack_fields(undo + _sequence_records(past.sequences)))
+            if mark.split()[2:] != [self._session.version]:
+                raise OutdatedDatabase("another release has set up PostgreSQL")
 
     def mark(self) -> Optional[str]:
         """See `ResumableStore`."""
@@ -193,7 +200,8 @@ class PostgreSqlStore:
         fields = [unpack_fields(record) for record in records]
         tables = [subject.decode() for kind, subject, *_ in fields if kind in (b"rows", b"delete")]
         with self._errors(), self._session.transaction(), self._session.suspended(tables):
-            self._write(fields)
+            late = {name.encode() for name in tables if self._session.tables[name].calls_functions}
+            self._write(sorted(fields, key=lambda one: one[1] in late))  # The functions may read the other tables.
             for kind, subject, *rows in fields:
                 if kind != b"sequence":
                     self._history.add(self._session.tables[subject.decode()].oid, kind == b"rows", rows)
@@ -339,30 +347,75 @@ class PostgreSqlStore:
         self._fingerprint = self._session.schema_changes()[1]
         self._unordered = set(self._session.tables)
 
-    def _row_changes(self, effects: Iterable[Tuple[str, List[bytes], List[bytes]]]) -> Tuple[List[bytes], List[bytes]]:
+    def _row_changes(self, effects: Iterable[Effect]) -> Tuple[List[bytes], List[bytes]]:
         """Return the records of the net effects on tables, and those that undo them."""
         forward: List[bytes] = []
         backward: List[bytes] = []
         for name, gone, new in effects:
             self._unordered.add(name)
-            if not self._session.reads_back(name, gone + new):
-                raise UnsupportedChange(
-                    "table %s has a value that PostgreSQL cannot read back from its text form; store it as text" % name
-                )
             forward += [*_row_records(b"delete", name, gone), *_row_records(b"rows", name, new)]
             backward += [*_row_records(b"delete", name, new), *_row_records(b"rows", name, gone)]
         return forward, backward
 
+    def _require_readable(self, name: str, rows: List[bytes]) -> None:
+        if not self._session.reads_back(name, rows):
+            raise UnsupportedChange(
+                "table %s has a value that PostgreSQL cannot read back from its text form; store it as text" % name
+            )
+
+    def _require_copyable(self, name: str, rows: List[bytes]) -> None:
+        """Refuse new rows that another replica would not store and index exactly as this one has."""
+        self._require_readable(name, rows)
+        require_indexable(self._session, name, rows)
+
+    def _check_rows(self, name: str, rows: Iterable[bytes], check: Callable[[str, List[bytes]], None]) -> None:
+        """The rows are spooled, because reading them occupies the session."""
+        with spooled(rows) as kept:
+            for batch in batches(kept):
+                check(name, batch)
+
+    def _check_new_indexes(self, known: Container[int]) -> None:
+        for name, table in self._session.tables.items():
+            if table.calls_functions and (new := [one for one in table.computed_indexes if one not in known]):
+                check = partial(require_indexable, self._session, only=new)
+                self._check_rows(name, self._session.select_rows(name), check)
+
+    def _accept(self, effects: List[Effect], sequences: Dict[str, str]) -> None:
+        """Check a change. If it is refused, undo it and return to `sequences`, which spares the caller a rebuild."""
+        try:
+            for name, gone, new in effects:
+                self._require_readable(name, gone)
+                self._require_copyable(name, new)
+        except UnsupportedChange as error:
+            self._take_back(effects)
+            self._write(map(unpack_fields, _sequence_records(dict(sequences.items() - self._sequences.items()))))
+            raise UndoneChange(str(error)) from error
+
+    def _take_back(self, effects: Iterable[Effect]) -> None:
+        session = self._session
+        for name, gone, new in effects:
+            self._require_readable(name, gone)
+            are_readable = session.reads_back(name, new)
+            with session.transaction(), session.suspended([name]):
+                if new:
+                    session.delete(name, new, are_readable)
+                self._write([b"rows", name.encode(), *batch] for batch in batches(gone))
+                self._history.add(session.tables[name].oid, False, new)
+                self._history.add(session.tables[name].oid, True, gone)
+            self._unordered.add(name)
+
     def _read_change(self) -> Change:
-        forward, backward = self._row_changes(self._read_net_effects())
+        effects = list(self._read_net_effects())
         before, self._sequences = self._sequences, self._session.sequences()
         moved = [name for name in before if self._sequences[name] != before[name]]
         self._session.discard_cached_values(moved)
+        self._accept(effects, before)
+        forward, backward = self._row_changes(effects)
         forward += _sequence_records({name: self._sequences[name] for name in moved})
         backward += _sequence_records({name: before[name] for name in moved})
         return Change(pack_fields(forward), pack_fields(backward))
 
-    def _read_net_effects(self) -> Iterator[Tuple[str, List[bytes], List[bytes]]]:
+    def _read_net_effects(self) -> Iterator[Effect]:
         """Empty the log, and yield each table in it with the rows that are gone and those that are new."""
         log = self._history.take_log()
         truncated = {oid for oid, _, image, _ in log if image is None}
@@ -382,6 +435,7 @@ class PostgreSqlStore:
             with self._errors(), self._spool() as spool:
                 self._session.read_catalog()
                 require_restorable(self._session)
+                self._check_content()
                 with closing(self.snapshot_records()) as state:
                     schema, content = next(state), spool.add(state)
                 if len(schema) + sum(map(len, content())) <= min(SCHEMA_CHANGE_BYTES_MAX, self._update_bytes_max):
@@ -394,6 +448,15 @@ class PostgreSqlStore:
                 "after the schema change (%s), the database cannot be restored from the output of pg_dump: %s"
                 % (what, error)
             ) from error
+
+    def _check_content(self) -> None:
+        """After a schema change, refuse what the reload would alter without an error."""
+        session = self._session
+        for name in session.tables:
+            self._check_rows(name, session.read_inexact_rows(name), self._require_readable)
+        written = {oid for (oid,) in session.query("SELECT DISTINCT relation FROM spare_capture.changed_rows")}
+        unchanged = (table for table in self._watched_tables.values() if table.oid not in written)
+        self._check_new_indexes({index for table in unchanged for index in table.computed_indexes})
 
     def _read_migration(self, what: str, schema: bytes, content: Records, spool: Spool) -> List[bytes]:
         plan = guess_plan(self._watched_tables, self._session.tables, content) if self._journal else {}

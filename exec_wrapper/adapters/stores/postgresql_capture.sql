@@ -6,28 +6,27 @@ CREATE TABLE spare_capture.schema_changes (command text);
 -- Existing content was not restored by the store, so record a schema change; the store then normalizes it.
 INSERT INTO spare_capture.schema_changes VALUES ('installation');
 
--- The settings make the text of a row independent of the service's session. `record_out` is called by name because the
--- service may define its own cast from a table's row type to text.
+-- The settings make the text of a row independent of the service's session.
 --
 -- Other triggers can write to a table between this trigger and the truncation. The log of a table therefore ends at its
 -- first truncation, with the removal of all rows and a NULL image, and the store reads the final content from the table.
 CREATE FUNCTION spare_capture.log_row() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {text_settings} AS $$
 DECLARE
-    functions oid[];
     checks oid[];
 BEGIN
     IF TG_OP IN ('UPDATE', 'DELETE') THEN
-        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, textin(record_out(OLD)), false);
+        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, spare_capture.print_row(TG_RELID, OLD), false);
     END IF;
     IF TG_OP IN ('UPDATE', 'INSERT') THEN
-        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, textin(record_out(NEW)), false);
+        INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, true, spare_capture.print_row(TG_RELID, NEW), false);
     END IF;
     IF TG_OP = 'TRUNCATE' THEN
         UPDATE spare_capture.changed_rows SET precedes_truncation = true WHERE relation = TG_RELID
         AND NOT EXISTS (SELECT FROM spare_capture.changed_rows WHERE relation = TG_RELID AND image IS NULL);
         IF NOT EXISTS (SELECT FROM spare_capture.changed_rows WHERE relation = TG_RELID AND image IS NULL) THEN
-            functions := ARRAY(SELECT function FROM spare_capture.index_functions WHERE relation = TG_RELID);
-            PERFORM spare_capture.guard(function) FROM unnest(functions) function;
+            IF EXISTS (SELECT FROM spare_capture.index_functions WHERE relation = TG_RELID) THEN
+                PERFORM spare_capture.guard_table(TG_RELID);
+            END IF;
             -- The planner simplifies the table's index expressions, and the constraints of the domains in them.
             IF EXISTS (SELECT FROM pg_index WHERE indrelid = TG_RELID AND num_nonnulls(indexprs, indpred) > 0)
                 OR EXISTS (SELECT FROM pg_statistic_ext WHERE stxrelid = TG_RELID) THEN
@@ -35,11 +34,12 @@ BEGIN
                 UPDATE pg_constraint SET contype = 'x' WHERE oid = ANY (checks);
             END IF;
             EXECUTE format(
-                'INSERT INTO spare_capture.changed_rows SELECT $1, false, ROW(t.*)::text, true FROM ONLY %s t',
+                'INSERT INTO spare_capture.changed_rows SELECT $1, false, %s, true FROM ONLY %s t',
+                (SELECT coalesce(spare_capture.printer(reltype, 't.*'), 'ROW(t.*)::text') FROM pg_class WHERE oid = TG_RELID),
                 TG_RELID::regclass
             ) USING TG_RELID;
             UPDATE pg_constraint SET contype = 'c' WHERE oid = ANY (checks);
-            PERFORM spare_capture.unguard(function) FROM unnest(functions) function;
+            PERFORM spare_capture.end_guards();
             INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, NULL, true);
         END IF;
     END IF;
@@ -47,7 +47,7 @@ BEGIN
 END $$;
 
 CREATE FUNCTION spare_capture.log_command() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog AS $$
+SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF TG_EVENT = 'sql_drop' THEN
         INSERT INTO spare_capture.schema_changes SELECT TG_TAG || ' ' || object_identity

@@ -11,8 +11,9 @@ same transaction commits. No other session, and no crash recovery, ever sees a s
     domain constraints                    are not checked, at any depth of an array or a composite value
     generated columns                     are ordinary columns, and take the stored value
     exclusion constraints                 are not checked
-    unique expression or partial indexes  are maintained, but accept duplicates; so do those on a `tsquery`
-    functions that indexes call           are guarded; see `postgresql_suspension.sql`
+    unique expression or partial indexes  are maintained, but accept duplicates; so do those on a `tsquery`,
+                                          and those on a composite type that has lost an attribute
+    functions that indexes call           are guarded, and the planner calls none; see `postgresql_indexes`
     publications                          do not demand a replica identity
 
 Tables and sequences are named as `schema.name`, quoted where SQL needs it.
@@ -79,6 +80,28 @@ _TABLES = """
     FROM pg_class c LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary
     WHERE c.relkind IN ('r', 'm') AND c.oid >= 16384
 """.format(plain=_PLAIN_TYPES)
+CONTAINING_TYPES = """
+    WITH RECURSIVE parts (whole, part) AS MATERIALIZED (
+        SELECT oid, unnest(ARRAY[typelem, typbasetype]) FROM pg_type WHERE typelem <> 0 OR typbasetype <> 0
+        UNION ALL SELECT reltype, atttypid FROM pg_attribute JOIN pg_class ON oid = attrelid
+        WHERE attnum > 0 AND reltype <> 0
+        UNION ALL SELECT unnest(ARRAY[rngtypid, rngmultitypid]), rngsubtype FROM pg_range
+    ), containing (type) AS ({} UNION SELECT whole FROM containing JOIN parts ON part = type) TABLE containing
+"""
+"""The types that a query selects, and those that have one of them at any depth."""
+# Dropping an attribute can make keys equal, and release 0.3.0 has accepted that.
+_AMBIGUOUS_INDEXES = "SELECT attrelid FROM pg_attribute WHERE attrelid >= 16384 AND atttypid IN (%s)" % (
+    CONTAINING_TYPES.format(
+        "SELECT reltype FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE attrelid >= 16384 AND attisdropped"
+    )
+)
+_PRINTERS = """
+    SELECT attrelid, quote_ident(attname), printer FROM (
+        SELECT attrelid, attname, spare_capture.printer(atttypid, 't.' || quote_ident(attname))
+        FROM pg_attribute JOIN pg_class ON oid = attrelid
+        WHERE attrelid >= 16384 AND relkind IN ('r', 'm') AND attnum > 0 AND NOT attisdropped OFFSET 0
+    ) columns WHERE printer IS NOT NULL
+"""
 # The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
 # so both sides are cast to the base type. The text of a `tsquery` omits parentheses by which its operators compare.
 _LOOKUPS = """
@@ -97,6 +120,7 @@ _LOOKUPS = """
     JOIN pg_operator o ON o.oid = amopopr
     LEFT JOIN (bases JOIN pg_type b ON b.oid = base AND b.typtype <> 'd') ON domain = atttypid
     WHERE indrelid >= 16384 AND indisunique AND indisvalid AND num_nonnulls(indexprs, indpred) = 0
+        AND indexrelid <> ALL ({ambiguous})
     GROUP BY indrelid, indexrelid, indisprimary
     HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position] AND opcname <> 'tsquery_ops')
     ORDER BY indrelid, indisprimary DESC, indexrelid
@@ -115,7 +139,7 @@ _SUSPENSIONS = """
         UNION ALL
         SELECT indrelid, 'pg_index', 'indexrelid = ' || indexrelid, 'indisunique = false, indisexclusion = false',
             format('indisunique = %L, indisexclusion = %L', indisunique, indisexclusion)
-        FROM pg_index WHERE num_nonnulls(indexprs, indpred) > 0 OR indisexclusion
+        FROM pg_index WHERE num_nonnulls(indexprs, indpred) > 0 OR indisexclusion OR indexrelid = ANY ({ambiguous})
             OR (SELECT oid FROM pg_opclass WHERE opcname = 'tsquery_ops' AND opckeytype = 0) = ANY (indclass)
         UNION ALL
         SELECT c.oid, 'pg_publication', 'oid = ' || p.oid, 'pubdelete = false', 'pubdelete = true'
@@ -130,6 +154,17 @@ _SUSPENSIONS = """
     SELECT relation, format('UPDATE %s SET %s WHERE %s;', catalog, suspended, row),
         format('UPDATE %s SET %s WHERE %s;', catalog, restored, row)
     FROM changes
+"""
+# The planner evaluates the constant parts of a table's valid indexes and of its statistics objects, which may fail.
+_EXPRESSIONS = """
+    SELECT indrelid, format(statement, false, indexrelid),
+        format(statement, indisvalid OR indexrelid IN (SELECT index FROM spare_capture.incomplete_indexes), indexrelid)
+    FROM pg_index, concat('UPDATE pg_index SET indisvalid = %L WHERE indexrelid = %s;') statement
+    WHERE num_nonnulls(indexprs, indpred) > 0 AND indrelid IN (SELECT relation FROM spare_capture.index_functions)
+    UNION ALL SELECT stxrelid, format(statement, spare_capture.displaced(stxrelid), oid, stxrelid),
+        format(statement, stxrelid, oid, stxrelid)
+    FROM pg_statistic_ext, concat('UPDATE pg_statistic_ext SET stxrelid = %s WHERE oid = %s;',
+        'UPDATE pg_class SET relname = relname WHERE oid = %s;') statement WHERE stxexprs IS NOT NULL
 """
 
 
@@ -154,11 +189,17 @@ class Table(NamedTuple):
     suspensions: Mapping[str, str] = {}
     """Each statement that suspends something, with the statement that restores it."""
     domain_suspensions: Mapping[str, str] = {}
-    """Those of `suspensions` that are needed to read a row from its text."""
+    """Those of `suspensions` that are needed to read a row from its text, or to compute its keys."""
     column_numbers: Mapping[str, int] = {}
     """A column keeps its number when it is renamed or gets another type."""
     unusual_types: Mapping[str, str] = {}
     """For each column whose type is not plain, a text that changes if the type is replaced or gets an attribute."""
+    printers: Mapping[str, str] = {}
+    """For each column whose own text can be inexact, SQL for its text in the row `t`; see `postgresql_values.sql`."""
+
+    def image(self, columns: Sequence[str]) -> str:
+        """Return SQL for the exact text of these columns of the row `t`."""
+        return "ROW(%s)::text" % ",".join(self.printers.get(column, "t." + column) for column in columns)
 
 
 class SequenceInfo(NamedTuple):
@@ -197,15 +238,16 @@ def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
 
 
 def _read_tables(query: Query) -> Dict[int, Table]:
-    lookups = {row[0]: row[1] for row in query(_LOOKUPS)}
+    ambiguous = "ARRAY%s::oid[]" % [oid for (oid,) in query(_AMBIGUOUS_INDEXES)]
+    lookups = {row[0]: row[1] for row in query(_LOOKUPS.format(ambiguous=ambiguous))}
     suspensions: Dict[Optional[int], Dict[str, str]] = {None: {}}
-    for oid, suspend, restore in query(_SUSPENSIONS):
+    expressions = query(_EXPRESSIONS)
+    for oid, suspend, restore in query(_SUSPENSIONS.format(ambiguous=ambiguous)) + expressions:
         suspensions.setdefault(oid, {})[suspend] = restore
-    calls = query("TABLE spare_capture.index_functions")
-    for oid, function in calls:
-        statement = "SELECT spare_capture.%s(%d);"
-        suspensions.setdefault(oid, {})[statement % ("guard", function)] = statement % ("unguard", function)
-    callers = {oid for oid, _ in calls}
+    callers = {row[0] for row in query("TABLE spare_capture.index_functions") + expressions}
+    printers: Dict[int, Dict[str, str]] = {}
+    for oid, column, printer in query(_PRINTERS):
+        printers.setdefault(oid, {})[column] = printer
     rows = query(_TABLES)
     inheritance = {oid: (columns, parents) for oid, columns, _, parents, *_ in rows}
     return {
@@ -221,10 +263,11 @@ def _read_tables(query: Query) -> Dict[int, Table]:
             has_plain_types=not unusual,
             column_numbers=numbers or {},
             unusual_types=unusual or {},
+            printers=printers.get(oid, {}),
             computed_indexes=indexes,
             calls_functions=oid in callers,
             suspensions={**suspensions.get(oid, {}), **(suspensions[None] if indexes or has_own_types else {})},
-            domain_suspensions=suspensions[None] if has_own_types else {},
+            domain_suspensions=suspensions[None] if indexes or has_own_types else {},
         )
         for oid, columns, generated, _, key, key_index, is_referenced, numbers, unusual, has_own_types, indexes in rows
     }

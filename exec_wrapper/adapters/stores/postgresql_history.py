@@ -23,6 +23,9 @@ _TAKE_LOG = """
     TABLE taken
 """
 _SINCE = "SELECT relation, is_new, image FROM spare_capture.history WHERE mark >= %s ORDER BY mark, 1 NULLS FIRST"
+_SIZE_SINCE = "SELECT coalesce(sum(octet_length(image) + 200), 0) FROM spare_capture.history WHERE mark >= %s"
+_UNDONE_BYTES_MAX = 64 * 1024 * 1024
+"""The way back to a mark is computed in memory. A rebuild needs less."""
 
 
 class Past(NamedTuple):
@@ -48,11 +51,14 @@ class History:
         return self._mark
 
     def mark(self, sequences: Dict[str, str], fingerprint: str) -> str:
-        """Add a mark. A random token tells it from the marks of other databases."""
+        """Add a mark. A random token tells it from the marks of other databases.
+
+        Release 0.3.0 rejects a mark with a version, and so rebuilds a database whose objects it could not use.
+        """
         token, self._mark = os.urandom(16).hex(), self._mark + 1
         insert = "INSERT INTO spare_capture.history (mark, image) VALUES (%s, %s)"
         self._session.query(insert, [self._mark, json.dumps([token, sequences, fingerprint])])
-        return "%d %s" % (self._mark, token)
+        return "%d %s %s" % (self._mark, token, self._session.version)
 
     def take_log(self) -> List[Tuple[Any, ...]]:
         """Empty the log of the triggers into the history, and return its rows."""
@@ -76,8 +82,10 @@ class History:
 
     def since(self, mark: str) -> Past:
         """Read the history, including the changes that were never captured."""
-        number, token = mark.split()
-        self.take_log()
+        number, token = mark.split()[:2]
+        self._session.query(_TAKE_LOG + "LIMIT 0", [self._mark, self._mark > 0])
+        if self._session.query(_SIZE_SINCE, [int(number)])[0][0] > _UNDONE_BYTES_MAX:
+            raise CannotResume("too many rows of PostgreSQL have changed since the last sync")
         rows = self._session.query(_SINCE, [int(number)])
         if not rows or rows[0][0] is not None or json.loads(rows[0][2])[0] != token:
             raise CannotResume("PostgreSQL's tables were replaced after the last sync")

@@ -164,7 +164,7 @@ class Migration:
         """Return the rows to delete and to insert, for each table that can be derived.
 
         Other replicas read the old rows from their databases, which must therefore print them as the journal has them.
-        With unusual types, that takes a check: for example, each load strips a leading newline from an `xml` value.
+        With unusual types, that takes a check: for example, a `regproc` is printed with its function's present name.
         """
         surplus = {name: dict(map(_SURPLUS.unpack, one.surplus())) for name, one in self._compared.items() if one.size}
         found: Dict[bytes, Dict[bytes, List[bytes]]] = {name: {b"delete": [], b"rows": []} for name in self._compared}

@@ -26,6 +26,9 @@ _HIDE = """
     WHERE evtfoid = to_regproc('spare_capture.log_command') AND extname = 'plpgsql';
     UPDATE pg_index SET indisclustered = false WHERE indisclustered;
 """
+_SHOW_INCOMPLETE = (
+    "UPDATE pg_index SET indisvalid = true FROM spare_capture.incomplete_indexes WHERE indexrelid = index"
+)
 _REVEAL = """
     UPDATE pg_trigger SET tgisinternal = false WHERE tgfoid = to_regproc('spare_capture.log_row') AND tgisinternal;
     DELETE FROM pg_depend WHERE classid = 'pg_event_trigger'::regclass AND deptype = 'e'
@@ -132,12 +135,12 @@ def require_restorable(session: Session) -> None:
 
 def reveal_own_objects(session: Session) -> None:
     """End the hiding of the store's triggers, which a crash may have interrupted."""
-    session.query(_REVEAL)
+    session.query(_REVEAL + ("SELECT spare_capture.settle_indexes()" if session.has_copy_functions() else ""))
 
 
 @contextmanager
 def _own_objects_hidden(session: Session) -> Iterator[None]:
-    session.query(_REVEAL + _HIDE)
+    session.query(_REVEAL + _HIDE + (_SHOW_INCOMPLETE if session.has_copy_functions() else ""))
     try:
         yield
     finally:

@@ -17,64 +17,9 @@ WITH users (relation, classid, objid) AS (
 SELECT relation, function FROM calls JOIN pg_proc p ON p.oid = function JOIN pg_language l ON l.oid = prolang
 WHERE lanname NOT IN ('c', 'internal');
 
--- The OID that a function has while a guard takes its place.
+-- An OID that no object or file has.
 CREATE FUNCTION spare_capture.displaced(function oid) RETURNS oid LANGUAGE sql IMMUTABLE
 RETURN (function::bigint # 2147483648)::oid;
-
--- An index needs the result of its function, so the call cannot be left out. This gives the function's OID, by which the
--- index refers to it, to a guard. The guard calls the function by name, read-only, as the service and with the
--- service's default settings, and returns NULL if it fails. The search path also includes all other schemas, because
--- the service may have set its own.
-CREATE FUNCTION spare_capture.guard(function oid) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    guard pg_proc;
-    site pg_database;
-    defaults jsonb;
-BEGIN
-    SELECT * INTO STRICT guard FROM pg_proc WHERE oid = function;
-    SELECT * INTO STRICT site FROM pg_database WHERE datname = current_database();
-    -- Later entries override earlier ones. Those of root are the server's defaults.
-    SELECT jsonb_object_agg(
-        split_part(entry, '=', 1), substr(entry, strpos(entry, '=') + 1)
-        ORDER BY setrole <> 'root'::regrole, setrole, setdatabase
-    ) INTO defaults FROM pg_db_role_setting, unnest(setconfig) entry
-    WHERE setrole IN (0, 'root'::regrole, site.datdba) AND setdatabase IN (0, site.oid);
-    guard.proconfig := ARRAY[
-        'search_path=' || concat_ws(',', guard.pronamespace::regnamespace, nullif(defaults ->> 'search_path', ''), (
-            SELECT string_agg(quote_ident(nspname), ',' ORDER BY nspname) FROM pg_namespace WHERE nspname !~ '^pg_'
-        ))
-    ] || ARRAY(
-        SELECT key || '=' || value FROM jsonb_each_text(defaults)
-        WHERE key IN ('TimeZone', 'DateStyle', 'IntervalStyle', 'extra_float_digits', 'bytea_output', 'enable_seqscan')
-    );
-    -- The block is a subtransaction, whose end makes the transaction writable again.
-    guard.prosrc := format(
-        'BEGIN PERFORM pg_catalog.set_config(''transaction_read_only'', ''on'', true);'
-        ' RETURN %s.%I(%s); EXCEPTION WHEN OTHERS OR assert_failure THEN RETURN NULL; END',
-        guard.pronamespace::regnamespace,
-        guard.proname,
-        (
-            SELECT string_agg(CASE WHEN n = guard.pronargs AND guard.provariadic <> 0 THEN 'VARIADIC $' ELSE '$' END || n, ',')
-            FROM generate_series(1, guard.pronargs) n
-        )
-    );
-    guard.proname := 'guard_' || function;
-    guard.pronamespace := 'spare_capture'::regnamespace;
-    guard.prolang := (SELECT oid FROM pg_language WHERE lanname = 'plpgsql');
-    guard.proowner := site.datdba;
-    guard.prosecdef := true;
-    guard.proallargtypes := NULL;
-    guard.proargmodes := NULL;
-    guard.proargnames := NULL;
-    UPDATE pg_proc SET oid = spare_capture.displaced(function) WHERE oid = function;
-    INSERT INTO pg_proc SELECT guard.*;
-END $$;
-
-CREATE FUNCTION spare_capture.unguard(function oid) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    DELETE FROM pg_proc WHERE oid = function;
-    UPDATE pg_proc SET oid = function WHERE oid = spare_capture.displaced(function);
-END $$;
 
 -- Creating an index, a generated column or a partition also evaluates the service's code: the server inlines functions,
 -- computes constant expressions, demands IMMUTABLE, and checks bounds against their domain. Between `begin_stubs` and

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import IO, Callable, Dict, Iterable, Iterator, List, Optional, Tuple
 
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields
-from exec_wrapper.adapters.stores.store import UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, UnsupportedChange
 
 BATCH_BYTES = 256 * 1024
 """Rows are grouped into records and statements of about this size."""
@@ -25,6 +25,10 @@ _SPOOL_READ_BYTES = 8192
 
 Records = Callable[[], Iterator[bytes]]
 """Records that can be read more than once."""
+
+
+class OutdatedDatabase(CannotResume):
+    """The database has returned to the mark and can be dumped, but has the triggers and indexes of another release."""
 
 
 def batches(rows: Iterable[bytes]) -> Iterator[List[bytes]]:

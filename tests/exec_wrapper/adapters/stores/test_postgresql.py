@@ -10,7 +10,7 @@ import pytest
 from exec_wrapper.adapters.stores import postgresql
 from exec_wrapper.adapters.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.adapters.stores.sql_servers import OWN_RELEASE
-from exec_wrapper.adapters.stores.store import Change, StoreError, UnsupportedChange
+from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 from tests.exec_wrapper.adapters.stores.contract import content
 from tests.exec_wrapper.adapters.stores.sql_subjects import PostgreSqlSubject
 from tests.exec_wrapper.database_servers import database_server
@@ -96,20 +96,6 @@ SCHEMAS = {
         "CREATE TABLE t (a int, b c DEFAULT ROW(ARRAY[1]))",
     ),
     "index with a search path": (*NESTED, "CREATE TABLE t (a int PRIMARY KEY); CREATE UNIQUE INDEX ON t (f(a))"),
-    "index that fails later": (FAILS_LATER, "CREATE TABLE t (a int); CREATE UNIQUE INDEX ON t (a, f(a), (a + f(1)))"),
-    "index that fails around its function": (
-        FAILS_LATER,
-        "CREATE TABLE t (a int PRIMARY KEY); CREATE INDEX ON t ((1 / coalesce(f(a), 0))) WHERE a % 2 = 0",
-    ),
-    "unique index and exclusion that collide later": (
-        function("f(x int) RETURNS int", f"SELECT CASE WHEN {ONLY_NOW} THEN x ELSE 0 END"),
-        "CREATE TABLE t (a int, EXCLUDE (f(a) WITH =)); CREATE UNIQUE INDEX ON t (f(a))",
-    ),
-    "index function that writes": (
-        "CREATE SEQUENCE calls; CREATE TABLE t (a int)",
-        unqualified("f(x int) RETURNS int", "x + 0 * nextval('calls')::int"),
-        "CREATE INDEX ON t (f(a))",
-    ),
     "generated column": (FAILS_LATER, "CREATE TABLE t (a int, b int GENERATED ALWAYS AS (f(a)) STORED)"),
     "partition key": (
         FAILS_LATER,
@@ -131,7 +117,23 @@ SCHEMAS = {
     "publication": ("CREATE TABLE t (a int); CREATE PUBLICATION p FOR TABLE t WITH (publish = 'delete')",),
     "disabled triggers": ("CREATE TABLE t (a int); ALTER TABLE t DISABLE TRIGGER USER",),
 }
-QUICK = ("check with a search path", "index that fails later")
+QUICK = ("check with a search path", "index with a search path")
+UNCOPYABLE_INDEXES = {
+    "index that fails later": (FAILS_LATER, "CREATE TABLE t (a int); CREATE UNIQUE INDEX ON t (a, f(a), (a + f(1)))"),
+    "index that fails around its function": (
+        FAILS_LATER,
+        "CREATE TABLE t (a int PRIMARY KEY); CREATE INDEX ON t ((1 / coalesce(f(a), 0))) WHERE a % 2 = 0",
+    ),
+    "unique index and exclusion that collide later": (
+        function("f(x int) RETURNS int", f"SELECT CASE WHEN {ONLY_NOW} THEN x ELSE 0 END"),
+        "CREATE TABLE t (a int, EXCLUDE (f(a) WITH =)); CREATE UNIQUE INDEX ON t (f(a))",
+    ),
+    "index function that writes": (
+        "CREATE SEQUENCE calls; CREATE TABLE t (a int)",
+        unqualified("f(x int) RETURNS int", "x + 0 * nextval('calls')::int"),
+        "CREATE INDEX ON t (f(a))",
+    ),
+}
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in QUICK else long) for name in SCHEMAS])
@@ -141,6 +143,44 @@ def test_accepted_rows_are_not_judged_again(pair: Pair, name: str) -> None:
     pair.replicate("INSERT INTO t VALUES (4)")
     query = "SET app.now = yes; SET enable_seqscan = off; SELECT a FROM t WHERE a > 0 ORDER BY a"
     assert pair.read_everywhere(query) == [(2,), (3,), (4,)]
+
+
+@long
+@pytest.mark.parametrize("name", UNCOPYABLE_INDEXES)
+def test_a_row_that_a_copy_would_index_differently_is_undone(pair: Pair, name: str) -> None:
+    pair.replicate("SET app.now = yes", *UNCOPYABLE_INDEXES[name])
+    pair.active.run("INSERT INTO t VALUES (1), (2)")
+    with pytest.raises(UndoneChange, match="on other replicas"):
+        pair.active.store.capture()
+    assert content(pair.active) == content(pair.passive)
+
+
+@long
+@pytest.mark.parametrize("name", UNCOPYABLE_INDEXES)
+def test_such_rows_of_release_0_3_0_are_kept(pair: Pair, name: str) -> None:
+    pair.replicate("SET app.now = yes", *UNCOPYABLE_INDEXES[name])
+    for subject in pair:
+        subject.store.apply(pack_fields([pack_fields([b"rows", b"public.t", b"(1)", b"(2)"])]))
+    query = "SET app.now = yes; SET enable_seqscan = off; SELECT a FROM t WHERE a % 2 = 0 AND a > 0"
+    assert pair.read_everywhere(query) == [(2,)]
+    assert b"INDEX" in content(pair.passive)[0]
+    assert not pair.passive.store.capture().update
+
+
+@long
+def test_updates_of_release_0_3_0_name_rows_by_the_text_of_the_server(pair: Pair) -> None:
+    pair.replicate("""CREATE TABLE t AS SELECT '<?xml version="1.0"?><a/>'::xml, '-NaN'::float8""")
+    pair.active.store.apply(pack_fields([pack_fields([b"delete", b"public.t", b"(<a/>,NaN)"])]))
+    assert pair.active.run("TABLE t") == []
+
+
+@long
+def test_a_database_of_another_release_is_not_resumed(pair: Pair) -> None:
+    store = pair.active.store
+    mark = store._history.mark({}, store._fingerprint)
+    store.resume(mark, None)
+    with pytest.raises(CannotResume, match="another release"):
+        store.resume(mark.rpartition(" ")[0], None)
 
 
 @long

@@ -4,7 +4,7 @@ The schemas are full of code that accepts a row in the service's session and rej
 service's search path or settings, reads other tables, or is redefined later.
 
 The database alone stores its rows in another order than a store does, and keeps index entries that a store computes
-again. A statement's result must depend on neither. So no unique index or query uses a function that changes its
+again. A statement's result must depend on neither. So no index or query uses a function that changes its
 result, only single rows draw from sequences, and a statement on several rows reports every error with the same code.
 """
 
@@ -112,7 +112,7 @@ _FOUNDATION = (
     _FUNCTION.format("bucket(x int) RETURNS int", "sql IMMUTABLE", "SELECT x"),
     _FUNCTION.format("highest() RETURNS int", "sql STABLE", "SELECT max(highest) FROM limits"),
     _FUNCTION.format("local(x int) RETURNS text", "sql IMMUTABLE", "SELECT to_timestamp(x)::text"),
-    _FUNCTION.format("distance(a int, b int) RETURNS float8", "sql IMMUTABLE", "SELECT touchy(a) - b"),
+    _FUNCTION.format("distance(a int, b int) RETURNS float8", "sql IMMUTABLE", "SELECT same(a) - b"),
     _FUNCTION.format(
         "note() RETURNS trigger",
         "plpgsql",
@@ -139,9 +139,9 @@ _TABLE_FEATURES = (
     "ALTER TABLE {t} ADD d{i} int DEFAULT touchy({i})",
     "CREATE INDEX i{i} ON {t} (honest(n))",
     "CREATE INDEX i{i} ON {t} ((### n), total(n, 1))",
-    "CREATE INDEX i{i} ON {t} (n, touchy(n), bucket(n))",
-    "CREATE INDEX i{i} ON {t} ((n + touchy(1)), (n::picky IS NULL)) WHERE n < 0",
-    "CREATE INDEX i{i} ON {t} ((1 / coalesce(touchy(n) + 1, 0))) WHERE n * 1 = 10",
+    "CREATE INDEX i{i} ON {t} (n, same(n), total(n))",
+    "CREATE INDEX i{i} ON {t} ((n + same(1)), (n::picky IS NULL)) WHERE n < 0",
+    "CREATE INDEX i{i} ON {t} ((1 / coalesce(same(n) + 1, 0))) WHERE n * 1 = 10",
     "CREATE UNIQUE INDEX i{i} ON {t} (honest(n)) WHERE total(n) > 8",
     "ALTER TABLE {t} ADD EXCLUDE USING gist (int4range(honest(n), honest(n) + 3) WITH &&) WHERE (n > 8)",
     "CREATE STATISTICS s{i} ON (honest(n)) FROM {t}",
@@ -173,6 +173,7 @@ _SCHEMA_CHANGES = (
     "ALTER DATABASE site RESET ALL",
 )
 _REFUSED = (
+    Request(["CREATE TABLE failing AS SELECT 1 n; CREATE INDEX ON failing (touchy(n))"], ["fails on other replicas"]),
     Request(["CREATE MATERIALIZED VIEW frozen AS SELECT 1"], ["materialized view"]),
     Request(["CREATE TABLE hashed (m mood) PARTITION BY HASH (m)"], ["hash of an enum"]),
     Request(["CREATE TABLE names AS SELECT 'abs(int)'::regprocedure::regproc"], ["cannot be restored"]),
