@@ -9,14 +9,14 @@ from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple
 
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.labels import describe_redis
-from exec_wrapper.adapters.stores.redis.content import read_records
+from exec_wrapper.adapters.stores.redis.content import key_batches, read_large_key, read_records
 from exec_wrapper.adapters.stores.redis.log_check import LogChecksums
 from exec_wrapper.adapters.stores.redis.protocol import Command, CommandFailed, Connection, ConnectionLost
 from exec_wrapper.adapters.stores.redis.server import CONTROL_SOCKET, DATABASES, DUMP_FILE, SERVER_SOCKET
+from exec_wrapper.adapters.stores.sql_records import Spool
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 from exec_wrapper.scrub.steps import Check
 
-_BATCH_KEYS = 128
 _BATCH_BYTES = 1 << 20
 _DISCONNECT_TIMEOUT_S = 2.0
 """A script that runs longer after its request has failed is ended by killing the server."""
@@ -79,14 +79,10 @@ class RedisStore:
 
     def snapshot_records(self) -> Iterator[bytes]:
         """See `Store`."""
-        with self._server() as server:
-            questions = [one for number in range(DATABASES) for one in ((b"SELECT", b"%d" % number), (b"KEYS", b"*"))]
-            databases = server.call_all(questions)[1::2]
-        for database, keys in enumerate(map(sorted, databases)):
-            for start in range(0, len(keys), _BATCH_KEYS):
-                with self._server() as server:
-                    records = read_records(server, database, keys[start : start + _BATCH_KEYS])
-                yield from records
+        questions: List[Command] = [one for n in range(DATABASES) for one in ((b"SELECT", b"%d" % n), (b"DBSIZE",))]
+        for database, key_count in enumerate(self._run(questions)[1::2]):
+            if key_count:
+                yield from self._database_records(database)
 
     def take_state(self, records: Iterator[bytes]) -> None:
         """See `Store`."""
@@ -145,6 +141,20 @@ class RedisStore:
         if disconnect:
             self._control(b"DISCONNECT", timeout_s=_DISCONNECT_TIMEOUT_S)
         return False
+
+    def _database_records(self, database: int) -> Iterator[bytes]:
+        def call(*command: bytes) -> Any:
+            return self._run([(b"SELECT", b"%d" % database), command])[1]
+
+        with tempfile.TemporaryFile(dir=self._dump_file.parent) as file:
+            for keys, is_large in key_batches(call, Spool(file)):
+                if is_large:
+                    with tempfile.TemporaryFile(dir=self._dump_file.parent) as own_file:
+                        yield from read_large_key(call, database, keys[0], Spool(own_file))
+                else:
+                    with self._server() as server:
+                        records = read_records(server, database, keys)
+                    yield from records
 
     def _apply(self, records: Iterable[bytes]) -> None:
         batch: List[Command] = []
