@@ -71,7 +71,7 @@ def test_three_images_mask_a_defect_and_outlast_recoveries_and_roll_outs(make_ce
     for key, value in ((b"rare", b"1"), (b"glass", b"fragile")):
         assert cell.put_and_get(key, value).endswith(value)
         wait_for_layout(cell, *layout)
-        cell.ok("recover", "--yes")
+        cell.ok("recover")
         wait_for_layout(cell, *layout)
 
     fixed, shop = add_image(cell, "flawed", "first"), add_image(cell, "shop", "first", "patched")
