@@ -33,16 +33,18 @@ from replica_manager.core.handlers.commands import CommandHandler
 from replica_manager.core.handlers.domains import DomainHandler
 from replica_manager.core.handlers.entries import EntryHandler
 from replica_manager.core.handlers.peers import PeerHandler
+from replica_manager.core.health.slow_requests import Running
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.settings import CoreHooks, CoreSettings
 from replica_manager.core.transfer.filling import Filling
 from replica_manager.core.voting.voter import Contradiction, Verdict
-from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import ManagerMessage, Part, Position
 from replica_manager.protocol.reasons import BOOT_FAILED
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import FRAGMENTS_SINCE
 
 REST_MS = 250
@@ -571,6 +573,31 @@ class ManagerCore:
         if waiting_count and waiting_count > sum(1 for _ in ordered):
             return (parts.admission.answered, parts.buffer.prefix, self.cell.sequence)
         return None
+
+    def is_running(self, client: ClientId) -> bool:
+        """Return whether a client's request waits only for the domains."""
+        is_ordered = self.parts.admission.awaited_payload(client, self.cell.clients.last_request(client)[0]) is not None
+        is_busy = any(feed.reading or feed.executing for feed in self.feeds.values())
+        return client in self.parts.reads.open or (is_ordered and is_busy)
+
+    def running(self) -> Running | None:
+        """Return what the most advanced active domain is executing. One that merely lags does not delay clients."""
+        active = [feed for feed in self.feeds.values() if feed.role is Role.ACTIVE and feed.is_linked]
+        feed = max(active, key=lambda one: one.confirmed, default=None)
+        if feed is None or not (feed.reading or feed.executing):
+            return None
+        ordered = self.unanswered()
+        if feed.reading:
+            reads, index = next(iter(feed.reading.values()))
+            is_blocking = bool(ordered or feed.reads) or len(feed.reading) > feed.lanes
+            return Running(
+                0, reads.payloads[index], is_blocking, (feed.answered_read_count, self.parts.admission.answered)
+            )
+        record = next((one for one in ordered if one.sequence == feed.executing[0]), None)
+        if record is None:
+            return None
+        is_blocking = record is not ordered[-1] or bool(feed.reads)
+        return Running(record.sequence, record.payload, is_blocking, (record.sequence,))
 
     def held_by_restart(self) -> RequestRecord | None:
         """See `Resolver.held_by_restart`."""

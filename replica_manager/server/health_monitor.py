@@ -10,7 +10,7 @@ from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.transitions.restart import have_last_copies
 from replica_manager.core.execution.power import Power
 from replica_manager.core.health.judgement import Facts
-from replica_manager.core.health.slow_requests import Running, SlowRequestWatch
+from replica_manager.core.health.slow_requests import SlowRequestWatch
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.health import Condition
 from replica_manager.protocol.identifiers import ClientId
@@ -74,7 +74,7 @@ class HealthMonitor:
             self._clock_ms += 0 if self._looked_ms is None else min(STEP_MS_MAX, now_ms - self._looked_ms)
             self._looked_ms = now_ms
             self._has_known_leader |= node.leader is not None
-            self._slow.look(self._running(), self._clock_ms)
+            self._slow.look(self._core.running(), self._clock_ms)
             awaited = self._core.awaited_by_clients()
             if awaited != self._awaited:
                 self._awaited, self._awaited_since_ms = awaited, self._clock_ms
@@ -87,33 +87,8 @@ class HealthMonitor:
                     post(member, report)
 
     def is_running(self, client: ClientId, *, is_cut_off: bool) -> bool:
-        """Return whether a client's request only waits for the domains, so that no other server would answer sooner."""
-        core = self._core
-        if is_cut_off or core.member_state is not MemberState.SERVING:
-            return False
-        is_ordered = core.parts.admission.awaited_payload(client, core.cell.clients.last_request(client)[0]) is not None
-        is_busy = any(feed.reading or feed.executing for feed in core.feeds.values())
-        return client in core.parts.reads.open or (is_ordered and is_busy)
-
-    def _running(self) -> Running | None:
-        """Look at the most advanced active domain. One that merely lags does not delay clients."""
-        core = self._core
-        active = [feed for feed in core.feeds.values() if feed.role is Role.ACTIVE and feed.is_linked]
-        feed = max(active, key=lambda one: one.confirmed, default=None)
-        if feed is None or not (feed.reading or feed.executing):
-            return None
-        ordered = core.unanswered()
-        if feed.reading:
-            reads, index = next(iter(feed.reading.values()))
-            is_blocking = bool(ordered or feed.reads) or len(feed.reading) > feed.lanes
-            return Running(
-                0, reads.payloads[index], is_blocking, (feed.answered_read_count, core.parts.admission.answered)
-            )
-        record = next((one for one in ordered if one.sequence == feed.executing[0]), None)
-        if record is None:
-            return None
-        is_blocking = record is not ordered[-1] or bool(feed.reads)
-        return Running(record.sequence, record.payload, is_blocking, (record.sequence,))
+        """Return whether a client's request is merely slow, so that no other server would answer it sooner."""
+        return not is_cut_off and self._core.member_state is MemberState.SERVING and self._core.is_running(client)
 
     def _is_booting(self) -> bool:
         feeds = self._core.feeds.values()
@@ -168,7 +143,7 @@ class HealthMonitor:
             held_request=0 if held is None else held.sequence,
             undecided_request=oldest.sequence if oldest is not None and oldest.is_contested else 0,
             is_stalled=is_unchanged and self._clock_ms - self._awaited_since_ms >= self.unanswered_ms,
-            slow_request=self._slow.condition(self._running(), min(self.slow_request_ms, self.unanswered_ms)),
+            slow_request=self._slow.condition(core.running(), min(self.slow_request_ms, self.unanswered_ms)),
             is_intake_full=status.is_intake_full,
             is_intake_paused=is_paused,
             maintenance=maintenance,
