@@ -97,8 +97,10 @@ class Run:
             (before, *named, "--until", str(write.sequence)),
             ([history.state(index + 1)], *named, "--until", str(write.sequence + 1)),
             (before, *named, "--until", write.moment),
-            (before, "--until", write.moment),
         ]
+        # A write that only a copy of the files had may be missing from the timeline that was current at its time.
+        if not any(write in one.writes[one.archived_count :] for _, one in self._copies):
+            cases.append((before, "--until", write.moment))
         self._expect(*self._draw.choice(cases))
 
     def check_verify(self) -> None:

@@ -178,7 +178,10 @@ class OffSite:
 
     def test_archive(self, catalog: Catalog, base: Base) -> Trial | None:
         """Restore the point of `base` from the backup before it and the archive, and compare the digests."""
-        earlier = [one for one in catalog.bases_of(base.timeline) if one.point < base.point and one.load != "failed"]
+        usable = [one for one in catalog.bases_of(base.timeline) if one.load != "failed"]
+        if any((one.point, one.digest) == (base.point, base.digest) and one.number < base.number for one in usable):
+            return None  # The cell was idle. The updates before that point are tested with the first backup there.
+        earlier = [one for one in usable if one.point < base.point]
         if not earlier or catalog.reach(earlier[-1]) < base.point - 1:
             return None
         return self._test_plan(catalog.between(earlier[-1], base.point), base)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
+from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.backups import archiver, collecting
@@ -16,6 +17,7 @@ from replica_manager.admin.backups.archiver import Archiver
 from replica_manager.admin.backups.catalog import Base, Target
 from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.history import OtherHistory, UnknownHistory
+from replica_manager.admin.backups.off_site import OffSite
 from replica_manager.admin.backups.repository import Repository
 from replica_manager.admin.backups.targets import exact_plan
 from replica_manager.config.schema import BackupSection, CellSection, Config, ServerSection, ServiceSection
@@ -343,6 +345,19 @@ def test_a_backup_does_not_wait_for_ever_for_the_updates_before_it(make: Callabl
     assert cell.ranges() == [(0, 0), (6, 8)]
     plan = cell.repository.catalog().plan(timeline, Target())
     assert [one.sequence for one in cell.repository.records(plan.volumes, *base.end)] == [7, 8]
+
+
+def test_damaged_updates_fail_only_the_first_backup_of_an_idle_cell(
+    make: Callable[[int], Cell], tmp_path: Path
+) -> None:
+    cell = make(4)
+    cell.add_base(timeline := cell.archiver.push(), 1)
+    cell.write(range(1, 5))
+    base, catalog = cell.add_base(timeline, 5), cell.repository.catalog()
+    next((tmp_path / catalog.volumes[0].snapshot).iterdir()).write_bytes(b"damaged")
+    off_site = OffSite(cell.config, cell.config.backup, cell.repository, tmp_path, cell.lines.append, may_load=False)
+    assert off_site.test_archive(catalog, base).result == "failed"
+    assert off_site.test_archive(catalog, replace(base, number=6)) is None
 
 
 def test_a_volume_is_read_although_an_archiver_has_replaced_it(make: Callable[[int], Cell]) -> None:
