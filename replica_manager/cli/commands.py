@@ -333,7 +333,7 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
         print_json(document | {"lost": dict(taken.lost), "complete": not is_incomplete} | disks._asdict())
     else:
         console().print(table(("DOMAIN", "STATE DIGEST"), sorted(taken.digests.items())))
-        verdict = "all equal" if taken.is_equal else "NOT EQUAL"
+        verdict = "all equal" if taken.is_equal else "NOT EQUAL" if taken.digests else "none compared"
         if is_incomplete:
             absent = [*taken.lost] or [f"a domain of server {server}" for server in sorted(taken.missing)]
             verdict = f"{'equal' if taken.is_equal else verdict}, but INCOMPLETE without {', '.join(absent)}"

@@ -119,7 +119,9 @@ def test_d4_replicas_that_all_report_damage_stay_until_they_are_replaced() -> No
     cell.is_boot_slow = True
     for domain in ALL:
         cell.cores[int(domain[1])].scrub.on_damage(domain, "its journal")
-    cell.pass_time(3000)
+    cell.settle()
+    checkpoint(cell)
+    assert (donors(cell), cell.cores[0].cell.state_point) == (set(), None)
     assert sorted(cell.cores[0].scrub.damaged()) == ALL
     assert serves(cell)
     cell.finish_boots()

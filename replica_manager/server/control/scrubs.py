@@ -5,7 +5,7 @@ The times are kept in a file, so that a server that is restarted every day still
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -101,7 +101,7 @@ class Scrubs:
         self._hurry_count = self._recovery_count = 0
         self._is_wanted = self._is_running = False
         core.restore_split(self._times.split)
-        watch.add_conditions(self._conditions)
+        watch.add_conditions(lambda: conditions_of(server, core.damaged(), core.split, self._times.failure))
 
     def configure(self, config: Config) -> None:
         """Apply a reloaded cell file."""
@@ -147,18 +147,6 @@ class Scrubs:
             "is_scrubbing": self._is_running or self._is_wanted,
             "scrub_not_covered": times.not_covered,
         }
-
-    def _conditions(self) -> Iterator[Condition]:
-        for domain, reason in self._core.damaged().items():
-            yield Condition(
-                Effect.DEGRADED, Kind.REPLICA_DAMAGED, f"{domain} needs replacing: {display_reason(reason)}"
-            )
-        if split := self._core.split[:TEXT_LENGTH_MAX]:
-            text = f"the replicas' states differ, and none has won the vote: {split}; see `spare checkpoint`"
-            yield Condition(Effect.DEGRADED, Kind.REPLICAS_SPLIT, text)
-        if self._times.failure:
-            text = f"the last scrub of server {self._server} is incomplete: {self._times.failure}"
-            yield Condition(Effect.WARNING, Kind.SCRUB_INCOMPLETE, text)
 
     # -- the timetable -----------------------------------------------------------------------------------------
 
@@ -260,3 +248,15 @@ class Scrubs:
         async with asyncio.timeout((timeouts.execution_limit_ms + timeouts.state_ms) / 1000):
             await suspension.ping(token)
         return self._watch.take_scrub_report(domain)
+
+
+def conditions_of(server: int, damaged: Mapping[DomainId, str], split: str, failure: str) -> Iterator[Condition]:
+    """Yield what the findings of scrubs mean for a server's health."""
+    for domain, reason in damaged.items():
+        yield Condition(Effect.DEGRADED, Kind.REPLICA_DAMAGED, f"{domain} needs replacing: {display_reason(reason)}")
+    if split := split[:TEXT_LENGTH_MAX]:
+        text = f"the replicas' states differ, and none has won the vote: {split}; see `spare checkpoint`"
+        yield Condition(Effect.DEGRADED, Kind.REPLICAS_SPLIT, text)
+    if failure:
+        text = f"the last scrub of server {server} is incomplete: {failure}"
+        yield Condition(Effect.WARNING, Kind.SCRUB_INCOMPLETE, text)

@@ -23,7 +23,7 @@ from replica_manager.core.cell.state_points import (
 from replica_manager.core.cell.transitions.images import with_second_image
 from replica_manager.core.cell.transitions.recovery import apply_recovery_point, note_filled
 from replica_manager.protocol.identifiers import DomainId, server_of
-from replica_manager.protocol.reasons import REPAIRED, TO_BE_FILLED
+from replica_manager.protocol.reasons import DISK_DAMAGED, REPAIRED, TO_BE_FILLED
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import SCRUBS_SINCE
 
@@ -61,10 +61,17 @@ def _end_scrub(cell: CellState) -> tuple[Effect, ...]:
 
 
 def _apply_checkpoint(cell: CellState, sequence: int, token: int) -> tuple[Effect, ...]:
-    """Request a snapshot from every domain, unless another snapshot position is open."""
+    """Request a snapshot from every domain, unless another snapshot position is open.
+
+    A domain that has reported a damaged disk is left out, because reading the damaged part may stop it (D4).
+    """
     if cell.state_point is not None:
         return (StateRefused(token, cell.state_point.point),)
     donors = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
+    if cell.version >= SCRUBS_SINCE:
+        donors = tuple(one for one in donors if not one.suspicion.startswith(DISK_DAMAGED.format(text="")))
+        if not donors:
+            return (StateCompared(sequence, token, (), is_of_all=False),)
     names = tuple(sorted(record.domain for record in donors))
     state_format = cell.roll_outs.state_format
     cell.state_point = StatePoint(sequence, CHECKPOINT, names, token, state_format=state_format)
