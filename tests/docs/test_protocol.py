@@ -9,8 +9,8 @@ import pytest
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
-RULE_ID = r"[ABDGKLMPQRSVX]\d{1,2}"
-RULE_PAGES = ("protocol.md", "byzantine-protocol.md")
+RULE_ID = r"[ABDGKLMPQRSTVX]\d{1,2}"
+RULE_PAGES = ("protocol.md", "byzantine-protocol.md", "postgresql-rules.md")
 
 
 def page(name: str) -> str:
