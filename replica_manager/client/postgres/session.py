@@ -114,7 +114,7 @@ class Session:
     @property
     def is_executing(self) -> bool:
         """See `Holder`."""
-        return self._idle_since_s is None
+        return self._idle_since_s is None or self.status == requests.COPYING
 
     @property
     def _timeouts(self) -> Timeouts:

@@ -75,6 +75,14 @@ class Client:
         self.send(text, protocol)
         return self.receive()
 
+    def idle_after(self, text: str) -> Answer:
+        """Return the error with which the server ends the session, during the statement or after it."""
+        if (answer := self.ask(text)).status == "UNKNOWN":
+            return answer
+        self.is_readable(PATIENCE_S)
+        last = self.ask("SELECT")
+        return last._replace(error=answer.error or last.error)
+
     def cancel(self) -> Answer:
         """A cancellation that arrives before its statement has no effect."""
         for _ in range(5 * PATIENCE_S):

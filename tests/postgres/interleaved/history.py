@@ -209,11 +209,8 @@ class History:
         settings += ["transaction_timeout"] * (self._owner.alone.connection.info.server_version >= 170000)
         setting = self._choose(settings)
         with self._limited(setting) as (session, prefix):
-            if session.alone.status == "IDLE" and (text := prefix + ("" if setting == settings[0] else "BEGIN")):
-                session.cell.ask(text), session.alone.ask(text)
-            clients = session.cell, session.alone
-            answers = [(one.status == "UNKNOWN" or one.is_readable(PATIENCE_S), one.ask("SELECT")) for one in clients]
-            session.compare(f"{prefix}(idle)", *(answer for _, answer in answers))
+            text = prefix + ("" if setting == settings[0] else "BEGIN")
+            session.compare(f"{text} (then idle)", session.cell.idle_after(text), session.alone.idle_after(text))
 
     def _lost_role(self) -> None:
         """The session may end instead of giving PostgreSQL's answer (T6)."""
