@@ -13,10 +13,12 @@ from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice,
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.protocol.health import Condition, Effect, Kind, takes_commands
+from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import ModeName, mode_of
 from replica_manager.protocol.peer_messages import ClockReading
 from replica_manager.records.events.alarms import alarm_of
+from replica_manager.server.control.scrubs import conditions_of
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.domains.service_watch import ServiceWatch
 
@@ -145,6 +147,7 @@ def test_a_cell_that_tolerates_less_than_f_is_never_called_serving() -> None:
 def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None:
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
     watch = ServiceWatch(print, None)
+    watch.add_conditions(lambda: conditions_of(0, {DomainId("s0.g2"): "a table"}, "s0.g1, s1.g1", "it was late"))
     for kind in (WARM_UP_FAILED, REQUESTS_FAILING):
         watch.listener(kind)(Notice(kind, "failed"))
         judged |= {(one.kind.value, one.effect.value) for one in watch.judge(judge(cell()), [kind], 0, 0).conditions}
