@@ -113,7 +113,7 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
     if confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=True):
         answer = order(config, "reject_image", image=image)
         if output == "json":
-            print_json(answer)
+            print_json(dict(answer))
         else:
             click.echo(f"{image} is rejected; its domains are being replaced")
     return ExitCode.OK

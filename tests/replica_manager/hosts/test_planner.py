@@ -102,6 +102,14 @@ def test_a_new_image_is_copied_but_not_rolled_out() -> None:
     assert ([host.images for host in cell.hosts.values()], cell.log) == ([[IMAGE, cell.image]] * 2 + [[]], [])
 
 
+def test_a_server_with_a_second_image_gets_both() -> None:
+    cell = FakeHosts(TEXT.replace("[[server]]\n", '[[server]]\nsecond_image = "other"\n', 1))
+    assert cell.plan().build == ["other"]
+    cell.image = other = "other-ffffffffffff"
+    plan = cell.plan(dataclasses.replace(cell.supplies(), chosen_images={0: IMAGE, 1: IMAGE}, second_images={0: other}))
+    assert [[copy.source for copy in plan.hosts[name].images] for name in "ab"] == [[IMAGE, other], [IMAGE]]
+
+
 def test_an_image_is_built_only_for_a_cell_that_has_none() -> None:
     bare = Supplies(FakeHosts().supplies().package)
     assert (FakeHosts().plan(bare).build, deployed().plan(bare).build) == (["kv"], [])
