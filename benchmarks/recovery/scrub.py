@@ -1,0 +1,127 @@
+"""Measures the throughput that a cell with a MariaDB database keeps at half load while one server scrubs.
+
+    python -m benchmarks.recovery.scrub --size-mib 2048
+
+Clients first write as fast as they can, and then at half that rate, without and with a scrub. A client that is held up
+does not catch up later, so every stall counts. The exit code is 1 if the target is missed or the cell is disturbed.
+"""
+
+import argparse
+import random
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+from typing import Any, Final
+
+from benchmarks.harness.cell import MeasuredCell, MeasuredPlan, measured_cell
+from benchmarks.harness.environment import environment, require_real_disk
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.run_directory import alone_in
+from benchmarks.recovery.mariadb_site import ROWS_PER_MIB
+from benchmarks.recovery.restarts import TIMEOUT_S, RestartSettings, generated_service, require_machine
+from benchmarks.sites.client import send_to
+
+RATIO_MIN: Final = 0.85
+CLIENTS: Final = 8
+ALARMS: Final = ("scrub_incomplete", "replica_damaged", "domain_suspected", "domain_gone", "internal_error")
+
+
+def measure(directory: Path, size_mib: int, baseline_s: float, scrub_s_max: float, report: Report) -> dict[str, Any]:
+    """Write and return the report. The measurement ends with the scrub, or after `scrub_s_max`.
+
+    Raises:
+        LoadFailed: this machine lacks something, or a write has failed.
+    """
+    with alone_in(directory):
+        require_real_disk(directory)
+        require_machine(RestartSettings((size_mib, size_mib), repair="next-recovery"), directory)
+        with (
+            generated_service(directory, size_mib, report) as service,
+            measured_cell(MeasuredPlan(directory, service=service), report) as cell,
+        ):
+            cell.wait_until_whole(TIMEOUT_S)
+            document = {**environment(), "size_mib": size_mib, **_compare(cell, size_mib, baseline_s, scrub_s_max)}
+        write_report(directory, document)
+    return document
+
+
+def _compare(cell: MeasuredCell, size_mib: int, baseline_s: float, scrub_s_max: float) -> dict[str, Any]:
+    _load(cell, size_mib, 0, baseline_s / 3)  # Warms up.
+    full = _load(cell, size_mib, 0, baseline_s)
+    interval_s = 2 * CLIENTS / full["writes_per_s"]
+    half = _load(cell, size_mib, interval_s, baseline_s)
+    cell.call(0, "scrub")
+    during = _load(cell, size_mib, interval_s, scrub_s_max, lambda: not cell.status(0)["is_scrubbing"])
+    return {
+        "loads": {"full load": full, "half load": half, "half load and scrub": during},
+        "ratio": round(during["writes_per_s"] / half["writes_per_s"], 3),
+        "is_complete": bool(cell.events("scrub_complete")),
+        "alarms": cell.events(*ALARMS),
+    }
+
+
+def _load(
+    cell: MeasuredCell, size_mib: int, interval_s: float, duration_s: float, is_over: Callable[[], bool] = bool
+) -> dict[str, float]:
+    """Let each client start a write at most once in `interval_s`."""
+    stop, began_s = Event(), time.monotonic()
+
+    def write(client: int) -> list[float]:
+        send, rows = send_to(cell.client_addresses[0], TIMEOUT_S), random.Random()
+        latencies_s: list[float] = []
+        while not stop.wait(interval_s - latencies_s[-1] if latencies_s else interval_s * client / CLIENTS):
+            row, sent_s = rows.randint(1, size_mib * ROWS_PER_MIB), time.monotonic()
+            reply = send(b"PUT /%d HTTP/1.1\r\nHost: pages\r\nContent-Length: 0\r\n\r\n" % row)
+            if not reply.startswith(b"HTTP/1.1 200"):
+                raise LoadFailed(f"a write got the reply {reply!r}")
+            latencies_s.append(time.monotonic() - sent_s)
+        return latencies_s
+
+    with ThreadPoolExecutor(CLIENTS) as threads:
+        results = threads.map(write, range(CLIENTS))
+        try:
+            while not (stop.wait(1) or time.monotonic() - began_s >= duration_s or is_over()):
+                pass
+        finally:
+            stop.set()
+        found = sorted(latency_s for result in results for latency_s in result)
+    seconds = time.monotonic() - began_s
+    quantiles = {"median_ms": found[len(found) // 2], "p99_ms": found[len(found) * 99 // 100], "max_ms": found[-1]}
+    figures = {"seconds": seconds, "writes_per_s": len(found) / seconds}
+    return figures | {name: 1000 * latency_s for name, latency_s in quantiles.items()}
+
+
+def main() -> int:
+    """Run the command line, and return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--directory", type=Path, default=Path("var/bench/scrub"))
+    parser.add_argument("--size-mib", type=int, default=2048, help="size of the rows")
+    parser.add_argument("--baseline-s", type=float, default=15, help="length of each measurement without a scrub")
+    parser.add_argument("--scrub-s-max", type=float, default=3600, help="measure only this much of the scrub")
+    options = parser.parse_args()
+    if min(options.size_mib, options.baseline_s, options.scrub_s_max) <= 0:
+        parser.error("the size and the times must be above 0")
+    try:
+        found = measure(options.directory.absolute(), options.size_mib, options.baseline_s, options.scrub_s_max, _say)
+    except LoadFailed as error:
+        parser.exit(1, f"{error}\n")
+    for name, figures in found["loads"].items():
+        _say(f"{name}: " + ", ".join(f"{key} {value:.1f}" for key, value in figures.items()))
+    extent = "the whole scrub" if found["is_complete"] else "only a part of the scrub"
+    _say(f"throughput kept during {extent}: {found['ratio']} (target: at least {RATIO_MIN})")
+    for alarm in found["alarms"]:
+        _say(f"the cell was disturbed: {alarm['kind']} {alarm['data']}")
+    return int(found["ratio"] < RATIO_MIN or bool(found["alarms"]))
+
+
+def _say(line: str) -> None:
+    sys.stdout.write(line + "\n")
+    sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
