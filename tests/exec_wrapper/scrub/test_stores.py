@@ -10,6 +10,7 @@ import pytest
 from exec_wrapper.adapters.stores.files import FileStore
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.scrub.innodb_pages import check_innodb_pages
+from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
 from exec_wrapper.scrub.steps import Query, Uncovered
 from tests.exec_wrapper.adapters.conftest import shim_library as shim_library
 from tests.exec_wrapper.adapters.stores.sql_subjects import MariaDbSubject
@@ -93,3 +94,15 @@ def test_other_formats_of_mariadb_are_named_and_damaged_flags_are_no_other_forma
             file.seek(57)
             file.write(b"\x34")
         assert "t0.ibd" in damage_in(step for step in check_innodb_pages(data) if not isinstance(step, Uncovered))
+
+
+@pytest.mark.db
+@pytest.mark.long
+def test_the_pages_of_a_second_gibibyte_have_the_checksums_of_pg_checksums():
+    with database_server("postgresql") as spec:
+        stopped = Path(spec.options["data_directory"]).with_name("template")
+        (stopped / "base/5/99999.1").write_bytes((stopped / "base/5/1259").read_bytes())
+        assert "99999.1" in damage_in(check_postgresql_pages(stopped))
+        for action in ("--disable", "--enable"):
+            subprocess.run([f"{POSTGRESQL_PROGRAMS}/pg_checksums", "--no-sync", action, stopped], check=True)
+        assert not damage_in(check_postgresql_pages(stopped))
