@@ -110,6 +110,7 @@ nav:
           - reference/control-socket.md
           - reference/isolation.md
           - reference/saved-machines.md
+          - reference/disk-checks.md
           - reference/baselines.md
 
       - Services and programs:
