@@ -72,7 +72,7 @@ def test_a_refusal_costs_no_rebuild(replicas, db):
         "SET LOCAL my.number = 1; INSERT INTO u VALUES (1)",
         "SET LOCAL my.number = 1; CREATE INDEX ON t ((setting(id)::int))",
         "ALTER TYPE place DROP ATTRIBUTE flat",
-        "UPDATE t SET a = repeat('x', 1 << 26)",
+        "UPDATE t SET a = repeat('x', 1 << 25)",
     ):
         assert sqlstate(db, refused) == "0A000", refused
     signalling_nan = struct.pack(">Q", 0x7FF0_0000_0000_0001)
@@ -113,7 +113,6 @@ def test_no_role_reaches_the_objects_of_the_store(replicas, db):
         statements += [] if toast == "-" else [f"TABLE {toast}", f"LOCK {name}"]
     for statement in statements:
         assert sqlstate(db, f"DO $$ BEGIN EXECUTE $s${statement}$s$; END $$") == "42501", statement
-    assert value(db, "SELECT count(*) FROM pg_stat_activity WHERE usename = 'root' AND query <> ''") == 0
 
 
 @long

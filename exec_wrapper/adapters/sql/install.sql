@@ -8,10 +8,10 @@ ALTER TABLE spare_capture.staged ALTER data SET STORAGE EXTERNAL;
 CREATE SEQUENCE spare_capture.next_oid START 1000000001;
 CREATE SEQUENCE spare_capture.result;
 
--- Copying a row takes about ten times its size in memory. The store checks the rows that no trigger sees.
+-- Copying a row takes about 15 times its size in memory. The store checks the rows that no trigger sees.
 CREATE FUNCTION spare_capture.require_small(size bigint) RETURNS void LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp AS $$
-DECLARE mib bigint := coalesce(nullif(current_setting('spare.row_mib_max', true), ''), '64');
+DECLARE mib bigint := coalesce(nullif(current_setting('spare.row_mib_max', true), ''), '32');
 BEGIN
     IF size > mib << 20 THEN
         RAISE feature_not_supported USING MESSAGE = format('a row has more than %s MiB as text; split it, or raise'

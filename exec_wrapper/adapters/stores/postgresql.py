@@ -17,6 +17,7 @@ differs between a replica that executed requests, one that applied updates, and 
 table is therefore rewritten in key order before the next request, unless it is larger than `REORDERED_TABLE_BYTES_MAX`.
 """
 
+import string
 import tempfile
 from contextlib import closing, contextmanager
 from functools import partial
@@ -121,7 +122,11 @@ class PostgreSqlStore:
         with self._errors():
             self._connect()
             past = self._history.since(mark)
-            if self._session.schema_changes() != ([], past.fingerprint):
+            is_outdated = mark.split()[2:] != [self._session.version]
+            commands, fingerprint = self._session.schema_changes()
+            # A fingerprint begins with the number of relations, and `install` has added some to an older database.
+            ignored = string.digits if is_outdated else ""
+            if commands or fingerprint.lstrip(ignored) != past.fingerprint.lstrip(ignored):
                 raise CannotResume("the schema of PostgreSQL has changed since the last sync")
             self._start_capture()
             changed = {name: table.oid for name, table in self._session.tables.items() if table.oid in past.rows}
@@ -132,7 +137,7 @@ class PostgreSqlStore:
                 self.flush()
                 keep(latest)
             self.apply(pack_fields(undo + _sequence_records(past.sequences)))
-            if mark.split()[2:] != [self._session.version]:
+            if is_outdated:
                 raise OutdatedDatabase("another release has set up PostgreSQL")
 
     def mark(self) -> Optional[str]:

@@ -179,6 +179,7 @@ def test_a_database_of_another_release_is_not_resumed(pair: Pair) -> None:
     store = pair.active.store
     mark = store._history.mark({}, store._fingerprint)
     store.resume(mark, None)
+    mark = store._history.mark({}, "1" + store._fingerprint)  # with another number of relations
     with pytest.raises(CannotResume, match="another release"):
         store.resume(mark.rpartition(" ")[0], None)
 
