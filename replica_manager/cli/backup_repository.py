@@ -26,6 +26,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.failures import failure_of
 from replica_manager.cli.output import bytes_text, console, inert, paragraph, print_json, progress, table
 from replica_manager.cli.streams import stop_heartbeat
+from replica_manager.config.backup_rules import misleading_place
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.protocol.control_errors import ControlError
@@ -38,6 +39,8 @@ def open_repository(config: Config) -> Repository:
         raise click.UsageError("this needs a repository; set `repository` in [backup]")
     own, deployed = keys_directory(config), host_keys_directory(config)
     is_host = config.cell.kind == "hosts" and not own.exists() and deployed.exists()
+    if warning := misleading_place(config):
+        click.echo("warning: {}; {}".format(*warning), err=True)
     return Repository(Restic(config.backup.repository, deployed if is_host else own), config.cell.name)
 
 

@@ -12,7 +12,7 @@ from replica_manager.admin.backups.repository import Repository, segment_name
 from replica_manager.admin.backups.restic import Restic, ResticFailed
 from replica_manager.admin.backups.time_limits import run_limited
 from replica_manager.admin.backups.variables import read_variables
-from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import examine
 from replica_manager.lab.cell import write_config
 from replica_manager.records.archive.segment import Kind, Record, Segment, encode_segment
 from tests.replica_manager.hosts.fake_hosts import TEXT
@@ -77,10 +77,11 @@ def test_a_wrong_variable_is_refused_without_its_value(tmp_path: Path, text: byt
 
 
 @pytest.mark.parametrize("place", ["u@vault.test:/shop", "vault.test:shop", "https://vault.test/", "S3:a", "local:a"])
-def test_a_repository_that_would_be_in_another_place_is_refused(tmp_path: Path, place: str) -> None:
-    write_config(tmp_path / "spare.toml", f'{TEXT}\n[backup]\nrepository = "/srv/{place}"\n')
-    with pytest.raises(ConfigError, match="repository"):
-        write_config(tmp_path / "spare.toml", f'{TEXT}\n[backup]\nrepository = "{place}"\n')
+def test_a_repository_in_an_unexpected_place_draws_a_warning(tmp_path: Path, place: str) -> None:
+    for repository, severities in ((f"/srv/{place}", []), (place, ["warning"])):
+        config = write_config(tmp_path / "spare.toml", f'{TEXT}\n[backup]\nrepository = "{repository}"\n')
+        findings = examine(config.path)[1].findings
+        assert [finding.severity for finding in findings if "repository" in str(finding)] == severities
 
 
 @pytest.fixture
