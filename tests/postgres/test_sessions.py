@@ -173,3 +173,16 @@ def test_advisory_lock_functions_return_what_those_of_postgresql_do(db):
     assert rows(db, f"SELECT {locks}") == [("", "", "")]
     db.execute("BEGIN; SELECT pg_advisory_xact_lock(5), pg_advisory_lock(6)")
     assert rows(db, "SELECT pg_advisory_unlock(5), pg_advisory_unlock(6)") == [(False, True)]
+
+
+@pytest.mark.parametrize("is_default_of_role", [True, False])
+def test_a_session_can_leave_the_role_that_its_login_has_set(replicas, db, is_default_of_role):
+    db.execute("CREATE ROLE team; CREATE ROLE kim LOGIN PASSWORD 'k' IN ROLE team")
+    if is_default_of_role:
+        db.execute("ALTER ROLE kim SET role = team")
+    with replicas.connect(user="kim", password="k", options="" if is_default_of_role else "-c role=team") as session:
+        for statement, wanted in (("SET ROLE NONE", "kim"), ("RESET ALL", "kim"), ("RESET ROLE", "team")):
+            session.execute(statement)
+            assert value(session, "SELECT current_user") == wanted
+            replicas.do(replicas.rotate)
+            assert value(session, "SELECT current_user") == wanted

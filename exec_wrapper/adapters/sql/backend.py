@@ -24,6 +24,7 @@ _EXIT_S = 60
 _UNCHANGED_MAX = 100_000
 _BUFFER_BYTES = 1 << 16
 _REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
+_SETS_ROLE = "SELECT pg_catalog.set_config('role', "
 _LAST_REPLIES = {b"P": b"1", b"B": b"2", b"C": b"3", b"D": b"Tn", b"E": b"CIs", b"S": b"Z", b"Q": b"Z"}
 
 
@@ -87,12 +88,18 @@ class Backend:
             self.query(b"")  # The shim then reports the custom settings of the login, as it has on older connections.
         self.session = session
 
-    def reset(self, setup: List[Any]) -> None:
-        """Between transactions, make the session equal to that of a new connection with these statements."""
-        self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *")
+    def reset(self, setup: List[Any]) -> List[Any]:
+        """Between transactions, make the session equal to that of a new connection with these statements.
+
+        Return the statements that restore it. They also leave a role that the login sets, unless they set another.
+        """
+        role = self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; SHOW role")
+        if role != b"none" and not any(isinstance(one, str) and one.startswith(_SETS_ROLE) for one in setup):
+            setup = [_SETS_ROLE + "'none', false)", *setup]
         self.call("restore_session", setup)
         self.session = json.dumps([json.loads(self.session)[0], setup, self.temporary_schema]).encode()
         self._unchanged = set()
+        return setup
 
     @property
     def timeouts(self) -> requests.Timeouts:

@@ -285,8 +285,7 @@ class Engine:
             if has_dropped:
                 result.facts["warning"] = "temporary objects of this kind end with their transaction, and were dropped"
         prepared = [[name, _statement_about(b"prepare", name, text).decode()] for name, text in found["prepared"]]
-        result.facts.update(setup=found["settings"] + prepared, schema=backend.temporary_schema)
-        backend.reset(result.facts["setup"])
+        result.facts.update(setup=backend.reset(found["settings"] + prepared), schema=backend.temporary_schema)
 
     # ── the pool ──
 
