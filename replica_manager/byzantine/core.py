@@ -450,7 +450,11 @@ class ByzantineCore:
         """Continue with these settings, apart from those that describe how this process started."""
         former = self.context.settings
         self.context.settings = dataclasses.replace(
-            settings, is_founder=former.is_founder, trust=former.trust, accepts_loss=former.accepts_loss
+            settings,
+            is_founder=former.is_founder,
+            trust=former.trust,
+            accepts_loss=former.accepts_loss,
+            doubted_keys=former.doubted_keys,
         )
         self._recovery.restart_schedule()
 

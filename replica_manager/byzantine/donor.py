@@ -243,7 +243,8 @@ class Donor:
         context.replica.on_halted()
         # Once this epoch has ended, a quorum of the next one may have decided more without this server.
         has_ended = agreement.history.ledger.membership.epoch > agreement.epoch
-        knows_votes = agreement.is_voter and not context.settings.accepts_loss and not has_ended
+        is_doubted = agreement.membership.server_keys.get(agreement.own) in context.settings.doubted_keys
+        knows_votes = agreement.is_voter and not is_doubted and not has_ended
         position = self._executed_position()
         return Standing(
             agreement.epoch,

@@ -83,5 +83,7 @@ class Settings:
     """What the key directory says about the epochs after the first."""
     accepts_loss: bool = False
     """Whether the operator lets this server vote with a log whose end may be missing."""
+    doubted_keys: frozenset[bytes] = frozenset()
+    """The keys that this server had at any start with `accepts_loss`. The log may lack some of their votes."""
     has_reads: bool = False
     """Whether the server offers unordered reads, if its domain supports them."""

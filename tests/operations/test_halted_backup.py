@@ -105,6 +105,9 @@ def test_logs_that_may_be_incomplete_need_the_operators_consent(make_cell: MakeC
     cell.wait("the halt", lambda: cell.ask(3)["state"] == "not_serving")
     assert "--halted" in cell.spare("backup", str(cell.directory / "saved"))[2]
     assert "add --accept-loss" in refusal(cell, "--halted")
+    kill(cell, 2)
+    restart(cell, [2])
+    assert "add --accept-loss" in refusal(cell, "--halted")
     assert back_up(cell, "--accept-loss") == ([3], 0)
     check_restore(cell, writers)
 

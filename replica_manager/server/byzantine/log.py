@@ -27,6 +27,7 @@ from replica_manager.system.durable_files import replace_file
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
 
 _KEYS, _KEYS_END = b"key/", b"key0"
+_DOUBTED = b"doubted"
 
 
 class ServerLog:
@@ -66,6 +67,11 @@ class ServerLog:
         self.is_new = _is_empty(self.storage)
         marks.end_import()
         marks.begin()
+        if accepts_loss:
+            self.storage.write([Put(key, _DOUBTED) for key, _ in self.storage.scan(_KEYS, _KEYS_END)])
+        keys = self.storage.scan(_KEYS, _KEYS_END)
+        self.doubted_keys = frozenset(key.removeprefix(_KEYS) for key, value in keys if value == _DOUBTED)
+        """See `Settings.doubted_keys`."""
         marks.trust()
 
     def _objection(self, storage: SqliteStableStorage, *, accepts_loss: bool) -> str:

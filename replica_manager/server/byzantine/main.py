@@ -123,7 +123,8 @@ class _Assembly:
         if is_born:
             keys.bootstrap(first)
         settings, random = settings_of(config, is_founder=is_born), partial(RandomBytes().take, RANDOM_BYTES)
-        settings = dataclasses.replace(settings, trust=read_trust(self._paths.keys, first), accepts_loss=accepts_loss)
+        trust = read_trust(self._paths.keys, first)
+        settings = dataclasses.replace(settings, trust=trust, accepts_loss=accepts_loss, doubted_keys=log.doubted_keys)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
         self._archive = archive = open_archive(
             config, self._id, self._events.report, self._stack, None, is_born=is_born, has_loss=log.has_accepted_loss

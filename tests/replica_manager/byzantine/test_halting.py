@@ -69,8 +69,9 @@ def test_a_server_that_may_have_forgotten_votes_names_no_floor():
     cell = Cell("pbft")
     cell.call(b"set a 1")
     cell[2].signer.bar(key_of(2))
-    cell[3].settings = replace(cell[3].settings, accepts_loss=True)
+    cell[3].settings = replace(cell[3].settings, doubted_keys=frozenset([key_of(3)]))
     cell[3].start()
+    cell[3].core.reconfigure(cell[0].settings)
     assert [one.floor_slot for one in standings(cell).values()] == [1, 1, None, None]
     assert back_up(cell) == (b"a 1", 0)
 

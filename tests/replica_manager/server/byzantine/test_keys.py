@@ -86,6 +86,21 @@ def test_a_log_that_was_not_synced_votes_only_if_the_loss_is_accepted(tmp_path: 
     assert may_vote(config, accepts_loss=True)
 
 
+def test_an_accepted_loss_is_remembered_for_the_keys_of_that_time(tmp_path: Path) -> None:
+    config = keyed_config(tmp_path)
+    assert may_vote(config, is_born=True)
+
+    async def create_key() -> None:
+        async with running(config, accepts_loss=True) as keys:
+            await keys.create()
+
+    asyncio.run(create_key())
+    log = ServerLog(config, 0, is_born=False, accepts_loss=False, on_sync_failure=print)
+    log.storage.close()
+    assert log.doubted_keys == {read_membership(CellPaths.of(config).keys).server_keys[0]}
+    assert may_vote(config)
+
+
 def test_a_new_key_votes_after_a_restart_and_the_replaced_one_is_erased(tmp_path: Path) -> None:
     config = keyed_config(tmp_path)
     directory = CellPaths.of(config).keys
