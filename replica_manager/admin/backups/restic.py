@@ -192,7 +192,7 @@ class Restic:
             # This removes the locks of this host's ended processes, and any that was not renewed for 30 minutes.
             # The next attempt shows whether it has worked.
             run_limited([*command, "unlock"], int(stall), QUERY_S, env=environment)
-        return done
+        return done._replace(errors="\n".join(map(_plain, done.errors.splitlines())))
 
     def _program(self) -> str:
         if not (self.keys / PASSWORD).is_file():
@@ -217,7 +217,7 @@ class Restic:
         return [*words, "-s", "--", destination, "sftp"]
 
     def _failure(self, action: str, text: str) -> BackupError:
-        variables, text = self._variables(), "\n".join(map(_plain, text.splitlines()))
+        variables = self._variables()
         passwords = re.findall(r"://[^:]*:(.+)@", variables.get("RESTIC_REPOSITORY", ""))
         for value in (*variables.values(), *passwords, *map(unquote, passwords)):
             text = (

@@ -58,6 +58,16 @@ def test_the_exit_code_0_is_not_believed(tmp_path: Path, monkeypatch: pytest.Mon
         restic.snapshots([])
 
 
+def test_a_damaged_index_is_recognized_in_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "password").touch()
+    (tmp_path / "restic").write_text('#!/bin/sh\nprintf %s "$OUTPUT" >&2; exit 1\n')
+    (tmp_path / "restic").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("OUTPUT", r'{"code":1,"message":"LoadRaw(\u003cindex/251fc2dcb9\u003e): invalid data returned"}')
+    with pytest.raises(ResticFailed, match="restic rebuild-index has failed"):
+        Restic("/vault", tmp_path).store(tmp_path, "shop", [])
+
+
 @pytest.mark.parametrize("text", ["A=b#c", '\ufeffA="b#c"\r\n', "export A='b#c' # why", "# why\n\n A = b#c\t# why"])
 def test_a_variable_has_neither_its_quotes_nor_its_comment(tmp_path: Path, text: str) -> None:
     (file := tmp_path / "environment").write_text(text)
