@@ -184,8 +184,9 @@ class Archiver:
             if superseded:
                 catalog = self._uncached.catalog()  # The snapshot that contained them may be lost.
                 volumes = {one for one in catalog.volumes if one.timeline == timeline}
-                contained = [one.snapshot for one in volumes.difference(catalog.volumes_of(timeline))]
-                self._repository.restic.forget([one for one in contained if one.startswith(tuple(superseded))])
+                contained = volumes.difference(catalog.volumes_of(timeline))
+                own = [one for one in contained if one.snapshot.startswith(tuple(superseded))]
+                self._repository.restic.forget(self._uncached.deletable(catalog, own, self._report))
         shutil.rmtree(self._directory, ignore_errors=True)
         self._directory.mkdir()
         after, chain = start if start.digest else first_link(timeline, start.through)

@@ -111,8 +111,9 @@ class OffSite:
             self._report(f"warning: {(damage := unreadable_error(catalog))}; {damage.hint}")
             return stored._replace(retention_problem=str(damage) * bool(deleted))
         try:
+            snapshots = self._repository.deletable(catalog, expired, self._report)
             with self._archiver.lock:  # restic allows no upload meanwhile
-                self._repository.restic.forget([one.snapshot for one in expired], prunes=bool(deleted))
+                self._repository.restic.forget(snapshots, prunes=bool(deleted))
         except BackupError as error:
             return stored._replace(retention_problem=str(error))
         return stored._replace(deleted=deleted)

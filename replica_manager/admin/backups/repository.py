@@ -16,6 +16,7 @@ from replica_manager.admin.backups.restic import Restic, ResticFailed
 from replica_manager.admin.backups.scratch import Content, note_content
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.segment import ArchiveError, Record, Segment, decode_segment
+from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.system import scratch
@@ -120,6 +121,22 @@ class Repository:
             raise UnreadableBase(f"backup {base.number} is damaged in the repository: {reason}") from error
         if (state.content_digest.hex(), state.head.point) != (base.digest, base.point):
             raise UnreadableBase(f"backup {base.number} has another state than its tags say")
+
+    def deletable(self, catalog: Catalog, unwanted: Sequence[Base | Volume], report: Reporter) -> list[str]:
+        """Return the snapshots of `unwanted`, except the volumes whose updates would stay only in a damaged one."""
+        snapshots = dict.fromkeys(one.snapshot for one in unwanted)
+        volumes = [one for one in unwanted if isinstance(one, Volume)]
+        for kept in [one for one in catalog.volumes if one.snapshot not in snapshots]:
+            related = (one for one in volumes if one.timeline == kept.timeline)
+            contained = [one for one in related if kept.after <= one.after < one.through <= kept.through]
+            try:
+                for _ in self.records([kept] if contained else [], kept.after):
+                    break  # The whole volume is checked before its first record.
+            except UnreadableVolume as error:
+                report(f"warning: {error}; the snapshots that {kept.snapshot[:8]} contains stay; run `spare backup`")
+                for one in contained:
+                    snapshots.pop(one.snapshot, None)
+        return list(snapshots)
 
     def link_at(self, catalog: Catalog, timeline: int, sequence: int) -> Link:
         """Return the link at a sequence number that the archive covers."""

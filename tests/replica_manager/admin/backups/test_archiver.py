@@ -19,6 +19,7 @@ from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.history import OtherHistory, UnknownHistory
 from replica_manager.admin.backups.off_site import OffSite
 from replica_manager.admin.backups.repository import Repository
+from replica_manager.admin.backups.restic import Restic
 from replica_manager.admin.backups.targets import exact_plan
 from replica_manager.config.schema import BackupSection, CellSection, Config, ServerSection, ServiceSection
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
@@ -26,6 +27,7 @@ from replica_manager.records.archive.segment import ArchiveError, Kind, Record, 
 from replica_manager.server.control.backup_mark import archive_handlers
 from replica_manager.server.storage.update_archive import UpdateArchive
 from tests.replica_manager.admin.backups.fake_restic import FakeRestic
+from tests.restores.vault import Vault
 
 
 class Server:
@@ -228,6 +230,26 @@ def test_a_full_volume_takes_the_place_of_its_earlier_snapshots(
         cell.archiver.push()
     assert [(one.after, one.through) for one in cell.repository.catalog().volumes] == [(0, 3), (3, 7), (7, 8)]
     assert len(cell.archived()) == 8
+
+
+@pytest.mark.slow
+def test_a_volume_that_only_the_cache_can_read_replaces_nothing(
+    make: Callable[[int], Cell], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(archiver, "VOLUME_SEGMENTS", 3)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    cell = make(2)
+    with Vault() as vault:
+        repository = Repository(Restic(vault.url, vault.write_keys(tmp_path)), "shop")
+        (uploader := Archiver(cell.config, repository, tmp_path, cell.lines.append)).push()
+        for sequence in (1, 2, 3):
+            cell.write(range(sequence, sequence + 1))
+            uploader.push()
+            if sequence == 2:
+                vault.flip_bit(max(vault.names("data")[-2:], key=lambda name: len(vault.files[name])))  # its tree
+        earlier = [one for one in repository.catalog().volumes if one.through == 1]
+        assert [one.sequence for one in repository.records(earlier, 0)] == [1]
+        assert "cannot be read" in cell.lines[-1]
 
 
 @pytest.mark.parametrize("lie", ["other data", "invented updates", "a gap", "another timeline", "nonsense"])
