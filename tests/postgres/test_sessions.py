@@ -186,3 +186,12 @@ def test_a_session_can_leave_the_role_that_its_login_has_set(replicas, db, is_de
             assert value(session, "SELECT current_user") == wanted
             replicas.do(replicas.rotate)
             assert value(session, "SELECT current_user") == wanted
+
+
+def test_a_prepare_that_has_not_run_does_not_replace_one_of_the_same_query(db):
+    for between, code in (("", "42P05"), ("SELECT 1 / 0; DEALLOCATE q;", "22012")):
+        assert sqlstate(db, f"PREPARE q AS SELECT 1; {between} PREPARE q AS SELECT 2") == code
+        assert value(db, "EXECUTE q") == 1
+        db.execute("DEALLOCATE q")
+    db.execute("PREPARE q AS SELECT 1; DEALLOCATE q; PREPARE q AS SELECT 2")
+    assert value(db, "EXECUTE q") == 2
