@@ -77,6 +77,7 @@ def roll(
                 "file, and run this command without --image"
             )
     images = images_to_roll(config, wanted, servers)
+    _require_equal_votes(config, images)
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK
@@ -117,6 +118,18 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
         else:
             click.echo(f"{image} is rejected; its domains are being replaced")
     return ExitCode.OK
+
+
+def _require_equal_votes(config: "Config", images: Mapping[int, str]) -> None:
+    from replica_manager.admin.local_catalog import local_catalog
+    from replica_manager.admin.services.cell_gateway import confirmed_images
+    from replica_manager.admin.services.mixed_images import require_equal_votes
+    from replica_manager.hypervisor.boot_image import runs_command
+    from replica_manager.protocol.image_sets import images_in
+
+    if not runs_command(config):
+        wanted = {image for one in images.values() for image in images_in(one)}
+        require_equal_votes(local_catalog(config), confirmed_images(config), wanted)
 
 
 def _has_rules(cell_file: Path) -> bool:
