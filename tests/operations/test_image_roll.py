@@ -16,6 +16,7 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.admin.cell_view import look
+from replica_manager.admin.services.loading import running_images
 from replica_manager.admin.trusted import roll_out_text
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.addresses import parse_address
@@ -163,6 +164,7 @@ def test_a_wrong_patch_is_halted_and_the_former_one_is_back_and_no_request_fails
     assert "convicted" in document["halted"]
     cell.wait_whole()
     assert images(cell) == {cell.first}
+    assert running_images(cell.config) == [cell.first], "a backup or an upgrade would use the rejected image"
     cell.ok("retire", sleeper_of(cell, 1), "--yes")
     cell.wait_whole()
     cell.ok("recover")
