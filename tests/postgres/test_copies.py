@@ -39,6 +39,21 @@ def test_an_index_function_runs_as_the_owner_of_each_table(replicas, db):
 
 
 @long
+def test_the_default_arguments_of_an_index_function_run_as_the_owner_too(replicas, db):
+    define = "CREATE FUNCTION {} RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN {}; END';".format
+    db.execute(
+        define("runner()", "current_user")
+        + define("prefix(who text = runner())", "who || current_user")
+        + define("label(n int, head text = prefix())", "head || n")
+        + "CREATE TABLE t (n int); CREATE UNIQUE INDEX ON t (label(n))"
+    )
+    db.execute("INSERT INTO t VALUES (1)")
+    use_copies(replicas)
+    db.execute("SET enable_seqscan = off")
+    assert rows(db, "SELECT n FROM t WHERE label(n) = 'appapp1'") == [(1,)]
+
+
+@long
 def test_an_index_that_begins_to_fail_is_unused_until_it_is_rebuilt(replicas, db):
     define = "CREATE OR REPLACE FUNCTION f(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN {}; END $$;".format
     db.execute(define("RETURN n") + "CREATE TABLE t AS SELECT 1 n; CREATE UNIQUE INDEX i ON t (f(n))")

@@ -11,8 +11,14 @@ DECLARE
     defaults jsonb;
 BEGIN
     INSERT INTO spare_capture.guarded SELECT oid, proowner, prosecdef, proconfig, proacl FROM pg_proc WHERE oid = ANY (ARRAY(
-        SELECT function FROM spare_capture.index_functions WHERE relation = source
-        EXCEPT SELECT function FROM spare_capture.guarded
+        WITH RECURSIVE called AS (
+            SELECT function FROM spare_capture.index_functions WHERE relation = source
+            -- Default arguments are computed by the caller, and are no dependencies of the index.
+            UNION SELECT p.oid FROM called JOIN pg_proc caller ON caller.oid = function,
+                regexp_matches(caller.proargdefaults::text, ' :(?:op)?funcid ([0-9]+) ', 'g') id
+            JOIN pg_proc p ON p.oid = id[1]::oid JOIN pg_language l ON l.oid = p.prolang
+            WHERE p.oid >= 16384 AND lanname NOT IN ('c', 'internal')
+        ) TABLE called EXCEPT SELECT function FROM spare_capture.guarded
     ));
     -- Later entries override earlier ones. Those of root are the server's defaults.
     SELECT jsonb_object_agg(
