@@ -167,8 +167,9 @@ def _halted_directory(directory: str | None, *, halted: bool, has_others: bool) 
 
 def _run_halted(config: "Config", directory: Path, output: str, *, accept_loss: bool, may_load: bool) -> int:
     from replica_manager.admin.byzantine.halted_backup import take_halted_backup
+    from replica_manager.admin.fault_model import fault_model
 
-    if not config.cell.is_byzantine:
+    if not fault_model(config.cell).has_membership:
         raise click.UsageError("--halted is for the modes pbft and rebft; for this cell, see Recovery in the runbook")
     outcome = take_halted_backup(config, directory, progress(), accepts_loss=accept_loss, may_load=may_load)
     code = _show_outcome(outcome, output, indent=2)

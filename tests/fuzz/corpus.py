@@ -171,6 +171,8 @@ def cell_entries() -> list[bytes]:
         entries.Resuming("s1.g3", "s1.g1", 1),
         entries.ClockAccepted(1_700_000_000_000_000),
         entries.AutoResolve(17, "skip", 3),
+        entries.ReplyDisputed(17, 41, bytes(32)),
+        entries.RejectImage("shop-0123456789ab"),
     ]
     return [entries.encode_entry(entry) for entry in made]
 

@@ -41,6 +41,7 @@ NEED_NO_RUNNING_CELL = {
     *(f"image {name}" for name in ("add", "build", "keygen", "list", "outdated", "verify")),
     *(f"service {name}" for name in ("check", "get", "migrate", "new", "rehearse", "shell")),
     *("keys init", "keys issue", "keys operator list", "keys proxy add", "keys proxy list"),
+    *("keys front rotate", "keys front finish"),
 }
 ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy", "certificate keep"}
 HAVE_THEIR_OWN_TESTS = {
@@ -52,6 +53,7 @@ HAVE_THEIR_OWN_TESTS = {
     *("server reload", "witness reload"),
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
     "keys proxy revoke",
+    "image reject",  # this needs a cell with two images
 }
 ALTERNATIVES = {
     "cell up": "spare deploy",
