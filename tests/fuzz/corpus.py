@@ -33,6 +33,7 @@ from exec_wrapper.protocol.wire import (
 )
 from exec_wrapper.session import Session
 from replica_manager.core.cell import entries
+from replica_manager.core.cell.entries.images import RejectImage, ReplyDisputed
 from replica_manager.protocol import control_messages, framed_messages
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.peer_messages import (
@@ -171,8 +172,8 @@ def cell_entries() -> list[bytes]:
         entries.Resuming("s1.g3", "s1.g1", 1),
         entries.ClockAccepted(1_700_000_000_000_000),
         entries.AutoResolve(17, "skip", 3),
-        entries.ReplyDisputed(17, 41, bytes(32)),
-        entries.RejectImage("shop-0123456789ab"),
+        ReplyDisputed(17, 41, bytes(32)),
+        RejectImage("shop-0123456789ab"),
     ]
     return [entries.encode_entry(entry) for entry in made]
 
