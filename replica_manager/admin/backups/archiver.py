@@ -134,6 +134,12 @@ class Archiver:
                 volume = self._store(volume)
                 segment = self._try_again(found, volume.through, goal, may_skip, must_reach)
             if segment.after > volume.through:
+                if (end := self._repository.catalog().end(timeline)) and end.through > volume.through:
+                    # Another process has stored these updates meanwhile, so the servers have dropped them.
+                    fresh, catalog, problem = compare(self._config, self._repository, RECHECK_S)
+                    if problem or not timeline == fresh.timeline == fresh.since(found).timeline:
+                        raise problem or BackupError("the cell may have changed its history", "run the command again")
+                    return self._push(fresh, catalog, began_s, goal, may_skip=may_skip, must_reach=must_reach)
                 self._report(
                     f"warning: the archive has a gap: too few servers have the updates from sequence "
                     f"{volume.through + 1} on; it continues after {segment.after}, with a new backup"

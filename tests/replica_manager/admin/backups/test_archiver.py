@@ -252,6 +252,22 @@ def test_a_volume_that_only_the_cache_can_read_replaces_nothing(
         assert "cannot be read" in cell.lines[-1]
 
 
+def test_updates_that_another_archiver_has_just_stored_are_no_gap(
+    make: Callable[[int], Cell], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def overtaken(*arguments: Any) -> Segment | None:
+        monkeypatch.setattr(archiver, "next_segment", collecting.next_segment)
+        (scratch := tmp_path / "other").mkdir()
+        Archiver(cell.config, cell.repository, scratch, cell.lines.append).push()
+        return collecting.next_segment(*arguments)
+
+    (cell := make(2)).write(range(1, 4))
+    monkeypatch.setattr(archiver, "next_segment", overtaken)
+    cell.archiver.push()
+    cell.write(range(4, 6))
+    assert (len(cell.archived()), [line for line in cell.lines if "warning" in line]) == (5, [])
+
+
 @pytest.mark.parametrize("lie", ["other data", "invented updates", "a gap", "another timeline", "nonsense"])
 def test_one_server_cannot_falsify_the_archive_of_a_cell_with_pbft(make: Callable[[int], Cell], lie: str) -> None:
     cell = make(4)
