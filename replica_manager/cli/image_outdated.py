@@ -24,7 +24,8 @@ def default_images(catalog: Catalog, config: Config | None) -> list[str]:
     if not (images := catalog.list()):
         raise ImageUnknown(f"{catalog.directory} has no image with Debian packages.", "Build one, or pass --directory.")
     if config is not None:
-        if running := {str(row["image"]) for row in look_at_servers(config).domains() if row.get("image")}:
+        rows = look_at_servers(config).domains()
+        if running := {str(row["image"]) for row in rows if row.get("image") and row["role"] != "retired"}:
             return sorted(running)
         click.echo("note: no server names a running image, so the newest ones in the catalog are checked", err=True)
     return sorted({one.name for one in images})
