@@ -108,9 +108,9 @@ class Scrubs:
         self._config = config
 
     def begin(self, lifecycle: Lifecycle) -> None:
-        """Follow the schedule until the run ends."""
+        """Follow the schedule until the run ends. A new cell lists its replicas before they have booted."""
         lifecycle.repeat(LOOK_S, self._remember)
-        lifecycle.repeat(LOOK_S, self._maybe_scrub)
+        lifecycle.repeat(LOOK_S, lambda: None if lifecycle.booting else self._maybe_scrub())
 
     @property
     def rested_ms(self) -> int:
