@@ -23,7 +23,7 @@ from agreement.pbft.replica import Replica
 from agreement.pbft.state import Accepted, Delivery
 from replica_manager.byzantine.client_messages import ToClient, ToServer
 from replica_manager.byzantine.link_proof import LinkProof, prove
-from replica_manager.byzantine.messages import PeerMessage, StateWanted, StateWantedFrom
+from replica_manager.byzantine.messages import DigestWanted, PeerMessage, StateWanted, StateWantedFrom
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import Backlog
 from replica_manager.byzantine.signing import Ed25519Signer
@@ -90,6 +90,7 @@ def _commands() -> Parser:
     def use(request: Request) -> None:
         StateWanted.of(request.command)
         StateWantedFrom.of(request.command)
+        DigestWanted.of(request.command)
         settles(request)
         if next(counter) % ORDERED_EVERY == 0:
             target(request)
