@@ -7,7 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
+from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.sql import requests, row_order
+from tests.exec_wrapper.scrub.test_stores import uncovered_by
 from tests.postgres.conftest import rows, value
 
 pytestmark = pytest.mark.db
@@ -72,3 +74,35 @@ def test_an_abandoned_large_commit_has_no_effect(replicas, db):
     assert value(db, "SELECT count(*) FROM t") == len(ROWS)
     assert requests.UNSTAGE in [request.action for request, _ in replicas.log[-3:]]
     assert replicas.do(replicas.adapters[2]._store._session.query, "SELECT key FROM spare_capture.staged") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("change", "is_rebuilt"),
+    [
+        ("UPDATE t SET a = a || '!'; DELETE FROM t WHERE id = 7; INSERT INTO bag VALUES (1)", False),
+        (
+            "CREATE TABLE u (n serial, a text); INSERT INTO u (a) SELECT a FROM t ORDER BY id; ALTER TABLE t ADD b int",
+            False,
+        ),
+        ("SELECT a FROM t", False),  # The update is small, but the result has several pages.
+        ("CREATE TABLE u AS TABLE t; ALTER TABLE t DROP a, DROP id; ALTER TABLE t RENAME TO v", False),
+        ("ALTER TABLE t ALTER id TYPE bigint", True),
+        ("TRUNCATE t; SELECT repeat('x', 999) FROM generate_series(1, 2000)", True),
+    ],
+)
+def test_a_scrub_during_a_large_commit_rebuilds_only_if_a_table_was_rewritten(replicas, db, caplog, change, is_rebuilt):
+    load(db)
+    db.execute("CREATE TABLE bag (n serial); INSERT INTO bag VALUES (1), (1)")
+    states = []
+
+    def scrub(request):
+        if request.part == 2:  # The other active replica continues undisturbed.
+            uncovered_by(replicas.adapters[0].check_disk())
+            states.extend(hashlib.sha256(b"".join(state_parts(one))).digest() for one in replicas.adapters[::2])
+
+    replicas.before_request = scrub
+    db.execute("INSERT INTO bag DEFAULT VALUES; " + change)
+    assert states[0] == states[1]
+    assert value(db, "SELECT nextval('bag_n_seq')") == 2
+    assert ("rebuilding" in caplog.text) == is_rebuilt

@@ -3,7 +3,7 @@
 import logging
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, ContextManager, Optional, Sequence, cast
+from typing import TYPE_CHECKING, ContextManager, Iterator, Optional, Sequence, cast
 
 from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.adapter import GenericAdapter
@@ -176,6 +176,16 @@ class SqlAdapter(GenericAdapter):
         """See `Rewindable`."""
         self._settle()
         super().rewind(cursor)
+
+    def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
+        """See `ServiceAdapter`. A commit in parts is not in the state yet; its next part executes it again."""
+        if self._store.ahead is not None:
+            self._disconnect()
+            try:
+                self._store.undo_ahead()
+            except (StoreError, UnsupportedChange) as error:
+                _logger.warning("cannot undo a large commit for a snapshot: %s", error)
+        return super().take_state(point, state_format, part_bytes_max)
 
     def _paused(self, is_needed: bool = True) -> ContextManager[None]:  # type: ignore[override]
         """Snapshots and compactions use this."""

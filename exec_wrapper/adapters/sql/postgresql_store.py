@@ -38,6 +38,8 @@ from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange,
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
 """After this time without a new part, a transcript counts as abandoned by a front that has crashed."""
+UNDO_SCANS_MAX = 32
+"""Removing a batch of rows scans a table that has no key. For more batches than this, a rebuild is preferred."""
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
 _NAMED_CATALOGS = ("pg_proc", "pg_operator", "pg_authid")
 _IS_UNUSED = "SELECT pg_filenode_relation(0, %d) IS NULL"
@@ -64,6 +66,8 @@ class SqlStore(PostgreSqlStore):
         self.socket_directory, self.database, self._options = self._socket_directory, self._database, options
         self.ahead: Optional[Spool] = None
         """The update that is being staged, on a replica that has executed it."""
+        self._former: Optional[Tuple[Definitions, Dict[str, str]]] = None
+        """The definitions and sequences before the last `prepare`, unless its change has destroyed unlogged content."""
         self.hold = b""
         """Identifies the update that is being staged, on every replica."""
         self.schema_version = 0
@@ -209,6 +213,7 @@ class SqlStore(PostgreSqlStore):
         with self._errors():
             session, old, before = self._session, self._definitions, self._sequences
             self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
+            self._former = None
             unwatched: Set[int] = set()
             if self.has_changed_catalog:
                 unwatched = session.unwatched_tables()
@@ -225,6 +230,7 @@ class SqlStore(PostgreSqlStore):
                     forward += _sequence_records({name: self._sequences[name] for name in moved})
                     backward += _sequence_records({name: before[name] for name in moved})
                     self._prepared, self.ahead = Change(pack_fields(forward), pack_fields(backward)), None
+                    self._former = old, before
                 else:
                     self._prepare_large(old, before, unwatched)
             except UndoneChange:
@@ -346,6 +352,31 @@ class SqlStore(PostgreSqlStore):
         self._prepared, self.ahead = Change(_APPLY_STAGED, None), None
         return True
 
+    def undo_ahead(self) -> None:
+        """Between transactions, return to the replicated state if the update has all that was removed.
+
+        Otherwise, and after a `StoreError`, the store stays ahead, so that `ServiceState.discard` rebuilds it.
+        """
+        update, former, self._former = self.ahead, self._former, None
+        if update is None or former is None:
+            return
+        (old, sequences), new = former, self._definitions
+        with self._errors():
+            kept = {name.encode(): table for name, table in self._session.tables.items() if table.oid in old.files}
+            scans = [[b"rows", name] for name, table in kept.items() if not table.lookup]
+            if sum(unpack_fields(one)[:2] in scans for one in read_fields(update.pages())) > UNDO_SCANS_MAX:
+                return
+            inverse = (
+                pack_fields([opposite, name, *rows])
+                for wanted, opposite in ((b"rows", b"delete"), (b"delete", b"rows"))
+                for kind, name, *rows in map(unpack_fields, read_fields(update.pages()))
+                if kind == wanted and name in kept
+            )
+            self._replace(chain(_definition_records(Counter(), Counter(), []), inverse), new.rows)
+            self._replace(chain(_definition_records(new.rows, old.rows, []), _sequence_records(sequences)), new.rows)
+            self._note_own_rebuilds()
+        self.ahead = None
+
     def _end_hold(self) -> None:
         self._session.query("DELETE FROM spare_capture.staged WHERE key = %s", [HOLD.hex()])
         self.hold = b""
@@ -432,6 +463,7 @@ class SqlStore(PostgreSqlStore):
             index for index, file in old.index_files.items() if self._definitions.index_files.get(index) != file
         }
         copied = narrowed + [name for name, one in session.tables.items() if reindexed & {*one.computed_indexes}]
+        has_kept_content = old.files.items() <= self._definitions.files.items() and unlogged.isdisjoint(old.files)
         try:
             self._require_loadable(old.rows)
             self._check_new_indexes(old.index_files)
@@ -444,7 +476,6 @@ class SqlStore(PostgreSqlStore):
                     session.count_changes(subject.decode(), len(rows))
                     (self._require_copyable if kind == b"rows" else self._require_readable)(subject.decode(), rows)
         except UnsupportedChange as error:
-            has_kept_content = old.files.items() <= self._definitions.files.items() and unlogged.isdisjoint(old.files)
             if not has_kept_content or copied != narrowed:
                 raise
             self._undo_large(old, sequences)
@@ -453,6 +484,8 @@ class SqlStore(PostgreSqlStore):
             session.rebuild_all_indexes(name)
             self._read_definitions()
         session.query("TRUNCATE spare_capture.changed_rows")
+        if has_kept_content and not reindexed and not copied:
+            self._former = old, sequences
         if update.size > PART_BYTES:
             self.ahead = update
         else:
