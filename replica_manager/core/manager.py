@@ -584,9 +584,13 @@ class ManagerCore:
         """Return what the most advanced active domain is executing. One that merely lags does not delay clients."""
         active = [feed for feed in self.feeds.values() if feed.role is Role.ACTIVE and feed.is_linked]
         feed = max(active, key=lambda one: one.confirmed, default=None)
-        if feed is None or not (feed.reading or feed.executing):
+        if feed is None or not (feed.reading or feed.executing or feed.other_work):
             return None
         ordered = self.unanswered()
+        if not (feed.reading or feed.executing):
+            waiting = [one.sequence for one in ordered if one.sequence > feed.confirmed]
+            first = waiting[0] if waiting else 0
+            return Running(first, b"", True, (first,), feed.other_work) if waiting or feed.reads else None
         if feed.reading:
             reads, index = next(iter(feed.reading.values()))
             is_blocking = bool(ordered or feed.reads) or len(feed.reading) > feed.lanes

@@ -384,6 +384,15 @@ class Feed:
         """Whether the service is blocked by a snapshot, and so cannot process what was sent after it."""
         return self.is_blocking and self.state_point > 0 and not self.executing
 
+    @property
+    def other_work(self) -> str:
+        """Words for what keeps the domain from requests, if anything. Each of these may rebuild a database."""
+        if self.is_held_up:
+            return f"a snapshot of {self.domain}"
+        if self.rewinding_to:
+            return f"a rollback of {self.domain}"
+        return f"the updates that {self.domain} is applying" if self.applying_up_to else ""
+
     def owes_state(self, point: int) -> bool:
         """Whether the domain is sending the snapshot at `point`, or has yet to."""
         return self.state_point == point or point in self.points

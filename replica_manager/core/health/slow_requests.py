@@ -16,10 +16,14 @@ class Running(NamedTuple):
     """Whether another request waits because of it."""
     progress: tuple[int, ...]
     """Changes whenever the domain answers a request."""
+    other_work: str = ""
+    """What the domain must finish before it can begin the request, if anything."""
 
     @property
     def name(self) -> str:
         """Words for an operator, which are the same on all servers and contain none of the request's values."""
+        if self.other_work:
+            return self.other_work
         subject = f"request {self.sequence}" if self.sequence else "an unordered read"
         return f"{subject} ({request_label(self.payload) or request_line(self.payload)})"
 

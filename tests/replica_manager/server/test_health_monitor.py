@@ -11,6 +11,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.peer_messages import Links
 from replica_manager.server.health_monitor import LOOK_MS, HealthMonitor
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
+from tests.scenarios.test_repairs import kill
 
 S0, S1, W0 = MemberId.server(0), MemberId.server(1), MemberId.witness(0)
 ACTIVE = cast(tuple[DomainId, ...], ("s0.g1", "s1.g1"))
@@ -131,4 +132,34 @@ def test_a_slow_request_is_named_long_before_its_timeout() -> None:
     name = f"request {one.cell.cores[0].unanswered()[0].sequence} (10 bytes)"
     assert one.after(0).slow_request == ("not_serving", "requests_stalled", f"requests are waiting behind {name}")
     one.cell.proceed(*ACTIVE)
+    assert one.after(0).slow_request is None
+
+
+def test_a_snapshot_of_the_active_domains_is_named_if_a_request_waits_behind_it() -> None:
+    one = Watched()
+    one.monitor.unanswered_ms = 1_200_000
+    for core, domain in zip(one.cell.cores, ACTIVE, strict=True):
+        core.feeds[domain].is_blocking = one.cell.domains[domain].is_blocking = True
+    one.cell.pause(*ACTIVE)
+    one.cell.cores[0].order_checkpoint(7)
+    one.cell.settle()
+    assert one.after(60_000).slow_request is None
+    one.send()
+    assert one.after(9_000).slow_request is None
+    one.send()
+    text = "requests are waiting behind a snapshot of s0.g1"
+    assert one.after(2_000).slow_request == ("not_serving", "requests_stalled", text)
+    one.cell.proceed(*ACTIVE)
+    assert (one.after(0).slow_request, len(one.sink.replies)) == (None, 2)
+
+
+def test_an_activated_domain_that_catches_up_is_named_if_a_request_waits_for_it() -> None:
+    one, passive = Watched(), DomainId("s0.g2")
+    one.cell.pause(passive)
+    one.send()
+    one.cell.pause(DomainId("s1.g2"))
+    kill(one.cell, ACTIVE[0])
+    one.send()
+    assert one.after(6_000).slow_request.text == "requests are waiting behind the updates that s0.g2 is applying"
+    one.cell.proceed(passive)
     assert one.after(0).slow_request is None
