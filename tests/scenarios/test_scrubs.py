@@ -5,6 +5,7 @@ Source: docs/protocol.md, D4 and L6.
 
 import pytest
 
+from exec_wrapper.adapters.sql.requests import READ_PREFIX
 from replica_manager.core.cell.copies import copies, has_enough_copies
 from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
@@ -87,6 +88,16 @@ def test_d4_a_scrub_blocks_the_active_replicas_only_briefly_or_to_end_a_tie() ->
     cell.domains[PASSIVE_0].rows[KEY] = b"rotten"
     scrub(cell)
     assert (role(cell, PASSIVE_0), role(cell, PASSIVE_1)) == (Role.RETIRED, Role.PASSIVE)
+
+
+def test_d4_a_scrub_blocks_the_active_replicas_of_an_sql_database_only_to_end_a_tie() -> None:
+    cell = new_cell(is_blocking=True)
+    cell.cores[0].feeds[ACTIVE_0].read_prefixes = (READ_PREFIX,)
+    assert scrub(cell, pause_ms=250) == Comparison(Ending.COMPARED, ACTIVE_LEFT_OUT)
+    assert donors(cell) == {PASSIVE_0, PASSIVE_1}
+    cell.domains[PASSIVE_0].rows[KEY] = b"rotten"
+    scrub(cell)
+    assert role(cell, PASSIVE_0) is Role.RETIRED
 
 
 def test_an_active_replica_sends_a_concurrent_snapshot_at_one_part_in_each_tick() -> None:

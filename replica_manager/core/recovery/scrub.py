@@ -33,6 +33,8 @@ ORDER_AGAIN_MS = 2_000
 LIMIT_MS = 12 * 3_600_000
 """A faulty donor could otherwise prolong a comparison for ever, by sending a part now and then."""
 ACTIVE_LEFT_OUT = "the active replicas were not compared, because clients would wait longer than scrub_pause_ms"
+_SQL_READS = b"POST /sql/read "
+"""Marks a database for SQL clients. However small it is, a snapshot during a large commit repeats that transaction."""
 
 
 class Scrub:
@@ -116,6 +118,8 @@ class Scrub:
 
     def _is_brief(self) -> bool:
         """Whether snapshots of the active replicas would keep clients waiting for no longer than is allowed."""
+        if any(_SQL_READS in feed.read_prefixes for feed in self._feeds.values()):
+            return False
         is_blocking = any(feed.is_blocking for feed in self._feeds.values())
         return not is_blocking or self._now_ms - self._ordered_ms < self._pause_ms
 

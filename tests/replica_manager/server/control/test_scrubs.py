@@ -1,12 +1,17 @@
 """The schedule of scrubs and recoveries. `tests/operations/test_scrubs.py` runs it."""
 
+import asyncio
 import tomllib
 from pathlib import Path
 
 import pytest
 
 from replica_manager.hosts.new_cell import create_cell
-from replica_manager.server.control.scrubs import Timetable
+from replica_manager.server.control.scrubs import LOOK_S, Scrubs, Timetable
+from replica_manager.server.domains.service_watch import ServiceWatch
+from replica_manager.server.lifecycle import Lifecycle
+from tests.operations.live_cell import LiveCell
+from tests.replica_manager.core.lockstep_cell import LockstepCell
 
 
 def test_the_servers_take_turns_and_an_unfinished_scrub_is_repeated_early_but_not_at_once() -> None:
@@ -24,3 +29,29 @@ def test_a_clock_that_was_far_ahead_postpones_nothing() -> None:
 def test_a_new_cell_recovers_daily(tmp_path: Path, service: str, mode: str) -> None:
     create_cell(tmp_path, service, "lxc", (), mode=mode)
     assert tomllib.loads((tmp_path / "spare.toml").read_text())["recovery"] == {"interval_s": 86_400}
+
+
+def test_a_scrub_waits_until_a_new_cell_has_booted(tmp_path: Path) -> None:
+    config = LiveCell(tmp_path).config
+
+    def ignore(*_arguments: object, **_data: object) -> None:
+        pass
+
+    async def run() -> str:
+        lifecycle = Lifecycle(ignore, 0)
+
+        class Observed(Scrubs):
+            async def _scrub(self) -> None:
+                lifecycle.stop("during the boot" if lifecycle.booting else "after the boot")
+
+        async def boot() -> None:
+            await asyncio.sleep(1.5 * LOOK_S)  # The loop runs timers in order, so this outlasts the first look.
+            lifecycle.booting = None
+
+        scrubs = Observed(config, 0, LockstepCell().cores[0].scrub, None, ServiceWatch(ignore, None), ignore, ignore)
+        scrubs.handlers()["scrub"]({})
+        scrubs.begin(lifecycle)
+        lifecycle.booting = asyncio.create_task(boot())
+        return await lifecycle.wait()
+
+    assert asyncio.run(run()) == "after the boot"
