@@ -27,8 +27,9 @@ def test_an_index_function_runs_as_the_owner_of_each_table(replicas, db):
             "CREATE UNIQUE INDEX ON users (folded(name)); CREATE INDEX ON users (mine(name));"
             for role, function in (("shop", "lower"), ("other", "upper"))
         )
-        + "RESET ROLE; ALTER ROLE app NOINHERIT"
     )
+    is_per_grant = db.info.server_version >= 160000
+    db.execute("GRANT shop, other TO app WITH INHERIT false" if is_per_grant else "ALTER ROLE app NOINHERIT")
     for role in ("other", "shop"):
         db.execute(f"SET ROLE {role}; INSERT INTO users VALUES ('Ann'), (NULL)")
     use_copies(replicas)
@@ -117,6 +118,7 @@ def test_equal_keys_that_release_0_3_0_has_accepted_can_be_loaded_and_deleted(re
 
 
 def test_no_role_reaches_the_objects_of_the_store(replicas, db):
+    db.execute("CREATE TABLE t (n serial); INSERT INTO t VALUES (DEFAULT), (DEFAULT) RETURNING n")
     roles = value(db, "SELECT string_agg(rolname, ',') FROM pg_roles WHERE rolname ~ '^pg_(?!database_owner)'")
     replicas.do(lambda: [one._store._session.query(f"GRANT {roles} TO app") for one in replicas.adapters])
     own = "SELECT oid, oid::regclass::text, relkind, reltoastrelid::regclass::text FROM pg_class WHERE relnamespace ="
@@ -128,6 +130,12 @@ def test_no_role_reaches_the_objects_of_the_store(replicas, db):
         statements += [] if toast == "-" else [f"TABLE {toast}", f"LOCK {name}"]
     for statement in statements:
         assert sqlstate(db, f"DO $$ BEGIN EXECUTE $s${statement}$s$; END $$") == "42501", statement
+    for read in ("count(pg_sequence_last_value(seqrelid)) FROM pg_sequence", "count(last_value) FROM pg_sequences"):
+        unprotected = replicas.do(replicas.adapters[0]._store._session.query, "SET LOCAL ROLE app; SELECT " + read)
+        assert (unprotected, rows(db, "SELECT " + read)) == ([(2,)], [(1,)])
+    assert value(db, "SELECT max(last_value) FROM pg_sequences") == 2
+    # From PostgreSQL 16 on, a membership has an OID, which each replica has chosen by itself here.
+    replicas.do(lambda: [one._store._session.query(f"REVOKE {roles} FROM app") for one in replicas.adapters])
 
 
 @long

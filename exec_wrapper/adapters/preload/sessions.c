@@ -115,6 +115,16 @@ static long on_client_query(EIGHT_WORDS) {
 REPORTING(set_config_by_name, CHANGED_SESSION)
 REPORTING(nextval_oid, DREW_VALUE) REPORTING(setval_oid, SET_VALUE) REPORTING(setval3_oid, SET_VALUE)
 
+enum { SEQUENCE_LAST_VALUE_OID = 4032 };
+struct function_call { void *function, *context, *result; uint32_t collation; bool is_null; short count; long first; };
+
+/* The store's sequences look unused; see also privacy.c. An error would make the view pg_sequences fail as a whole. */
+static long last_value_for_client(void *arguments) {
+    struct function_call *call = arguments;
+    long value = SERVER(long (*)(void *), "pg_sequence_last_value")(call);
+    return (uint32_t)call->first < FIRST_AGREED_OID ? (call->is_null = true, 0) : value;
+}
+
 static void replace_builtin(uint32_t oid, long (*call)(void *)) {
     struct builtin *entry = SERVER(struct builtin *, "fmgr_builtins") + SERVER(uint16_t *, "fmgr_builtin_oid_index")[oid];
     void *start = (void *)((uintptr_t)&entry->call & -(uintptr_t)getpagesize());
@@ -161,6 +171,7 @@ static void observe_client(void) {
     replace_builtin(NEXTVAL_OID, reporting_nextval_oid);
     replace_builtin(SETVAL_OID, reporting_setval_oid);
     replace_builtin(SETVAL3_OID, reporting_setval3_oid);
+    replace_builtin(SEQUENCE_LAST_VALUE_OID, last_value_for_client);
     page->first_lock = page->cursor_count = page->is_probe = page->was_refused = 0;
     report_timeouts(true);
 }
