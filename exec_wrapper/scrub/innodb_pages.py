@@ -1,14 +1,13 @@
 """Verifies the pages of MariaDB's InnoDB tablespaces. In the format `full_crc32`, each ends with its CRC-32C."""
 
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
-from typing import Iterable, Optional
+from typing import Iterable, NamedTuple, Optional
 
 from exec_wrapper.scrub.disk import read_disk
 from exec_wrapper.scrub.pages import Pages, check_pages, used_pages
 from exec_wrapper.scrub.steps import Check, Damage, Uncovered
 
-_SYSTEM = "ibdata1"
 _FLAGS = slice(54, 58)
 _PAGE_BYTES = {bytes([0, 0, 0, 0x10 | shift]): 512 << shift for shift in range(3, 8)}
 """By the flags in the first page of an uncompressed tablespace."""
@@ -16,15 +15,29 @@ _CRC_TABLE = [reduce(lambda crc, _: (crc >> 1) ^ (0x82F63B78 * (crc & 1)), range
 _INVERTED = bytes(range(255, -1, -1))
 
 
-def check_innodb_pages(directory: Path) -> Check:
+class Layout(NamedTuple):
+    """The server's settings of these names, which begin with `innodb_`. Paths start from the data directory."""
+
+    data_home_dir: str = ""
+    data_file_path: str = "ibdata1"
+    undo_directory: str = ""
+
+
+DEFAULT_LAYOUT = Layout()
+
+
+def check_innodb_pages(directory: Path, layout: Layout = DEFAULT_LAYOUT) -> Check:
     """Check a data directory."""
-    if not (directory / _SYSTEM).exists():
-        raise Damage("%s is missing" % (directory / _SYSTEM))
-    if (directory / "ibdata2").exists():
+    first, *others = (file.partition(":")[0] for file in layout.data_file_path.split(";") if file)
+    system = directory / (layout.data_home_dir + "/" + first if layout.data_home_dir else first)
+    if not system.exists():
+        raise Damage("%s is missing" % system)
+    if others:
         yield Uncovered("only the first file of InnoDB's system tablespace was checked")
-    for path in [directory / _SYSTEM, *directory.glob("undo[0-9]*"), *directory.glob("*/*.ibd")]:
+    undo_logs = (directory / layout.undo_directory).glob("undo[0-9][0-9][0-9]")
+    for path in [system, *undo_logs, *directory.glob("*/*.ibd")]:
         if _page_bytes(path):
-            yield from check_pages(path, _find_invalid)
+            yield from check_pages(path, partial(_find_invalid, system))
         elif any(read_disk(path, 0, _FLAGS.stop) or b""):  # Otherwise it is new, and still in the redo log.
             yield Uncovered("the pages of compressed InnoDB tables were not checked")
 
@@ -41,12 +54,12 @@ def _page_bytes(path: Path) -> Optional[int]:
     return None
 
 
-def _find_invalid(path: Path, offset: int, data: bytes) -> Pages:
+def _find_invalid(system: Path, path: Path, offset: int, data: bytes) -> Pages:
     size = _page_bytes(path)  # ALTER TABLE may have replaced the file since the last step.
     if size is None:
         return {}
     pages = used_pages(offset, data, size)
-    if path.name == _SYSTEM:  # Its second and third extent are the doublewrite buffer, which a crash may tear.
+    if path == system:  # Its second and third extent are the doublewrite buffer, which a crash may tear.
         extent = max(1 << 20, 64 * size)
         pages = {at: page for at, page in pages.items() if not extent <= at < 3 * extent}
     are_valid = _are_valid(pages.values())

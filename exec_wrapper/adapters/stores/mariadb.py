@@ -41,7 +41,7 @@ from exec_wrapper.adapters.stores.mariadb_catalog import (
     Status,
     Table,
 )
-from exec_wrapper.adapters.stores.mariadb_check import check_mariadb
+from exec_wrapper.adapters.stores.mariadb_check import check_mariadb, read_layout
 from exec_wrapper.adapters.stores.mariadb_connection import Connection, is_rejection, quote
 from exec_wrapper.adapters.stores.mariadb_content import Content
 from exec_wrapper.adapters.stores.mariadb_events import Applier, may_cascade, net_changes
@@ -52,6 +52,7 @@ from exec_wrapper.adapters.stores.sql_dumps import output_of
 from exec_wrapper.adapters.stores.sql_records import SCHEMA_CHANGE_BYTES_MAX, batches, limit_schema_change, text
 from exec_wrapper.adapters.stores.store import CannotResume, Change, StoreError, UndoneChange, UnsupportedChange
 from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
+from exec_wrapper.scrub.innodb_pages import DEFAULT_LAYOUT
 from exec_wrapper.scrub.steps import Check
 
 _MARKED_LOG_BYTES_MAX = 128 << 20
@@ -80,6 +81,7 @@ class MariaDbStore:
         self._socket = socket
         self._database = database
         self._user = user
+        self._file_layout = DEFAULT_LAYOUT
         self._opened: Optional[Tuple[Connection, TableWatch, History]] = None
         self._tracked: Optional[_Tracker] = None
         self._update_bytes_max = FRAME_BYTES_MAX
@@ -171,7 +173,7 @@ class MariaDbStore:
 
     def check_disk(self, directory: Path) -> Check:
         """See `CheckedStore`."""
-        return check_mariadb(directory, lambda statement: self._connection.query(statement))
+        return check_mariadb(directory, self._file_layout, lambda statement: self._connection.query(statement))
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """See `Store`. A row is named by its first column."""
@@ -204,6 +206,7 @@ class MariaDbStore:
         self.close()
         connection = Connection(self._socket, self._database)
         self._opened = connection, TableWatch(connection), History(connection)
+        self._file_layout = read_layout(connection.query)
         return self._opened
 
     @property

@@ -4,6 +4,7 @@ That statement finds what no checksum shows, such as a write that the disk has l
 update the statistics, and thus change the query plans of this replica alone.
 """
 
+import os
 from functools import partial
 from pathlib import Path
 from typing import Callable, List, Optional
@@ -11,7 +12,7 @@ from typing import Callable, List, Optional
 from exec_wrapper.adapters.stores.mariadb_catalog import INNODB
 from exec_wrapper.adapters.stores.mariadb_connection import Row, literal, quote
 from exec_wrapper.adapters.stores.sql_records import text
-from exec_wrapper.scrub.innodb_pages import check_innodb_pages
+from exec_wrapper.scrub.innodb_pages import Layout, check_innodb_pages
 from exec_wrapper.scrub.steps import QUERIED_BYTES_MAX, Check, Damage, Query, Uncovered
 
 Execute = Callable[[bytes], List[Row]]
@@ -23,9 +24,15 @@ _FACTS = b"""
 """
 
 
-def check_mariadb(directory: Path, execute: Execute) -> Check:
+def read_layout(execute: Execute) -> Layout:
+    """Ask the server where its files are. A check cannot, because it reads pages even while the connection is busy."""
+    select = "SELECT " + ",".join("@@innodb_" + name for name in Layout._fields)
+    return Layout(*(os.fsdecode(value or b"") for value in execute(select.encode())[0]))
+
+
+def check_mariadb(directory: Path, layout: Layout, execute: Execute) -> Check:
     """`execute` runs a statement on the store's current connection."""
-    yield from check_innodb_pages(directory)
+    yield from check_innodb_pages(directory, layout)
     tables: List[bytes] = []
     yield Query(lambda: tables.extend(row[0] for row in execute(b"SHOW TABLES")))
     for table in tables:

@@ -98,6 +98,22 @@ def test_other_formats_of_mariadb_are_named_and_damaged_flags_are_no_other_forma
 
 @pytest.mark.db
 @pytest.mark.long
+def test_mariadb_is_checked_where_its_settings_put_the_files():
+    settings = {"innodb-data-home-dir": "..", "innodb-data-file-path": "first:12M;second:3M:autoextend"}
+    with database_server("mariadb", settings=settings) as spec:
+        subject, data = MariaDbSubject(spec), Path(spec.options["data_directory"])
+        with closing(subject.store):
+            subject.store.open()
+            assert "only the first file" in uncovered_by(subject.store.check_disk(data))
+            with (data / "../first").open("r+b") as file:
+                file.seek(11 << 20)
+                file.write(b"damage")
+            steps = (step for step in subject.store.check_disk(data) if not isinstance(step, Uncovered))
+            assert "../first" in damage_in(steps)
+
+
+@pytest.mark.db
+@pytest.mark.long
 def test_the_pages_of_a_second_gibibyte_have_the_checksums_of_pg_checksums():
     with database_server("postgresql") as spec:
         stopped = Path(spec.options["data_directory"]).with_name("template")
