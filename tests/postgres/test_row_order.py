@@ -3,6 +3,7 @@
 import pytest
 
 from tests.postgres.conftest import rows, sqlstate, value
+from tests.postgres.test_loadable import use_copies
 
 pytestmark = pytest.mark.db
 
@@ -81,6 +82,59 @@ def test_a_stated_order_is_kept_and_an_open_one_is_the_same_on_all_replicas(db):
         assert rows(db, "FETCH ALL s") == rows(db, "FETCH BACKWARD ALL s")[::-1]
         db.execute("DROP VIEW fresh")
     assert "Identifier" not in str(rows(db, "EXPLAIN (VERBOSE, COSTS OFF) TABLE scores"))
+
+
+SORTED_VIEWS = [
+    "SELECT * FROM t ORDER BY n DESC",
+    'SELECT pad AS ":resjunk", n AS "a {%s}", nullif(n % 3, 0) FROM t ORDER BY 3 NULLS FIRST, 2 DESC',
+    "SELECT pad, n FROM m0 WHERE n > 5",
+    "WITH a AS (TABLE t ORDER BY n) SELECT pad, n FROM (TABLE a) b",
+    "SELECT n, md5(n::text)::varchar FROM t ORDER BY 2 USING ~>~, pad",
+    "SELECT n, rank() OVER (ORDER BY n DESC) FROM t",
+    "SELECT ARRAY[n] FROM t UNION SELECT ARRAY[-n] FROM t ORDER BY 1",
+]
+UNEVEN_ROWS = """
+    CREATE TABLE t AS SELECT n, repeat('x', n * 7919 % 1500) pad FROM generate_series(1, 120) n
+    UNION ALL SELECT 0, string_agg(md5(n::text), '') FROM generate_series(1, 200) n;
+"""
+
+
+def test_copies_of_a_materialized_view_have_its_order(replicas, db):
+    db.execute(
+        UNEVEN_ROWS
+        + "".join(f"CREATE MATERIALIZED VIEW m{at} AS {query};" for at, query in enumerate(SORTED_VIEWS))
+        + "CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN -$1; END';"
+        "CREATE INDEX ON m0 (f(n)); CREATE UNIQUE INDEX i ON m0 (n); ALTER MATERIALIZED VIEW m0 CLUSTER ON i"
+    )
+    db.execute("UPDATE t SET n = -1 WHERE n = 1; REFRESH MATERIALIZED VIEW m0")
+    queries = [f"TABLE m{at}" for at in range(len(SORTED_VIEWS))]
+    filled = [rows(db, query) for query in queries]
+    use_copies(replicas)
+    for query, wanted in zip(queries, filled, strict=True):
+        assert rows(db, query) == wanted, query
+    replicas.do(replicas.adapters[0]._store.reorder, b"m0")
+    replicas.do(replicas.restart)
+    assert value(db, "TABLE m0 LIMIT 1") == 120
+    db.execute("DELETE FROM t WHERE n = 7; REFRESH MATERIALIZED VIEW CONCURRENTLY m0; SET enable_seqscan = off")
+    assert rows(db, "SELECT n FROM m0 WHERE f(n) IN (-7, -8)") == [(8,)]
+
+
+@pytest.mark.long
+def test_a_materialized_view_that_cannot_be_sorted_is_still_copied(replicas, db, caplog):
+    db.execute(f"""{UNEVEN_ROWS}
+        CREATE MATERIALIZED VIEW long_key AS TABLE t ORDER BY pad;
+        CREATE MATERIALIZED VIEW untoasted AS SELECT n::text FROM t ORDER BY 1;
+        ALTER MATERIALIZED VIEW untoasted ALTER n SET STORAGE PLAIN;
+        CREATE MATERIALIZED VIEW hidden AS SELECT FROM t ORDER BY n;
+        CREATE MATERIALIZED VIEW joined AS SELECT n FROM t JOIN t u USING (n);
+        CREATE MATERIALIZED VIEW called AS SELECT * FROM generate_series(0, 120);
+        CREATE MATERIALIZED VIEW listed AS VALUES (1), (2);
+        CREATE MATERIALIZED VIEW unfilled AS TABLE t ORDER BY n WITH NO DATA""")
+    use_copies(replicas)
+    for name in ("long_key", "untoasted", "hidden", "joined", "called"):
+        assert value(db, f"SELECT count(*) FROM {name}") == 121
+    assert "long_key cannot be sorted" in caplog.text
+    assert "untoasted cannot be sorted" in caplog.text
 
 
 def test_only_built_in_objects_are_refused_however_they_are_named(db):

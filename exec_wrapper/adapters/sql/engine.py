@@ -224,7 +224,7 @@ class Engine:
         fields.statement_deadline_ns = limit_ms and time.monotonic_ns() + limit_ms * 1_000_000
         fields.is_probe = is_probe and transaction.offset >= _start_of_last_step(request)
         try:
-            result = backend.run(step, Result(store.ordered_views, store.local_columns, request.has_turn or is_probe))
+            result = backend.run(step, Result(frozenset(), store.local_columns, request.has_turn or is_probe))
             if backend.lane.shim.take_refusal():
                 raise Repeat(requests.WRITES)
         except Repeat as repeat:

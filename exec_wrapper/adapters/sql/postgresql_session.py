@@ -3,17 +3,21 @@
 # ruff: noqa: S608 - names are quoted by the server
 
 import hashlib
+import logging
 from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import Collection, Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Rows, Unbuilt
 from exec_wrapper.adapters.sql.statements import WORD
+from exec_wrapper.adapters.sql.view_order import SortKey, sort_keys
 from exec_wrapper.adapters.stores.postgresql_catalog import CONTAINING_TYPES, read_catalog
 from exec_wrapper.adapters.stores.postgresql_session import COPY_FUNCTIONS, Session, _is_operating_error, read_scripts
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+
+_logger = logging.getLogger(__name__)
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
 Log = Dict[str, Tuple[List[bytes], List[bytes]]]
@@ -91,16 +95,24 @@ _NET_EFFECT = """
         FROM spare_capture.changed_rows WHERE relation = %d GROUP BY 1 ORDER BY 1
     ) net, generate_series(1, sum) ORDER BY 1
 """
-_ORDERED_VIEWS = (
-    """
-    WITH RECURSIVE ordered (oid) AS (
-        SELECT ev_class FROM pg_rewrite WHERE oid >= %d AND ev_action::text LIKE '%%:sortClause (%%'
-        UNION SELECT ev_class FROM ordered JOIN pg_depend ON refclassid = 1259 AND refobjid = ordered.oid
-        JOIN pg_rewrite r ON r.oid = objid
-    ) SELECT relname FROM ordered JOIN pg_class USING (oid) WHERE relkind = 'v'
+_VIEW_RULE = "SELECT min(ev_action::text) FROM pg_rewrite WHERE ev_class = %d AND ev_type = '1'"
+_INDEX_COLUMN = """
+    SELECT format('%%I %%s.%%I %%s NULLS %%s', attname, opcnamespace::regnamespace, opcname,
+        CASE amopstrategy WHEN 5 THEN 'DESC' END, CASE WHEN nulls_first THEN 'FIRST' ELSE 'LAST' END)
+    FROM (VALUES (%s, %s, %s, %s)) key (attrelid, attnum, amopopr, nulls_first)
+    JOIN pg_attribute USING (attrelid, attnum) JOIN pg_amop USING (amopopr)
+    JOIN pg_opclass ON opcfamily = amopfamily AND opcintype = amoplefttype
+    WHERE amopmethod = 403 ORDER BY NOT opcdefault, opcname LIMIT 1
 """
-    % FIRST_OID
-)
+_OWN_INDEX = """
+    SELECT oid::regclass::text, quote_ident(relname) FROM pg_index JOIN pg_class ON oid = indexrelid
+    WHERE indrelid = %d AND oid < %d
+"""
+_RESTORE_INDEX_FLAGS = """
+    SELECT format('UPDATE pg_class SET relhasindex = %L WHERE oid = {0};', relhasindex) FROM pg_class WHERE oid = {0}
+    UNION ALL SELECT format('UPDATE pg_index SET indisclustered = true WHERE indexrelid = %s;', indexrelid)
+    FROM pg_index WHERE indrelid = {0} AND indisclustered
+"""
 _REFERENCES = """
     SELECT relname, used FROM pg_class JOIN (
         SELECT ev_class, pg_get_ruledef(oid) FROM pg_rewrite WHERE oid >= {0}
@@ -163,10 +175,6 @@ class SqlSession(Session):
     def fingerprint(self, found: Definitions) -> str:
         """Return a text that changes with the definitions."""
         return hashlib.sha256(repr([sorted(found.rows.items()), sorted(found.files.items())]).encode()).hexdigest()
-
-    def ordered_views(self) -> FrozenSet[bytes]:
-        """Return the names of the views that may sort their rows."""
-        return frozenset(name.encode() for (name,) in self.query(_ORDERED_VIEWS))
 
     def temporary_schemas(self) -> List[int]:
         """Return the OIDs of the sessions' schemas; see `temporary.sql`."""
@@ -265,6 +273,32 @@ class SqlSession(Session):
             self.query("REINDEX INDEX " + name)
             self.query(_SET_EXPRESSIONS, [*saved, index])
         return failed
+
+    def sort_views(self, filled: Container[int], rows: Rows) -> None:
+        """Within a transaction, sort the `filled` materialized views as their queries do. `rows` are the definitions.
+
+        Inserting in order would not do, because short rows fill the gaps in earlier pages.
+        """
+        for (oid,) in self.query("SELECT oid FROM pg_class WHERE relkind = 'm' AND relispopulated ORDER BY 1"):
+            if oid in filled and (keys := sort_keys(oid, lambda view: self.query(_VIEW_RULE % view)[0][0])):
+                self.query("SAVEPOINT sorting")
+                # After SET STORAGE, a rewrite may add or remove the TOAST table.
+                if not self._cluster(oid, keys) or self.catalogs.read().rows != rows:
+                    self.query("ROLLBACK TO sorting")
+                    _logger.warning("materialized view %s cannot be sorted; read it with ORDER BY", self._names[oid])
+                self.query("RELEASE sorting")
+
+    def _cluster(self, oid: int, keys: List[SortKey]) -> bool:
+        name, restore = self._names[oid], "".join(one for (one,) in self.query(_RESTORE_INDEX_FLAGS.format(oid)))
+        columns = ",".join(column for key in keys for (column,) in self.query(_INDEX_COLUMN, [oid, *key]))
+        with self.suspended([name]):
+            if not self._attempt("CREATE INDEX ON %s (%s)" % (name, columns)):
+                return False
+            qualified, index = self.query(_OWN_INDEX % (oid, FIRST_OID))[0]
+            self.query("SET LOCAL enable_indexscan = off")  # The order of ties must not depend on statistics.
+            is_sorted = self._attempt_rebuild(name, "CLUSTER %s USING %s" % (name, index))
+            self.query("RESET enable_indexscan; DROP INDEX %s; %s" % (qualified, restore))
+        return is_sorted
 
     # ── checks ──
 

@@ -71,7 +71,6 @@ class SqlStore(PostgreSqlStore):
         self.hold = b""
         """Identifies the update that is being staged, on every replica."""
         self.schema_version = 0
-        self.ordered_views: FrozenSet[bytes] = frozenset()
         self.local_columns: FrozenSet[int] = frozenset()
         """The columns that describe one replica's files, each as its table's OID and its number in 16 more bits."""
         self.temporary_schemas: List[int] = []
@@ -308,15 +307,6 @@ class SqlStore(PostgreSqlStore):
             select = "SELECT pg_blocking_pids({0}) || pg_safe_snapshot_blocking_pids({0})"
             return bool(self._session.query(select.format(process_id))[0][0])
 
-    def verifier(self, role: bytes, timestamp_us: int) -> bytes:
-        """Return the password's verifier of a role that may log in, or nothing."""
-        select = (
-            "SELECT rolpassword FROM pg_authid WHERE convert_to(rolname, 'UTF8') = %s AND rolcanlogin AND NOT rolsuper"
-            " AND rolpassword LIKE 'SCRAM%%' AND coalesce(rolvaliduntil > to_timestamp(%s), true)"
-        )
-        with self._errors():
-            return b"".join(row[0].encode() for row in self._session.query(select, [role, timestamp_us / 1e6]))
-
     # ── staging ──
 
     def stage(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> None:
@@ -417,7 +407,7 @@ class SqlStore(PostgreSqlStore):
         if found != self._definitions:
             session.read_catalog()
             self._definitions, self._fingerprint = found, session.fingerprint(found)
-            self.ordered_views, self.local_columns = session.ordered_views(), session.local_columns()
+            self.local_columns = session.local_columns()
             self.temporary_schemas = session.temporary_schemas()
             names = [*session.catalog.sequences, "pg_sequences", "pg_sequence_last_value"]
             self._sequence_words = {word for name in names for word in WORD.findall(name.encode().lower())[-1:]}
@@ -573,6 +563,7 @@ class SqlStore(PostgreSqlStore):
                 for one in fields:
                     self._write([one])
                 session.rebuild_indexes(emptied)
+            session.sort_views({*emptied, *(session.tables[name].oid for name in failed)}, +wanted)
         self._start_capture()
 
     def _refill(self, unbuilt: Dict[str, List[int]], rows: Rows) -> None:
