@@ -48,6 +48,7 @@ INSTEAD: Mapping[str, str] = {
     "remove it",
     "witness run": _NO_WITNESSES,
     "witness replace": _NO_WITNESSES,
+    "image reject": "there are no ties between images, so use `spare image roll`",
     "image roll --halt": "interrupt the roll-out, and roll out the former image",
     "resolve --through": "only one request can be stuck at a time, so resolve that one",
     "service run": "no single server may give the service a command, so use the service's own pages",

@@ -104,11 +104,8 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
     boot IMAGE again, so roll out a corrected image afterwards.
     """
     from replica_manager.admin.commands import order
-    from replica_manager.admin.fault_model import fault_model
 
     config = settings.load()
-    if fault_model(config.cell).has_membership:
-        raise click.UsageError(f'mode = "{config.cell.mode}" has no ties between images; use `spare image roll`')
     domains = order(config, "reject_image", image=image, dry_run=True)["domains"]
     plan = [f"discard the votes of {image}", *(f"retire {domain}, and discard its data" for domain in domains)]
     if confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=True):

@@ -41,13 +41,14 @@ WORKS = """
     undeploy
 """
 USES_NO_CELL = """
-    certificate keep, image outdated,
+    certificate keep, image outdated, keys front finish, keys front rotate,
     completion, doctor, image build, image keygen, init, service check, service get, service migrate, service new,
     service rehearse, service shell, state show, version
 """
 ARGUMENTS = {
     "activate": "s0.g1 --dry-run",
     "drill": "crash",
+    "image reject": "shop",
     "server leave": "0",
     "witness run": "--id 0",
     "witness replace": "0 --host a",
