@@ -124,7 +124,7 @@ class HelpsTheHealthy(CatchUp):
     ) -> None:
         """Send to everybody."""
         for server in self._peers:
-            output.sends.append((server, StableNotice([buffer.prefix], bytes(32))))
+            output.sends.append((server, StableNotice([buffer.prefix], b"?" * 32)))
 
 
 class ForgetsOwnEntries(ManagerCore):
