@@ -129,7 +129,7 @@ def confirm(find_fault: Callable[[], object], message: str) -> Check:
 
 
 def until_replaced(version: Callable[[], object], check: Check) -> Check:
-    """Run `check` until `version` changes. Its files have then been written anew, and are left to the next check."""
+    """Run `check` until `version` changes. Its files have then been rewritten, and are left to the next check."""
     first = version()
     for step in check:
         yield step

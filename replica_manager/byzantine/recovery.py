@@ -321,7 +321,7 @@ class Recovery:
         self._completed = self._abandoned = self._dissent_ms = 0
         self._last_failure = ""
         self.is_schedule_held = False
-        """Whether the servers' states are split. A proactive recovery would decide for whoever offers first (X10)."""
+        """Whether the servers' states are split. A proactive recovery would adopt the first offered state (X10)."""
         self._turns = self._due_turns()
 
     @property
