@@ -58,7 +58,8 @@ def _incident(lines: list[str]) -> list[str]:
 def lie() -> Iterator[Lie]:
     """A cell in which s0.g1 has lied once, deep inside a compressed page, and was replaced."""
     with web_cell(service=SERVICE, rest=CALM) as cell:
-        assert wait_for(lambda: "full redundancy" in _spare(cell, "events"), TIMEOUT_S)
+        assert wait_for(lambda: sum(one["data"]["is_first"] for one in cell.events("state_changed")) == 2, TIMEOUT_S)
+        assert "full redundancy" in _spare(cell, "events")
         nothing = CliRunner().invoke(spare, ["explain", "-c", str(cell.file)])
         assert (nothing.exit_code, "no vote was disputed" in nothing.stderr) == (1, True)
         words = spare_command("events", "-f", "-c", str(cell.file))

@@ -293,7 +293,8 @@ def _template(kind: str, data: Mapping[str, Any], recorded: str) -> str:
         case "role_changed", _ if reason.startswith(PROVEN_FAULTY_PREFIX):
             return "{domain} was {reason}"
         case "state_changed", {"state": "serving"}:
-            return "redundancy is restored" if data.get("was") == "degraded" else "serving with full redundancy"
+            is_restored = data.get("was") == "degraded" and not data.get("is_first")
+            return "redundancy is restored" if is_restored else "serving with full redundancy"
         case "passive_set_changed", {"passive": []}:
             return "all servers execute from slot {slot} on"
         case "membership_changed", {"left_server": None}:

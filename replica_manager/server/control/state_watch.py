@@ -29,6 +29,8 @@ class StateWatch:
         """`record` logs the events `state_changed`, `below_threshold`, `not_serving` and `degraded`."""
         self._record = record
         self._state = "starting"
+        self._has_served = False
+        """Whether the state has ever been `serving`. A server that starts before the others is `degraded` first."""
         self._looks: dict[Condition, int] = {}
         """The number of consecutive checks that have found each condition."""
         self._stopped_looks = 0
@@ -40,7 +42,9 @@ class StateWatch:
         health: Health = getattr(server, "health", None) or Health(server.state)
         if health.state != self._state:
             kinds = [one.kind.value for one in health.conditions if one.effect is not Effect.WARNING]
-            self._record("state_changed", state=health.state, was=self._state, conditions=kinds)
+            is_first = health.state == "serving" and not self._has_served
+            self._record("state_changed", state=health.state, was=self._state, conditions=kinds, is_first=is_first)
+            self._has_served |= is_first
             self._state = health.state
         self._note_outage(health)
         gaps = health.with_effect(Effect.DEGRADED) if health.state == "degraded" else []

@@ -1,6 +1,7 @@
 """The timeline has one entry for each thing that happened, however often it was logged."""
 
 from datetime import datetime
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -12,6 +13,7 @@ from replica_manager.cli.event_view import parse_since
 from replica_manager.records.events import severity
 from replica_manager.records.events.alarms import ALARM_KINDS
 from replica_manager.records.events.catalog import EVENT_KINDS
+from replica_manager.server.control.state_watch import StateWatch
 
 CONVICTED = {"domain": "s0.g1", "role": "retired", "reason": "convicted: its vote on 8 differs", "sequence": 13}
 NOW = datetime.fromisoformat("2025-03-01 12:00").astimezone()
@@ -59,6 +61,16 @@ def test_a_condition_that_returns_is_new() -> None:
     restored = {"state": "serving", "was": "degraded"}
     found = _entries(*((at_s, server, "state_changed", restored) for at_s in (1, 5) for server in (0, 1)))
     assert found == [("redundancy is restored", ["s0", "s1"])] * 2
+
+
+@pytest.mark.parametrize("start", [(), ("degraded",), ("not_serving", "degraded")])
+def test_a_start_reads_the_same_whichever_member_comes_last(start: tuple[str, ...]) -> None:
+    events = []
+    watch = StateWatch(lambda kind, **data: events.append((len(events), 0, kind, data)))
+    for state in (*start, "serving", "degraded", "serving"):
+        watch.note(SimpleNamespace(state=state))
+    texts = [text for text, _ in _entries(*events) if "redundancy" in text]
+    assert texts == ["serving with full redundancy", "redundancy is restored"]
 
 
 def test_events_of_single_members_are_not_merged() -> None:
