@@ -126,6 +126,14 @@ class Retention:
         self._reported = useful
         return Progress(self._cell.sequence, prefix, min(durable, prefix), position, self._digests.get(position, b""))
 
+    def on_joined(self, server: int) -> None:
+        """Repeat the last report if the cell has ignored it, as it does until `server`, the local one, is a member.
+
+        No request may come to cause another report: the peers refuse requests while they keep too many for this server.
+        """
+        if self._cell.members[server].stable < self._reported[0]:
+            self._reported = (0, 0, 0)
+
     def on_progress(self, progress: ProgressMade) -> None:
         """Check a server's digest of the cell state against the local one, then drop what is no longer needed.
 

@@ -221,6 +221,8 @@ class EntryHandler:
         elif core.backlog.is_enabled:
             self._flush_disks()
             core.repair.on_server_joined()
+        if effect.left_server is None:
+            core.retention.on_joined(core.settings.server)
         core.admission.on_membership_changed()
         core.membership.on_membership_changed(core.output)
         core.membership.maybe_leave(core.output)

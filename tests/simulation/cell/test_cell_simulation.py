@@ -8,6 +8,7 @@ import pytest
 
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
+from replica_manager.core.execution.retention import Retention
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
@@ -150,6 +151,18 @@ def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> N
     run = Run(280000596, replace(draw_options(280000596), planned_stops=0, backlog=Options.backlog))
     run.go()
     assert {data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"} >= {0, 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reports_again", [True, False])
+def test_l12_a_server_that_has_rejoined_reports_again(monkeypatch: pytest.MonkeyPatch, reports_again: bool) -> None:
+    """In this seed server 0 is evicted, and rejoins while its peers refuse all requests."""
+    if not reports_again:
+        monkeypatch.setattr(Retention, "on_joined", lambda *_: None)
+    run = Run(4500000, draw_options(4500000))
+    run.world.run_until(5_000_000, lambda: False)
+    evicted = [data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"]
+    assert evicted == ([0] if reports_again else [0, 0])
 
 
 def quiet_run(seed: int = 0) -> Run:
