@@ -8,12 +8,10 @@ import zlib
 from pathlib import Path
 from typing import Generator, Optional, Union
 
-from exec_wrapper.scrub.steps import Damage
+from exec_wrapper.scrub.steps import DISK_ERRORS, Damage
 
 CHUNK_BYTES = 256 << 10
 _ALIGNMENT = 4096
-_DISK_ERRORS = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
-"""File systems report a wrong checksum and a broken structure with the last two."""
 _NO_FILE = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENXIO, errno.ESPIPE)
 
 
@@ -33,7 +31,7 @@ def read_disk(path: Union[Path, str, bytes], offset: int, size: int) -> Optional
         finally:
             os.close(descriptor)
     except OSError as error:
-        if error.errno in _DISK_ERRORS:
+        if error.errno in DISK_ERRORS:
             raise Damage("cannot read %a at byte %d: %s" % (os.fsdecode(path), offset, error.strerror)) from error
         if error.errno in _NO_FILE:
             return None

@@ -4,6 +4,7 @@ A check is a generator. Requests run wherever it yields, so any file may have ch
 holds no descriptor, lock or transaction there, because the manager may never ask for another step.
 """
 
+import errno
 import logging
 import time
 from typing import Callable, Dict, Iterator, NamedTuple, Optional, Union
@@ -20,6 +21,8 @@ BUSY_S_MAX = 10.0
 """How long a `Query` waits for the service to become idle. Under constant reads, that may never happen."""
 QUERIED_BYTES_MAX = 4 << 20
 """Requests wait for a `Query`, so a larger table is checked only by the checksums of its pages."""
+DISK_ERRORS = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
+"""File systems report a wrong checksum and a broken structure with the last two."""
 _REPEATS, _REPEAT_S = 5, 0.1
 
 _logger = logging.getLogger("exec_wrapper")
@@ -138,4 +141,9 @@ def until_replaced(version: Callable[[], object], check: Check) -> Check:
 
 
 def _lazily(check_disk: Callable[[], Check]) -> Check:
-    yield from check_disk()
+    try:
+        yield from check_disk()
+    except OSError as error:
+        if error.errno in DISK_ERRORS:  # A directory or an inode can be damaged too.
+            raise Damage("the file system is damaged: %s" % error) from error
+        raise

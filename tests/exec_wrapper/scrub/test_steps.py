@@ -1,5 +1,6 @@
 """The pings of a check, its pace, and its reports."""
 
+import errno
 from itertools import count
 
 import pytest
@@ -85,3 +86,14 @@ def test_only_a_fault_that_stays_the_same_is_damage():
 )
 def test_a_malformed_report_is_a_failed_check(text):
     assert ScrubReport.parse(text).state == "failed"
+
+
+@pytest.mark.parametrize(
+    ("number", "state"),
+    [(errno.EIO, "damaged"), (errno.EBADMSG, "damaged"), (errno.EUCLEAN, "damaged"), (errno.EMFILE, "failed")],
+)
+def test_an_unreadable_directory_or_inode_is_damage(number, state):
+    conversation = greeted(adapter := CheckedAdapter())
+    adapter.error = OSError(number, "unreadable", "/data/base")
+    report = result_of(conversation)
+    assert (report.state, "/data/base" in report.text) == (state, True)
