@@ -4,11 +4,13 @@ from functools import partial, reduce
 from pathlib import Path
 from typing import Iterable, NamedTuple, Optional
 
-from exec_wrapper.scrub.disk import read_disk
+from exec_wrapper.scrub.disk import CHUNK_BYTES, read_disk
 from exec_wrapper.scrub.pages import Pages, check_pages, used_pages
-from exec_wrapper.scrub.steps import Check, Damage, Uncovered
+from exec_wrapper.scrub.steps import Check, Damage, Uncovered, confirm
 
-_FLAGS = slice(54, 58)
+_TYPE, _PAGE_COUNT, _FLAGS = slice(24, 26), slice(46, 50), slice(54, 58)
+_HEADER_TYPE = b"\0\x08"
+"""The type of the first page, in every format."""
 _PAGE_BYTES = {bytes([0, 0, 0, 0x10 | shift]): 512 << shift for shift in range(3, 8)}
 """By the flags in the first page of an uncompressed tablespace."""
 _CRC_TABLE = [reduce(lambda crc, _: (crc >> 1) ^ (0x82F63B78 * (crc & 1)), range(8), byte) for byte in range(256)]
@@ -36,10 +38,27 @@ def check_innodb_pages(directory: Path, layout: Layout = DEFAULT_LAYOUT) -> Chec
         yield Uncovered("only the first file of InnoDB's system tablespace was checked")
     undo_logs = (directory / layout.undo_directory).glob("undo[0-9][0-9][0-9]")
     for path in [system, *undo_logs, *directory.glob("*/*.ibd")]:
+        # The header counts the pages of all files, and may be written long after a tablespace has shrunk.
+        is_sized = not others and "autoshrink" not in layout.data_file_path if path == system else path.suffix == ".ibd"
+        find_loss = partial(_find_loss, path, may_be_new=path != system, is_sized=is_sized)
+        yield from confirm(find_loss, "%s has lost its header or its end" % path)
         if _page_bytes(path):
             yield from check_pages(path, partial(_find_invalid, system))
-        elif any(read_disk(path, 0, _FLAGS.stop) or b""):  # Otherwise it is new, and still in the redo log.
+        elif any(read_disk(path, 0, _FLAGS.stop) or b""):
             yield Uncovered("the pages of compressed InnoDB tables were not checked")
+        elif (read_disk(path, 0, CHUNK_BYTES) or b"").strip(b"\0"):  # Otherwise it is new, and still in the redo log.
+            yield Uncovered("%s has no header, so its pages were not checked" % path)
+
+
+def _find_loss(path: Path, may_be_new: bool, is_sized: bool) -> Optional[bytes]:
+    """Return the beginning of a file if that is no header, or counts more pages than the file has."""
+    head = read_disk(path, 0, _FLAGS.stop) or b""
+    if head[_TYPE] != _HEADER_TYPE:
+        return None if may_be_new and not any(head) else head
+    size, count = _PAGE_BYTES.get(head[_FLAGS]), int.from_bytes(head[_PAGE_COUNT], "big")
+    if is_sized and size and count and len(read_disk(path, (count - 1) * size, size) or b"") < size:
+        return head
+    return None
 
 
 def _page_bytes(path: Path) -> Optional[int]:
@@ -47,10 +66,12 @@ def _page_bytes(path: Path) -> Optional[int]:
     size = _PAGE_BYTES.get((read_disk(path, 0, _FLAGS.stop) or b"")[_FLAGS])
     if size is not None:
         return size
-    head = read_disk(path, 0, max(_PAGE_BYTES.values())) or b""
+    head = read_disk(path, 0, 2 * max(_PAGE_BYTES.values())) or b""
     for flags, size in _PAGE_BYTES.items():
         if len(head) >= size and _are_valid([head[: _FLAGS.start] + flags + head[_FLAGS.stop : size]]):
             return size
+        if not any(head[: _FLAGS.stop]) and len(head) >= 2 * size and _are_valid([head[size : 2 * size]]):
+            return size  # Without a header, the second page shows the format.
     return None
 
 

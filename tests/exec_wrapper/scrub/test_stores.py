@@ -2,17 +2,21 @@
 
 import mmap
 import subprocess
+import time
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from exec_wrapper.adapters.stores.files import FileStore
+from exec_wrapper.adapters.stores.redis.recorder import REWRITE_BYTES_MIN
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.scrub.innodb_pages import check_innodb_pages
 from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
 from exec_wrapper.scrub.steps import Query, Uncovered
 from tests.exec_wrapper.adapters.conftest import shim_library as shim_library
+from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US
 from tests.exec_wrapper.adapters.stores.sql_subjects import MariaDbSubject
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica
@@ -90,10 +94,13 @@ def test_other_formats_of_mariadb_are_named_and_damaged_flags_are_no_other_forma
         assert (uncovered.count("compressed"), uncovered.count("MyISAM"), uncovered.count("failed")) == (2, 1, 0), (
             uncovered
         )
-        with (data / "site/t0.ibd").open("r+b") as file:
-            file.seek(57)
-            file.write(b"\x34")
-        assert "t0.ibd" in damage_in(step for step in check_innodb_pages(data) if not isinstance(step, Uncovered))
+        whole = (data / "site/t0.ibd").read_bytes()
+        changes = [(57, b"\x34"), (0, bytes(512)), (0, b"\xff" * 512)]
+        for content in (*(overwritten(whole, *change) for change in changes), whole[:-8192]):
+            (data / "site/t0.ibd").write_bytes(content)
+            assert "t0.ibd" in damage_in(step for step in check_innodb_pages(data) if not isinstance(step, Uncovered))
+        (data / "site/t0.ibd").write_bytes(overwritten(whole, 0, bytes(2 * 8192)))
+        assert "t0.ibd has no header" in uncovered_by(check_innodb_pages(data))
 
 
 @pytest.mark.db
@@ -122,3 +129,42 @@ def test_the_pages_of_a_second_gibibyte_have_the_checksums_of_pg_checksums():
         for action in ("--disable", "--enable"):
             subprocess.run([f"{POSTGRESQL_PROGRAMS}/pg_checksums", "--no-sync", action, stopped], check=True)
         assert not damage_in(check_postgresql_pages(stopped))
+
+
+def overwritten(content: bytes, offset: int, data: bytes) -> bytes:
+    return content[:offset] + data + content[offset + len(data) :]
+
+
+@pytest.mark.db
+def test_a_tablespace_that_has_lost_its_beginning_or_its_end_is_damaged(tmp_path: Path):
+    with database_server("mariadb") as spec:
+        whole = (Path(spec.options["data_directory"]).with_name("template") / "ibdata1").read_bytes()
+    starts = [byte * size for byte in (b"\0", b"\xff") for size in (512, 4096, 1 << 17)]
+    for content in (*(overwritten(whole, 0, start) for start in starts), b"", whole[: 1 << 20], whole):
+        (tmp_path / "ibdata1").write_bytes(content)
+        is_whole = content is whole
+        assert bool(damage_in(check_innodb_pages(tmp_path))) != is_whole
+
+
+@pytest.mark.db
+@pytest.mark.disk
+def test_the_files_that_redis_has_rewritten_after_the_last_request_are_checked(shim_library):
+    with filled_replica("redis", shim_library) as replica:
+        replica.state.stores["redis"].call(NOW_US, b"SET", b"large", Random(0).randbytes(REWRITE_BYTES_MIN))
+        replica.state.capture(replica.state.cursor())
+        (manifest,) = replica.disk.path.rglob("appendonly.aof.manifest")
+        deadline_s = time.monotonic() + 90
+        while ".1." in manifest.read_text():
+            assert time.monotonic() < deadline_s
+            time.sleep(0.02)
+        base, log = sorted(manifest.parent.glob("*.2.*"))
+        for path, offset in [(base, 1 << 20), *((manifest, at) for at in (9, 20, 35, 42, 43))]:
+            with replica.disk.changed(path, offset):
+                # As after some hours, the page cache no longer has the file.
+                subprocess.run(["dd", f"if={path}", "iflag=nocache", "count=0", "status=none"], check=True)
+                assert path.name in damage_in(replica.state.check_disk())
+        for path in (base, log, manifest):
+            lost = path.rename(replica.disk.path / "lost")
+            assert "missing" in damage_in(replica.state.check_disk())
+            lost.rename(path)
+        assert not damage_in(replica.state.check_disk())
