@@ -121,12 +121,12 @@ def test_blind_copies_stay_hidden(postfix: Postfix, hand_over: object, start: st
     assert received[READER].partition(b"\n\n")[2] == b"Bcc: text\n"
 
 
-def test_long_lines_are_folded_between_words_or_characters(postfix: Postfix) -> None:
+def test_long_lines_arrive_whole(postfix: Postfix) -> None:
     words, fitting = "A long paragraph. " * 200 + "End", "x" * 998
     received, _ = deliver(postfix, by_sendmail(f"{HEAD}Subject: {words}\n\n{words}\n{fitting}\n{'€' * 900}\n"))
-    assert max(map(len, received[READER].splitlines())) == 998
-    text = received[READER].decode().replace("\n €", "€").replace("\n ", " ")
-    assert text.endswith(f"Subject: {words}\n\n{words}\n{fitting}\n{'€' * 900}\n")
+    assert max(map(len, received[READER].splitlines())) <= 998
+    message = email.message_from_bytes(received[READER], policy=email.policy.default)
+    assert (message["Subject"], message.get_content()) == (words, f"{words}\n{fitting}\n{'€' * 900}\n")
 
 
 @pytest.mark.parametrize("option", ["-i", "-oi", "-oitrue", "-OIgnoreDots", "-OIgnoreDots=True", "-O ignoredots=yes"])

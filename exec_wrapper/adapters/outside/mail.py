@@ -21,8 +21,10 @@ RECIPIENTS_MAX = 1000
 _PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<([^<>]*)>|([^<> ]+))(?: .*)?", re.IGNORECASE)
 _FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:(.*\r\n(?:[ \t].*\r\n)*)")
 _ADDRESS = re.compile(r'(?=.{1,254}\Z)("[ !#-;=?-~]*"@)?[^\x00-\x20\x7f<>\ufffd]+')
-_PREAMBLE = re.compile(rb"\A(?:\xef\xbb\xbf)?(?:>?From +[^\s:].*\n)*")
+_PREAMBLE = re.compile(rb"\A(?:\xef\xbb\xbf)?(?:(?:>?From +[^\s:].*\n)+(?=[!-9;-~]+[ \t]*:(?!//)))?")
 _QUOTED = re.compile(r'\\.|"(?:[^"\\]|\\.)*"|\([^()]*\)', re.DOTALL)
+_CLEARLY_QUOTED = re.compile(r'(?<![^\s,:<])"(?:[^"\\]|\\.)*"(?![^\s,;:<@(])|(?<![:;-])\((?:[^()\\]|\\.)*\)')
+"""Unlike the text between two stray quotes, or between two smileys."""
 _IN_BRACKETS = re.compile(r"<([^<>@]*@[^<>]*)>")
 _BEFORE_NAME = re.compile(r"(?:[^@]*@[^,;]*[,;])*[\s,;]*")
 _ENCODED_WORD = re.compile(r"(=\?[^\s?]+\?[BbQq]\?[^\s?]*\?=)")
@@ -174,14 +176,26 @@ def _parse_list(value: str) -> List[str]:
     """The strict parser returns nothing for a list with any flaw. The lenient one may take a name for an address."""
     if value.count("(") + value.count(":") > _OPENINGS_MAX:
         raise _UnreadableAddresses
-    value = quote_names(value)
-    found = [address for _, address in getaddresses([value.strip(" \t,")]) if address]
-    if found or "@" not in value:
-        return found
-    guessed = {address for _, address in getaddresses([value], **_LENIENT) if "@" in address}
-    if len(guessed) != 1:
+    # The strict parser counts commas, even those in comments. It also omits an address such as `a@[192.0.2.1]`.
+    text = _QUOTED.sub(lambda one: one[0].replace(",", " ") if one[0][0] == "(" else one[0], quote_names(value))
+    text = text.strip(" \t,")
+    found = [address for _, address in getaddresses([text], **_LENIENT) if address]
+    if not any(address for _, address in getaddresses([text])):
+        found = [address for address in found if "@" in address]
+        if "@" in text and len(set(found)) != 1:
+            raise _UnreadableAddresses
+    if sum("@" in address for address in found) < _count_addresses(value):
         raise _UnreadableAddresses
-    return list(guessed)
+    return found
+
+
+def _count_addresses(value: str) -> int:
+    """Count the addresses that a reader sees. A stray quote or parenthesis hides some of them from a parser."""
+    count = 0
+    for item in _CLEARLY_QUOTED.sub("x", value).split(","):
+        words = _IN_BRACKETS.findall(item) or item.split()
+        count += sum(word.count("@") == 1 and "@" in word[1:-1] for word in words)
+    return count
 
 
 def without_preamble(data: bytes) -> bytes:

@@ -2,7 +2,7 @@
 
 The gateway does this instead of the adapter, so that it also applies to older images and to mail that is waiting.
 
-Source: RFC 5321, RFC 5322 and RFC 6531; postconf(5), `message_drop_headers` and `smtp_line_length_limit`.
+Source: RFC 5321, RFC 5322 and RFC 6531; postconf(5), `message_drop_headers`.
 """
 
 import re
@@ -11,14 +11,15 @@ import idna
 import idna.uts46data  # `idna` imports it late, when the process may no longer be able to read its code.
 
 from exec_wrapper.adapters.outside.mail import quote_names, without_preamble
+from replica_manager.client.gateway.mail_lines import with_short_lines
 
-LINE_BYTES_MAX = 998
 _LINE_END = re.compile(rb"\r\n|\r|\n")
-_LONG_LINE = re.compile(rb"(?m)^[^\r\n]{%d,}" % (LINE_BYTES_MAX + 1))
+_EMPTY = re.compile(rb"(?im)^(?:from|date|message-id)[ \t]*:(?:[ \t]|\r\n[ \t])*+\r\n")
 _HEADER_START = re.compile(rb"[!-9;-~]+[ \t]*:|\r\n")
 _DROPPED = re.compile(rb"(?im)^(?:bcc|resent-bcc|content-length|return-path)[ \t]*:.*\n(?:[ \t].*\n)*")
 _ADDRESS_FIELD = re.compile(rb"(?im)^((?:resent-)?(?:from|sender|reply-to|to|cc)[ \t]*:)(.*\n(?:[ \t].*\n)*)")
-_DOMAIN = re.compile(r'@[^\s@<>(),;"]+(?=\s*(?:[>(,;]|$))')
+_DOMAIN = re.compile(r'\\.|"(?:[^"\\]|\\.)*"|\([^()]*\)|(?<=\S)(@[^\s@<>(),;"]+)(?=\s*(?:[>(,;]|$))')
+"""Also matches quoted text and comments, to skip them."""
 
 
 def with_ascii_domain(address: str) -> str:
@@ -39,22 +40,11 @@ def repaired(data: bytes) -> bytes:
     if not _HEADER_START.match(data):  # Its first line could otherwise continue a field that the gateway adds.
         data = b"\r\n" + data
     head, separator, body = (b"\r\n" + data).partition(b"\r\n\r\n")
-    head = _ADDRESS_FIELD.sub(_repair_addresses, _DROPPED.sub(b"", head + b"\r\n"))
-    return _LONG_LINE.sub(_fold, head[2:] + separator[2:] + body)
+    head = _ADDRESS_FIELD.sub(_repair_addresses, _EMPTY.sub(b"", _DROPPED.sub(b"", head + b"\r\n")))
+    return with_short_lines(head[2:] + separator[2:] + body)
 
 
 def _repair_addresses(field: re.Match[bytes]) -> bytes:
     value = quote_names(field[2].decode(errors="surrogateescape"))
-    return field[1] + _DOMAIN.sub(lambda found: with_ascii_domain(found[0]), value).encode(errors="surrogateescape")
-
-
-def _fold(found: re.Match[bytes]) -> bytes:
-    """Break a line before a space, or else between two characters. Each further line begins with a space."""
-    line, start, indent, pieces = found[0], 0, b"", []
-    while (limit := start + LINE_BYTES_MAX - len(indent)) < len(line):
-        end = line.rfind(b" ", start + 1, limit + 1)
-        if end < 0:
-            end = next((one for one in range(limit, limit - 4, -1) if not 0x80 <= line[one] < 0xC0), limit)
-        pieces.append(indent + line[start:end])
-        start, indent = end, b"" if line.startswith(b" ", end) else b" "
-    return b"\r\n".join([*pieces, indent + line[start:]])
+    value = _DOMAIN.sub(lambda found: with_ascii_domain(found[1]) if found[1] else found[0], value)
+    return field[1] + value.encode(errors="surrogateescape")
