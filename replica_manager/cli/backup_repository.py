@@ -284,6 +284,21 @@ def archive_last_updates(config: Config) -> None:
         raise BackupError(message, hint) from error
 
 
+def archive_before_upgrade(config: Config, report: Callable[[str], None]) -> None:
+    """Upload the updates that an upgrade deletes. Without a timeline, there is no backup that they would continue.
+
+    Raises:
+        BackupError: they cannot be uploaded.
+    """
+    try:
+        if config.backup.is_archiving and survey(config).timeline:
+            _push(config, open_repository(config), report)
+    except ControlError as error:
+        message = f"the cell was not upgraded, because its newest writes cannot be archived: {error}"
+        hint = "correct that, and run `spare backup`; to do without the archive, set archive_interval_s = 0 in [backup]"
+        raise BackupError(message, hint) from error
+
+
 def _current_catalog(config: Config, repository: Repository, *, is_named: bool) -> tuple[Catalog, int]:
     """Return the catalog with the newest updates of a running cell, and that cell's timeline or else 0."""
     catalog, timeline = repository.catalog(accepts_other=True), 0
@@ -312,6 +327,8 @@ def _plan(config: Config, repository: Repository, target: Target, name: str) -> 
     if not name and running and plan.base.timeline > running:
         names = f"{timeline_name(running)}, but {timeline_name(plan.base.timeline)} has begun later"
         raise ArchiveError(f"the running cell is on timeline {names}", "choose one with --timeline")
+    if target == Target() and not (running and running == plan.base.timeline):
+        progress()("note: this restores up to where the repository ends, which may lack later writes; check the time")
     return catalog, plan
 
 
@@ -375,5 +392,7 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
         for words, record in (("last update included", found.last), ("first update left out", found.excluded)):
             if record is not None:
                 lines.append(f"{words}: {record.sequence} at {moment_text(record.time_us)}  {record.label}".rstrip())
+        end_us = found.last.time_us if found.last else plan.base.service_time_us or plan.base.taken_s * 1_000_000
+        lines.append(f"no write after {moment_text(end_us)} is restored")
         click.echo(inert("\n".join([*lines, f"digest {found.digest}"]), multiline=True), err=True)
         yield found.path

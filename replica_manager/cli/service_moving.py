@@ -249,6 +249,7 @@ def upgrade(
     last_step = f"stop the cell, delete its logs and disks, and start it with {migration.new}"
     if not confirm_plan([*migration.plan(), last_step], yes=yes, dry_run=dry_run):
         return ExitCode.OK
+    migration.archive()
     with paused(config):
         digest = migration.run()
         require_still_paused(config)
@@ -282,6 +283,12 @@ class _Migration:
             f"run {', '.join(command[0] for command in self._commands) or 'no command'} on a copy, with {self.image}",
         ]
 
+    def archive(self) -> None:
+        """Upload the cell's updates. A call before the pause leaves few for `run`, and finds a failure early."""
+        from replica_manager.cli.backup_repository import archive_before_upgrade
+
+        archive_before_upgrade(self._config, self._report)
+
     def run(self) -> str:
         """Write both state files, and return the digest of the new one. The cell must be paused."""
         from replica_manager.admin.export import export_state
@@ -289,6 +296,7 @@ class _Migration:
 
         self.old.parent.mkdir(0o700, parents=True, exist_ok=True)
         export_state(self._config, self.old, self._report)
+        self.archive()
         digest = self._mover.migrate(self.old, self._commands, _target(self._config, self.new))
         read_import(self._config, self.new, digest, self._report)
         return digest
@@ -344,6 +352,7 @@ def _upgrade_on_hosts(
 
         # Whatever is slow or may be refused comes before the pause.
         deploy(config, options, report, prepares_upgrade=True)
+        migration.archive()
         found = service_upgrade.begin(config, migrate, report)
     _show_way_back(config, found.former_image, "spare restore --fresh", Path(found.before))
     try:

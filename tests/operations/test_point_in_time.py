@@ -13,8 +13,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from exec_wrapper.examples.key_value_commands import encode_append
-from replica_manager.admin.backups.catalog import Target
+from replica_manager.admin.backups.catalog import Target, moment_text
 from replica_manager.admin.backups.collecting import survey
+from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.off_site import OffSite, Turn
 from replica_manager.admin.backups.replay import replay
 from replica_manager.admin.backups.repository import Repository
@@ -26,6 +27,7 @@ from replica_manager.config.key_files import MEMBER_SERVER_NAME, member_files
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cell import ignore, kill_and_wait, write_config
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.archive.segment import Kind, Record, Segment, decode_segment, encode_segment
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
@@ -256,6 +258,30 @@ def test_an_operator_undoes_a_request_with_the_commands_and_restic(
     password.write_text("not the password")
     code, _, error = cell.spare("backup", "--list")
     assert (code, "wrong password" in error, "not the password" in error) == (1, True, False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+def test_a_cell_that_is_paused_for_an_upgrade_is_archived_and_a_restore_names_its_end(
+    make_cell: MakeCell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (cell := make_cell(rest=BACKUP, mode=mode, crash_ms=30_000)).up()
+    backup_repository.archive_before_upgrade(cell.config, ignore)  # There is no archive to continue yet.
+    cell.ok("backup", "--init")
+    cell.ok("backup", "--no-load")
+    append(cell, "the last write")
+    digest, away = digest_of(cell), (cell.directory / "repository").rename(tmp_path / "away")
+    with paused(cell.config):
+        with pytest.raises(BackupError, match="was not upgraded"):
+            backup_repository.archive_before_upgrade(cell.config, ignore)
+        away.rename(cell.directory / "repository")
+        backup_repository.archive_before_upgrade(cell.config, ignore)
+    cell.down()
+    last = json.loads(cell.ok("backup", "--updates", "-o", "json"))
+    code, _, text = cell.spare("restore", "--to-file", str(tmp_path / "restored"), "--digest", digest)
+    assert (code, "may lack later writes" in text) == (0, True), text
+    assert f"no write after {moment_text(last['time_us'])} is restored" in text
 
 
 @pytest.mark.long
