@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 
 import pytest
 
@@ -117,6 +118,27 @@ def test_sendmail_loses_no_recipient_in_an_unusual_field(field: bytes) -> None:
     assert mails[0].recipients == ["b@home.test", "c@home.test"]
 
 
+@pytest.mark.parametrize(
+    ("first", "address"),
+    [
+        (b"a@home.test (Doe, J)", "a@home.test"),
+        (b"a@[192.0.2.1]", "a@[192.0.2.1]"),
+        (b'"E <e@home.test>, A" <a@home.test>', "a@home.test"),
+        (b"A (e@home.test, f@home.test) <a@home.test>", "a@home.test"),
+    ],
+)
+def test_sendmail_reads_a_well_formed_list(first: bytes, address: str) -> None:
+    assert sendmail(["-t"], b"To: %s, b@home.test\n" % first)[1][0].recipients == [address, "b@home.test"]
+
+
+@pytest.mark.parametrize("form", [b"%s <%s>", b'"%s" <%s>'])
+def test_a_stray_quote_or_parenthesis_hides_no_recipient(form: bytes) -> None:
+    for first, second in product([b"A", b'O"Neil', b'12" A', b"A\\", b"Sad :(", b"Glad :)", b"Doe, J"], repeat=2):
+        field = b"%s, %s" % (form % (first, b"a@home.test"), form % (second, b"b@home.test"))
+        output, mails = sendmail(["-t"], b"To: %s\n" % field)
+        assert {"a@home.test", "b@home.test"} <= set(mails[0].recipients) if mails else b"malformed" in output, field
+
+
 def test_a_bare_carriage_return_begins_no_field_and_does_not_end_the_mail() -> None:
     head = b"From: a@site.test\r\r\nSubject: Hi\rBcc: e@home.test\r\nTo: b@home.test\r\n\r\n"
     kept = b"From: a@site.test\r\nSubject: Hi Bcc: e@home.test\r\nTo: b@home.test\r\n\r\n"
@@ -129,6 +151,7 @@ def test_a_bare_carriage_return_begins_no_field_and_does_not_end_the_mail() -> N
     ("arguments", "message", "status", "text"),
     [
         (["-t"], b"To: a@home.test; b@home.test\nCc: c@home.test\n", os.EX_DATAERR, b"malformed"),
+        (["-t"], b"To: a@home.test b@home.test\n", os.EX_DATAERR, b"malformed"),
         (["(" * 600 + ")" * 600 + "b@home.test"], b"", os.EX_DATAERR, b"too long"),
         (["b@home.test," * 22_000], b"", os.EX_DATAERR, b"too long"),
         (["-bp"], b"", os.EX_USAGE, b"spare outbox"),
