@@ -1,5 +1,6 @@
 """The operator's view of scrubs: the ages of the last scrub and recovery, and a check of all disks on request."""
 
+import contextlib
 import threading
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from replica_manager.protocol.health import span_text
 OVERDUE_FACTOR, OVERDUE_MARGIN_S = 2, 3600
 """The same delay as in the alerts. The interval counts from the end of a scrub or recovery, which can take hours."""
 TEXT_LENGTH_MAX = 500
+NOTE_S = 10.0
 
 
 class Age(NamedTuple):
@@ -93,6 +95,14 @@ def check_disks(config: Config, timeout_s: float) -> DiskChecks:
         {name: text[:TEXT_LENGTH_MAX] for name, (state, text) in results if state == SCRUB_DAMAGED},
         {name: text[:TEXT_LENGTH_MAX] for name, (state, text) in results if state == SCRUB_FAILED},
     )
+
+
+def note_checkpoint(config: Config) -> None:
+    """Tell the servers that all states were equal after `check_disks`, which makes the two a scrub."""
+    for server in config.server:
+        # A server that is down or of an older release keeps its former age, which `spare status` then shows.
+        with contextlib.suppress(ControlError), connect(config, MemberId.server(server.id), NOTE_S) as client:
+            client.call("note_checkpoint")
 
 
 def _check(config: Config, server: int, timeout_s: float) -> list[tuple[str, tuple[str, str]]]:

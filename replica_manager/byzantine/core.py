@@ -471,6 +471,10 @@ class ByzantineCore:
         snapshot = self._donor.snapshots.get(client)
         return None if snapshot is None or snapshot.manifest is None else (snapshot.number, snapshot.manifest)
 
+    def has_declined(self, number: int) -> bool:
+        """Return whether the operator's comparison `number` gets no snapshot, because the disk is damaged."""
+        return self._donor.declined_number == number
+
     def standing(self) -> Standing:
         """See `Donor.standing`."""
         return self._donor.standing()

@@ -20,6 +20,8 @@ from replica_manager.core.execution.power import Power, PowerAction
 from replica_manager.protocol.identifiers import DomainId, domain_id, generation_of
 
 KEY = b"core/d"
+DAMAGE_KEY = b"core/x"
+"""The last domain that was found damaged, a space, and the reason. Earlier releases ignore this record."""
 BOOT_DOUBLINGS_MAX = 8
 STEADY_FACTOR = 10
 """A domain that has run for this many election timeouts counts as healthy again."""
@@ -63,6 +65,11 @@ class Domains:
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 raise StorageError(f"the record of the server's domains cannot be decoded: {error}") from error
         self.serving = feed_type(context, domain_id(context.own, self.disks.serving), is_filled=True)
+        self.damage = ""
+        """Why the serving domain counts as damaged. Unlike other suspicions, requests would not show it again."""
+        for _, value in scan(DAMAGE_KEY, DAMAGE_KEY + b"\0"):
+            domain, _space, reason = bytes(value).decode(errors="replace").partition(" ")
+            self.damage = self.serving.suspicion = reason if domain == self.serving.domain else ""
         self.fresh: Feed | None = None
         self.failures = 0
         """How often the serving domain has stopped or failed to boot since it was last healthy."""
@@ -80,6 +87,11 @@ class Domains:
         if self.serving.domain == domain:
             return self.serving
         return self.fresh if self.fresh is not None and self.fresh.domain == domain else None
+
+    def mark_damaged(self, reason: str) -> None:
+        """Suspect the serving domain until it is replaced, even if the server restarts."""
+        self.damage = self.serving.suspicion = reason
+        self._context.write(Put(DAMAGE_KEY, f"{self.serving.domain} {reason}".encode()))
 
     def _save(self, disks: Disks) -> None:
         self.disks = disks
@@ -193,4 +205,4 @@ class Domains:
             others.append((disks.serving, bool(old.suspicion)))
             self._destroy(old.domain)
         self._save(Disks(generation, disks.last, False, image, loaded_format, tuple(others)))
-        self.serving, self.fresh, self.failures, self._boot_ms = fresh, None, 0, None
+        self.serving, self.fresh, self.failures, self._boot_ms, self.damage = fresh, None, 0, None, ""

@@ -481,11 +481,13 @@ class Recovery:
             return
         if self.transfer is None:
             state_format = min(fresh.hello.state_format, (old.hello or fresh.hello).state_format)
+            # In a split, the old domain's vote would bring back the state that the operator has decided against.
+            trusts_self = not old.suspicion and not self.is_schedule_held
             donors: tuple[int, ...] = ()
             if are_all_upgraded and not replacement.attempts and not fresh.hello.is_snapshot_concurrent:
-                donors = choose_donors(self._context, has_state=old.has_state and not (old.is_held or old.suspicion))
+                donors = choose_donors(self._context, has_state=old.has_state and not old.is_held and trusts_self)
             self.transfer = Transfer(
-                self._context, fresh, state_format, replacement.first_slot, trusts_self=not old.suspicion, donors=donors
+                self._context, fresh, state_format, replacement.first_slot, trusts_self=trusts_self, donors=donors
             )
         if self.transfer.failure or (fresh.is_filled and not fresh.has_state):
             self._fail(self.transfer.failure or OUTRUN.format(self.transfer.slot))

@@ -10,16 +10,16 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from agreement.pbft.membership import client_name_of
+from agreement.pbft.membership import OPERATOR, client_name_of
 from agreement.pbft.messages import Request, Summary
 from exec_wrapper.protocol.wire import CancelState, FromWrapper, Ping, Pong, StatePart
 from replica_manager.byzantine.context import Context
 from replica_manager.byzantine.domains import Domains
 from replica_manager.byzantine.donor import REST_FACTOR, Donor, Snapshot, Spool
-from replica_manager.byzantine.messages import DigestGiven, DigestWanted
+from replica_manager.byzantine.messages import DigestGiven, DigestWanted, StateWanted
 from replica_manager.byzantine.recovery import SESSION, Recovery, choose_donors
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.reasons import DAMAGED_PREFIX, DISK_DAMAGED, STATE_OUTVOTED
+from replica_manager.protocol.reasons import DISK_DAMAGED, STATE_OUTVOTED
 from replica_manager.protocol.scrubs import Comparison, Ending, groups_text
 
 CANCEL_TOKEN = 2**63
@@ -42,18 +42,29 @@ class ScrubbingDonor(Donor):
         self._cancelled: Snapshot | None = None
         self._watched = (0, 0)
         """A delivered slot, and the time by which the servers that are not donors should have executed it."""
+        self.declined_number: int | None = None
+        """The operator's last request for a comparison that was declined, because the disk is damaged."""
 
     def want(self, request: Request | Summary) -> None:
-        """See `Donor.want`."""
+        """See `Donor.want`.
+
+        A domain with a damaged disk is not compared: reading its state could stop it, or make the vote a tie. It still
+        gives its state for a transfer or a backup, which need `f + 1` equal ones and may have no other donors.
+        """
         context, wanted = self._context, DigestWanted.of(request.command)
+        is_damaged = self._domains.damage.startswith(DISK_DAMAGED.format(text=""))
         if wanted is None:
-            super().want(request)
+            state = StateWanted.of(request.command)
+            if is_damaged and request.client == OPERATOR and state is not None and not state.keeps_parts:
+                self.declined_number = request.number
+            else:
+                super().want(request)
             return
         requester = {client_name_of(one): one for one in context.agreement.membership.weights}.get(request.client)
         if requester is None or (wanted.donors and context.own not in wanted.donors):
             return
         client, feed = f"{request.client} scrubs {'some' if wanted.donors else 'all'}", self._domains.serving
-        is_able = feed.has_state and not feed.is_held and context.journal.extra is not None
+        is_able = feed.has_state and not feed.is_held and not is_damaged and context.journal.extra is not None
         if not is_able or self.is_busy or wanted.keeps_parts or context.now_ms < self._rest_ms.get(client, 0):
             context.send([requester], DigestGiven(request.number))
             return
@@ -174,8 +185,7 @@ class Scrub:
 
     def damaged(self) -> Mapping[DomainId, str]:
         """See `Scrubbing`."""
-        feed = self._domains.serving
-        return {feed.domain: feed.suspicion} if feed.suspicion.startswith(DAMAGED_PREFIX) else {}
+        return {self._domains.serving.domain: self._domains.damage} if self._domains.damage else {}
 
     def on_damage(self, domain: DomainId, text: str) -> None:
         """See `Scrubbing`."""
@@ -183,7 +193,7 @@ class Scrub:
 
     def _accuse(self, domain: DomainId, reason: str) -> None:
         if domain == self._domains.serving.domain:
-            self._domains.serving.suspicion = reason
+            self._domains.mark_damaged(reason)
             self._context.report("replica_damaged", domain=domain, reason=reason)
 
     def compare(self, pause_ms: int) -> None:

@@ -318,7 +318,7 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     it is 3 if a check has failed, a domain was lost on the way, or a server lacks one.
     """
     from replica_manager.admin.operations import take_checkpoint
-    from replica_manager.admin.scrubs import check_disks
+    from replica_manager.admin.scrubs import check_disks, note_checkpoint
 
     config = settings.load()
     disks = check_disks(config, timeout_s)
@@ -349,7 +349,10 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
         if output != "json":
             click.echo("hint: `spare status` shows whether the cell is replacing a replica, or cannot decide", err=True)
         return ExitCode.ERROR
-    return ExitCode.DEGRADED if is_incomplete or disks.unchecked else ExitCode.OK
+    if is_incomplete or disks.unchecked:
+        return ExitCode.DEGRADED
+    note_checkpoint(config)
+    return ExitCode.OK
 
 
 @click.command()

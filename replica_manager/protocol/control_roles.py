@@ -50,7 +50,7 @@ RULES: Final = {
     "add_approval": Rule(ADMIN, ("content",)),
     **dict.fromkeys(("archive", "archive_pushed", "archive_read"), Rule(ADMIN, audit="hourly", is_for_peers=True)),
     "archive_begin": Rule(ADMIN, ("timeline",), is_for_peers=True),
-    **dict.fromkeys(("check_disks", "checkpoint", "scrub"), Rule(ADMIN)),
+    **dict.fromkeys(("check_disks", "checkpoint", "note_checkpoint", "scrub"), Rule(ADMIN)),
     "drill": Rule(ADMIN, ("id", "kind", "domain")),
     "drill_begin": Rule(ADMIN, ("id", "kind", "domain")),
     "export": Rule(LOCAL, ("path",)),

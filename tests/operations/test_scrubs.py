@@ -60,10 +60,13 @@ def test_a_replica_that_cannot_check_its_disk_is_compared_and_replaced_without_a
 def test_a_checkpoint_finds_a_changed_byte_on_a_disk(make_cell: Callable[..., LiveCell], mode: str) -> None:
     cell = started(make_cell(mode=mode))
     assert run(cell, "checkpoint")["damaged"] == {}
+    assert run(cell, "status")["upkeep"]["scrub"]["age_s"] is not None
     with (disk_of(cell, "s1.g1") / "log").open("r+b") as log:
         log.seek(log.read().index(b"precious"))
         log.write(b"P")
-    assert list(run(cell, "checkpoint", code=1)["damaged"]) == ["s1.g1"]
+    found = run(cell, "checkpoint", code=1)
+    assert list(found["damaged"]) == ["s1.g1"]
+    assert "s1.g1" not in found["digests"]
     cell.put_and_get()
     wait_for_replacement(cell, "s1.g1")
 
@@ -92,6 +95,21 @@ def test_a_checkpoint_replaces_an_outvoted_replica_and_a_tie_outlasts_a_restart(
     assert "replicas_split" in str(run(cell, "status", code=3))
     assert run(cell, "checkpoint")["digests"].keys() == domains
     cell.wait_whole()
+
+
+@LONG
+def test_only_the_operator_decides_a_tie_in_pbft(make_cell: Callable[..., LiveCell]) -> None:
+    cell = started(make_cell(mode="pbft", service=ROTTING))
+    for domain in ("s0.g1", "s1.g1"):
+        (disk_of(cell, domain) / "rot").touch()
+    for words in (("recover", "--resilient"), ("recover",), ("backup", str(cell.directory / "saved"))):
+        code, _, error = cell.spare(*words)
+        assert (code, "none has won" in error) == (1, True), error
+        cell.wait("the condition", lambda: "replicas_split" in str(cell.ask(0)))
+    right = run(cell, "checkpoint", code=1)["digests"]["s3.g1"]
+    cell.ok("retire", "s0.g1", "--yes")
+    cell.ok("recover", "--resilient")
+    assert set(run(cell, "checkpoint")["digests"].values()) == {right}
 
 
 @LONG

@@ -5,6 +5,7 @@ This module implements `admin.operations.Operations`. That module documents the 
 
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -65,7 +66,9 @@ def recover(
 ) -> Mapping[str, Any]:
     """Replace the domains of all servers, one at a time. Each has `limit_s`, whatever `is_fixed` says."""
     require_service(config)
-    for server in _outvoted(config, limit_s) if is_resilient else ():
+    compared = Snapshot.compared(config, limit_s) if is_resilient else None
+    _require_no_split(config, limit_s, compared)
+    for server in _outvoted(config, compared) if compared else ():
         tell(f"server {server} does not have the state that the others confirm")
     given_up: dict[str, str] = {}
     for one in config.server:
@@ -87,6 +90,7 @@ def roll(
     warm-up, that server goes back to its former image.
     """
     former = {row["server"]: row["image"] for row in require_service(config) if row["role"] != "starting"}
+    _require_no_split(config, limit_s)
     proved, halted = [], ""
     for server, image in images.items():
         try:
@@ -191,7 +195,9 @@ def checkpoint(config: Config, timeout_s: float) -> Checkpoint:
     missing = {server: str(error) for server, error in snapshot.errors.items()}
     lost: dict[str, str] = {}
     for server, roles in before.items():
-        offer = snapshot.offers.get(server)
+        offer, error = snapshot.offers.get(server), snapshot.errors.get(server)
+        if isinstance(error, RequestRefused) and error.code == "damaged":
+            continue
         # A domain that was already starting is a planned replacement.
         if offer is None or offer.domain not in roles:
             reason = f"it was replaced by {offer.domain}" if offer else missing.get(server)
@@ -213,22 +219,41 @@ def _share_digests(config: Config, snapshot: Snapshot) -> None:
             call_server(config, server, bool, "judge_states", domain=own.domain, point=own.point, digests=digests)
 
 
+def _require_no_split(config: Config, limit_s: float, compared: Snapshot | None = None) -> None:
+    """Raise `RequestRefused` if no state wins. A transfer would take that of the first `f + 1` servers (X10).
+
+    A server that reports a split may lie or be out of date, so the states are compared again.
+    """
+    view = look_at_servers(config)
+    claims = sum(any(one["kind"] == Kind.REPLICAS_SPLIT for one in row["conditions"]) for row in view.answers.values())
+    if compared is None and not claims:
+        return
+    assert view.verdict is not None
+    snapshot, needed = compared or Snapshot.compared(config, limit_s), view.verdict.needed
+    counts = Counter(one.digest for one in snapshot.offers.values())
+    objections = counts.total() - max(counts.values()) if counts.total() >= 2 * needed - 1 else claims
+    if objections >= needed:
+        _share_digests(config, snapshot)
+        hint = "run `spare checkpoint`, and `spare retire DOMAIN` for those with the wrong data"
+        raise RequestRefused("no_effect", "the servers' states differ, and none has won the vote", hint)
+
+
 def state_items(config: Config, server: int, tell: Reporter, limit_s: float) -> Iterator[Mapping[str, Any]]:
     """Yield the state that `f + 1` servers offer. `server` is only the first source of its parts."""
+    _require_no_split(config, limit_s)
     return Snapshot(config, limit_s, keeps_parts=True).items(tell, server)
 
 
 def _defect_of_image(config: Config, server: int, limit_s: float) -> str:
-    if server in _outvoted(config, limit_s):
+    if server in _outvoted(config, Snapshot.compared(config, limit_s)):
         return "its state on the new image is not the confirmed one"
     report = call_server(config, server, Report, "status")
     domain = next((one.domain for one in report.domains if one.role != "starting"), "")
     return next((f"on {domain}, {one.text}" for one in report.conditions if one.kind == Kind.WARM_UP_FAILED), "")
 
 
-def _outvoted(config: Config, limit_s: float) -> list[int]:
-    """Compare the states, and return the servers that have not shown the confirmed one."""
-    snapshot = Snapshot.compared(config, limit_s)
+def _outvoted(config: Config, snapshot: Snapshot) -> list[int]:
+    """Return the servers that have not shown the confirmed state."""
     agreeing = [server for server, offer in snapshot.offers.items() if offer.manifest == snapshot.agreed]
     return [one.id for one in config.server if one.id not in agreeing]
 

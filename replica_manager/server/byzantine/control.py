@@ -183,6 +183,8 @@ class Methods:
         status = self._core.status()
         if not status.has_state:
             raise RequestRefused("not_ready", "it lacks the service's state")
+        if self._core.has_declined(_number(parameters, "number")):
+            raise RequestRefused("damaged", "its domain has a damaged disk, and is not compared")
         if (manifest := self._manifest(parameters)) is None:
             return None
         domain = min(status.domains, key=lambda one: one.role == "starting").domain

@@ -41,6 +41,7 @@ SETTLE_S = 120
 RETRIES_PER_INTERVAL = 8
 """A scrub that has not been completed is repeated after this fraction of the interval. It may have caused a crash."""
 ATTEMPTS_MAX = 4
+SUSPICION_S_MAX = 10
 WAIT_S_MIN, WAIT_S_MAX = 60, 3600
 """A comparison waits for a busy cell for one interval, within these bounds."""
 PAUSE_MS_MIN, PAUSE_MS_MAX, CHECK_S_MAX = 1, 5_000, 86_400
@@ -61,6 +62,8 @@ class Timetable(msgspec.Struct, frozen=True):
     not_covered: str = ""
     failure: str = ""
     split: str = ""
+    checkpoint_s: float | None = None
+    """The last clean checkpoint. It does not move the schedule, or all servers would scrub at the same time."""
 
     def due_s(self, interval_s: int, turn: float) -> float:
         """Return when the next scrub is due. `turn`, up to 1, spreads the servers' first scrubs over the interval."""
@@ -70,10 +73,8 @@ class Timetable(msgspec.Struct, frozen=True):
 
     def not_after(self, now_s: float) -> "Timetable":
         """Return the timetable for a clock that may have been set back, which must not postpone the next scrub."""
-        began_s, scrub_s, recovery_s = (
-            one and min(one, now_s) for one in (self.began_s, self.scrub_s, self.recovery_s)
-        )
-        return replace(self, since_s=min(self.since_s, now_s), began_s=began_s, scrub_s=scrub_s, recovery_s=recovery_s)
+        names = ("since_s", "began_s", "scrub_s", "recovery_s", "checkpoint_s")
+        return replace(self, **{name: now_s for name in names if (getattr(self, name) or 0) > now_s})
 
 
 class Scrubs:
@@ -100,6 +101,8 @@ class Scrubs:
         self._checking, self._saving = asyncio.Lock(), asyncio.Lock()
         self._hurry_count = self._recovery_count = 0
         self._is_wanted = self._is_running = False
+        self._checked: dict[DomainId, ScrubReport] = {}
+        """The result of the last check that an operator has asked for."""
         core.restore_split(self._times.split)
         watch.add_conditions(lambda: conditions_of(server, core.damaged(), core.split, self._times.failure))
 
@@ -122,7 +125,7 @@ class Scrubs:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the control methods."""
-        return {"scrub": self._want, "check_disks": self._check_at_once}
+        return {"scrub": self._want, "check_disks": self._check_at_once, "note_checkpoint": self._note_checkpoint}
 
     def _want(self, _parameters: dict[str, Any]) -> dict[str, Any]:
         self._is_wanted = True
@@ -131,15 +134,28 @@ class Scrubs:
     async def _check_at_once(self, _parameters: dict[str, Any]) -> dict[str, tuple[str, str]]:
         self._hurry_count += 1
         try:
-            return {domain: (one.state, one.text) for domain, one in (await self._check_disks()).items()}
+            self._checked = reports = await self._check_disks()
         finally:
             self._hurry_count -= 1
+        # The operator's comparison leaves out a damaged domain only once the cell has agreed to suspect it.
+        damaged = {domain for domain, one in reports.items() if one.state == SCRUB_DAMAGED}
+        deadline_s = time.monotonic() + SUSPICION_S_MAX
+        while damaged.intersection(self._core.replicas()) - set(self._core.damaged()) and time.monotonic() < deadline_s:
+            await asyncio.sleep(LOOK_S / 10)
+        return {domain: (one.state, one.text) for domain, one in reports.items()}
+
+    async def _note_checkpoint(self, _parameters: dict[str, Any]) -> dict[str, Any]:
+        """Count the operator's check of the disks as a scrub, now that all states have proved equal."""
+        reports, self._checked = self._checked, {}
+        if {one.state for one in reports.values()} == {SCRUB_CLEAN}:
+            await self._remember(checkpoint_s=time.time(), failure="", not_covered=_gaps_text(reports))
+        return self.report()
 
     def report(self) -> dict[str, Any]:
         """Return the keys of the status."""
         times, rules = self._times, self._config.recovery
         return {
-            "last_scrub_s": times.scrub_s,
+            "last_scrub_s": max(times.scrub_s or 0, times.checkpoint_s or 0) or None,
             "last_recovery_s": times.recovery_s,
             "scheduled_since_s": times.since_s,
             "scrub_interval_s": rules.scrub_interval_s,
@@ -195,8 +211,7 @@ class Scrubs:
             await self._remember(began_s=time.time(), failure="; ".join(failures)[:TEXT_LENGTH_MAX])
             self._record("scrub_incomplete", reason=self._times.failure)
             return
-        gaps = {text, *(one.text for one in reports.values() if one.state == SCRUB_CLEAN)} - {""}
-        not_covered = "; ".join(sorted(gaps))[:TEXT_LENGTH_MAX]
+        not_covered = _gaps_text(reports, text)
         await self._remember(began_s=None, scrub_s=time.time(), failure="", not_covered=not_covered)
         seconds, byte_count = round(time.monotonic() - began_s, 1), sum(one.checked_bytes for one in reports.values())
         self._record("scrub_complete", seconds=seconds, checked_bytes=min(byte_count, 2**63), not_covered=not_covered)
@@ -248,6 +263,11 @@ class Scrubs:
         async with asyncio.timeout((timeouts.execution_limit_ms + timeouts.state_ms) / 1000):
             await suspension.ping(token)
         return self._watch.take_scrub_report(domain)
+
+
+def _gaps_text(reports: Mapping[DomainId, ScrubReport], of_comparison: str = "") -> str:
+    gaps = {of_comparison, *(one.text for one in reports.values() if one.state == SCRUB_CLEAN)} - {""}
+    return "; ".join(sorted(gaps))[:TEXT_LENGTH_MAX]
 
 
 def conditions_of(server: int, damaged: Mapping[DomainId, str], split: str, failure: str) -> Iterator[Condition]:

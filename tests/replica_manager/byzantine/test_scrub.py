@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agreement.pbft.membership import OPERATOR
 from exec_wrapper.protocol.wire import FromWrapper, NextPart, ToWrapper
-from replica_manager.byzantine.messages import DigestGiven, DigestWanted, StateWanted
+from replica_manager.byzantine.messages import DigestGiven, DigestWanted, StateOffer, StateWanted
 from replica_manager.protocol.scrubs import Ending
 from tests.replica_manager.byzantine.lockstep import Cell, Domain
 from tests.simulation.fake_domain import FakeDisk
@@ -68,6 +68,43 @@ def test_a_domain_that_reports_damage_is_replaced_and_its_disk_is_set_aside() ->
     assert list(scrub.damaged()) == [domain]
     cell.run_until(lambda: cell[2].discards)
     assert (cell[2].discards, scrub.damaged()) == ([(domain, True)], {})
+
+
+def test_damage_outlasts_a_restart_but_not_the_replacement() -> None:
+    cell = new_cell()
+    (domain,) = cell[2].core.scrub.replicas()
+    cell[2].core.scrub.on_damage(domain, "an index")
+    cell.settle()
+    for damaged in ({domain: "damaged: disk: an index"}, {}):
+        cell[2].cut_power()
+        cell[2].start()
+        assert cell[2].core.scrub.damaged() == damaged
+        cell.run_until(lambda: (domain, True) in cell[2].discards)
+
+
+def test_a_damaged_disk_is_not_compared_but_still_gives_a_backup() -> None:
+    cell = new_cell()
+    core = cell[1].core
+    core.scrub.on_damage(core.scrub.replicas()[0], "an index")
+    cell.network = lambda _, __, one: None if isinstance(one, StateOffer) else one
+    assert compare(cell, 0) is Ending.INTERRUPTED
+    request = cell.call(client=OPERATOR, command=StateWanted(keeps_parts=False).command)
+    assert core.has_declined(request.number)
+    assert servers_with(cell, "state_given") == [0, 2, 3]
+    cell.call(client=OPERATOR, command=StateWanted().command)
+    assert core.offer_for(OPERATOR)
+
+
+@pytest.mark.parametrize("wrong", [(0, 1), (1, 0), (0, 3), (3, 2)])
+def test_a_domain_that_is_retired_in_a_tie_gets_the_other_state(wrong: tuple[int, int]) -> None:
+    cell = new_cell()
+    for server in wrong:
+        cell[server].domain.rows[b"rot"] = b"1"
+    retired = cell[wrong[0]]
+    retired.core.scrub.restore_split("two against two")
+    assert not retired.core.recover()
+    cell.run_until(lambda: retired.seen("domain_replaced"))
+    assert b"rot" not in retired.domain.rows
 
 
 def test_x10_a_tie_replaces_nobody_and_holds_back_proactive_recovery() -> None:
