@@ -9,6 +9,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed, PlacedReads
 from replica_manager.core.output import CoreOutput
+from replica_manager.core.voting.image_rule import diverse_readers
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
@@ -59,9 +60,12 @@ class ReadExecution:
         best = None
         for feed in self._feeds.values():
             is_able = feed.role is Role.ACTIVE and feed.is_linked and feed.read_prefixes and not feed.is_held_up
-            if is_able and (best is None or feed.confirmed > best.confirmed):
+            if is_able and (best is None or self._rank(feed) > self._rank(best)):
                 best = feed
         return best
+
+    def _rank(self, feed: Feed) -> tuple[int, bool]:
+        return feed.confirmed, self._cell.table.records.is_mixed and feed.domain in diverse_readers(self._cell)
 
     def executing(self) -> set[bytes]:
         """Return the keys of the batches that a local domain is executing, or receives when it has answered."""

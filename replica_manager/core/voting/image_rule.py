@@ -148,6 +148,21 @@ def lacks_second_image(cell: CellState, domains: Collection[DomainId]) -> bool:
     return ImageVote(cell, dict.fromkeys(domains, b"")).objection(domains) is not None
 
 
+def diverse_readers(cell: CellState) -> list[DomainId]:
+    """Return the active domains that their servers should prefer for unordered reads, so that two images vote.
+
+    The server with the least choice takes its first domain, and the others avoid that domain's image.
+    """
+    active = cell.domains_in(Role.ACTIVE) if has_image_rule(cell) else ()
+    if not active:
+        return []
+    origins = origins_of(active)
+    choices = Counter(server for server, _ in {(one.server, origins[one.domain]) for one in active})
+    first = min(active, key=lambda one: (choices[one.server], one.domain))
+    others = [one.domain for one in active if one.server != first.server]
+    return [first.domain, *(domain for domain in others if origins[domain] != origins[first.domain])]
+
+
 def outvoted(cell: CellState, digests: Mapping[DomainId, bytes]) -> tuple[DomainId, ...] | None:
     """Return the domains whose state has lost a comparison; None if the digests differ and do not show who is right."""
     if len(set(digests.values())) <= 1:

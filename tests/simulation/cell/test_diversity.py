@@ -34,6 +34,11 @@ def test_two_images_raise_an_alarm_and_need_an_operator_only_if_their_states_dif
     assert ("image rejected" in events) == (defect != "reply")
 
 
+def test_a_server_with_two_active_domains_reads_from_the_image_that_the_other_lacks() -> None:
+    options = replace(quiet(1), requests_per_client=5, extra_active=1, reads=ReadOptions(keys=2))
+    assert "read answered" in run_options(1, with_layout(options, "xb xb"))["events"]
+
+
 def test_active_domains_on_one_image_answer_no_read_alone() -> None:
     events = run_options(1, replace(busy("xb xb", "reply"), reads=ReadOptions(keys=2)))["events"]
     assert {"read answered", "images_differ"} <= events.keys()
