@@ -96,4 +96,6 @@ def test_an_index_of_a_database_for_sql_clients(directory: Path, catalog: Catalo
 @pytest.mark.parametrize(("recipe", "files"), [("rubis-mariadb", "rubis/users.ibd"), ("rubis-postgres", "base/*/*")])
 def test_the_database_of_rubis(directory: Path, catalog: Catalog, recipe: str, files: str) -> None:
     with scrubbing_cell(directory, catalog, build(recipe, catalog, ignore)) as cell:
+        # Fill the buffers. Otherwise a comparison may read the page first, which stops the replica without this alarm.
+        spare(cell, "checkpoint")
         require_repair(cell, files, b"password7")
