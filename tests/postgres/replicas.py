@@ -120,6 +120,14 @@ class Replicas:
         self.adapters[0].close()
         self.adapters[0] = SqlAdapter(self.descriptions[0])
 
+    def configure(self, settings: dict[str, str]) -> None:
+        """Restart all replicas on their disks, with other settings of the server."""
+        for _ in range(len(self.adapters)):
+            own = Path(self.descriptions[0].run_directory).parent
+            self.descriptions[0] = _describe(own.parent, int(own.name), self.descriptions[0].shim_path, settings)
+            self.restart()
+            self.rotate()
+
     def assert_equal(self) -> None:
         """The replicas have never differed, and have the same state."""
         first, *others = self.do(lambda: [dict(one._state.describe_state(state_parts(one))) for one in self.adapters])
@@ -180,10 +188,10 @@ def _excerpts(first: bytes, second: bytes) -> list[bytes]:
     return [] if first == second else [first[at : at + 200], second[at : at + 200]]
 
 
-def _describe(root: Path, number: int, shim: str) -> Description:
+def _describe(root: Path, number: int, shim: str, settings: dict[str, str] | None = None) -> Description:
     own = f"{root}/{number}"
     server, store = sql_server(
-        "app", str(root), None, f"{own}/run", directory=f"{own}/db", socket_directory=f"{own}/sockets"
+        "app", str(root), settings, f"{own}/run", directory=f"{own}/db", socket_directory=f"{own}/sockets"
     )
     psql = Command("psql", ["psql", "-XAt", f"--host={own}/sockets", "app", "app", "-c"])
     places = {"state_directory": f"{own}/state", "run_directory": f"{own}/run", "shim_path": shim}

@@ -9,8 +9,11 @@ import pytest
 
 from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.sql import requests, row_order
+from exec_wrapper.adapters.sql.server import sql_server
+from exec_wrapper.errors import UsageError
 from tests.exec_wrapper.scrub.test_stores import uncovered_by
-from tests.postgres.conftest import rows, value
+from tests.postgres.conftest import rows, sqlstate, value
+from tests.postgres.test_loadable import use_copies
 
 pytestmark = pytest.mark.db
 ROWS = [(number, hashlib.shake_128(b"%d" % number).hexdigest(5000)) for number in range(300)]
@@ -106,3 +109,27 @@ def test_a_scrub_during_a_large_commit_rebuilds_only_if_a_table_was_rewritten(re
     assert states[0] == states[1]
     assert value(db, "SELECT nextval('bag_n_seq')") == 2
     assert ("rebuilding" in caplog.text) == is_rebuilt
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_row_limit_can_be_raised_and_spares_stored_rows(replicas, db):
+    """Release 0.3.0 has stored rows of any size, in the same records."""
+    insert = "INSERT INTO t VALUES (1, repeat('0123456789a', 3 << 20))"
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, a text)")
+    replicas.do(replicas.configure, {"spare.row_mib_max": "34"})
+    try:
+        db.execute(insert)
+    finally:
+        replicas.do(replicas.configure, {})
+    db.execute("ALTER TABLE t ADD b int DEFAULT 7; CREATE INDEX ON t (b)")
+    use_copies(replicas)
+    assert value(db, "SELECT a FROM t").encode() == b"0123456789a" * (3 << 20)
+    assert sqlstate(db, "UPDATE t SET b = 8") == "0A000"
+    assert rows(db, "UPDATE t SET a = right(a, 3) RETURNING *") == [(1, "89a", 7)]
+
+
+@pytest.mark.parametrize("limit", ["64MB", "0", "-1", "1.5", "", "1025"])
+def test_the_row_limit_is_a_number_of_mebibytes(limit):
+    with pytest.raises(UsageError, match="from 1 to 1024"):
+        sql_server("app", "secrets", {"spare.row_mib_max": limit})

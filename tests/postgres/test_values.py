@@ -9,7 +9,8 @@ from tests.postgres.plain import plain_server
 from tests.postgres.test_loadable import use_copies
 from tests.postgres.values import VALUES, WITHOUT_INPUT, typed
 
-pytestmark = pytest.mark.db
+# The limit includes starting and stopping up to six servers.
+pytestmark = [pytest.mark.db, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")

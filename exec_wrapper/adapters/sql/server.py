@@ -44,6 +44,9 @@ def sql_server(
     """
     for name in _REQUIRED.keys() & (settings or {}).keys():
         raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
+    limit = (settings or {}).get("spare.row_mib_max")
+    if limit is not None and limit not in map(str, range(1, 1025)):  # No value of PostgreSQL exceeds 1 GiB.
+        raise UsageError("the database setting spare.row_mib_max is %r; give a number of MiB from 1 to 1024" % limit)
     merged = {**_DEFAULTS, **(settings or {}), **_REQUIRED}
     process, store = postgresql_server(database, database, merged, authentication="trust", **places)
     options = {**store.options, "secrets_directory": secrets_directory, "run_directory": run_directory}
