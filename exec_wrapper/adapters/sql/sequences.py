@@ -45,7 +45,7 @@ def prepare_step(store: "SqlStore", reservations: Sequence[Reservation], offset:
 def _switch(store: "SqlStore", drawn: List[Drawn], is_start: bool, is_first_step: bool) -> None:
     names = of_clients(store)
     with store.own_session() as session:
-        current = {} if is_start or store.has_changed_catalog else session.sequences()
+        current = {} if is_first_step or store.has_changed_catalog else session.sequences()
         for oid, before, after in drawn:
             if not (found := session.query(_IS_CACHED, [oid, before.partition(",")[0]])):
                 raise CONFLICT()
@@ -54,7 +54,8 @@ def _switch(store: "SqlStore", drawn: List[Drawn], is_start: bool, is_first_step
             if not is_first_step and (found[0][0] or store.has_changed_catalog):
                 if is_start or captured != after:
                     raise CONFLICT()
-            elif is_start or current[name] == after:
+            # On other rows, an earlier step may have drawn more than it did at first. Setting back would forget that.
+            elif is_first_step or current[name] == (captured if is_start else after):
                 session.set_sequence(name, before if is_start else captured)
             else:
                 raise CONFLICT()
